@@ -179,8 +179,8 @@ def test_both_sides_of_a_partition_answer_and_one_plan_is_left_after_it(
             for daemon in five:
                 assert daemon.answer(QUESTION) == FACT
         assert not failures
-        assert agreed(two)
-        assert agreed(three)
+        # A side agrees on the old plan first. Its leader's own plan may be on its way just now.
+        wait_for(lambda: agreed(two) and agreed(three), "both sides still agree")
     finally:
         for daemon in five:
             assert daemon.machine
