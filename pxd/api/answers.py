@@ -1,4 +1,4 @@
-"""Runs the answers to one request, and sends them whole or as a stream.
+"""Generates the responses to one request, and sends them whole or as a stream.
 
 A dialect says how requests and answers look; see `pxd.api.dialects`. What fails before the first
 piece is an ordinary HTTP error, which clients know how to retry; what fails later is the stream's

@@ -1,4 +1,4 @@
-"""Asks requests for an API key where this node wants one, and holds them to their key's limits."""
+"""Checks the API key of each request, if this node requires one, and applies its limits."""
 
 import base64
 from contextlib import suppress

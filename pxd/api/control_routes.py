@@ -1,4 +1,4 @@
-"""Answers the routes below /cluster/, with which the `pxd` command and the page change the cluster.
+"""Serves the /cluster/ routes that the CLI and the web page use to change the cluster.
 
 All of them need the control token, or a browser that is signed in.
 """

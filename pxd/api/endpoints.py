@@ -1,4 +1,4 @@
-"""Answers a request in the dialect in which it came."""
+"""Handles inference requests, replying in the API format that the client used."""
 
 import hashlib
 from functools import partial

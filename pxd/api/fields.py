@@ -1,4 +1,4 @@
-"""Reads request bodies, and what several dialects have in common: sampling, tools, and texts.
+"""Parses request bodies and the fields that the APIs share: sampling, tools and text.
 
 A field that would change the answer is honoured or refused by name, never dropped. Fields that
 change nothing here, and fields that nobody knows, are ignored. Null means the same as absence.

@@ -1,4 +1,4 @@
-"""POST /api/pull: what Ollama's clients call to get a model. It is added to those that are served.
+"""Handles POST /api/pull, which lets Ollama clients add a model to the served models.
 
 Only programs on this machine may do it, as with the `pxd` command.
 """

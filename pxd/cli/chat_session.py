@@ -1,4 +1,4 @@
-"""Leads a conversation at a terminal: reads messages and commands, and shows the answers."""
+"""Runs an interactive terminal chat: reads messages and commands, and shows the replies."""
 
 import math
 import re

@@ -1,4 +1,4 @@
-"""`pxd drain` and `pxd resume`: take a node out of service without losing requests, and back."""
+"""`pxd drain` and `pxd resume`: take a node out of service gracefully, or put it back."""
 
 from typing import Annotated
 

@@ -1,5 +1,4 @@
-"""`pxd update` and `pxd uninstall`: replace or remove what scripts/install installed, or what the
-single file of scripts/release unpacked."""
+"""`pxd update` and `pxd uninstall`: update or remove an installed copy of pxd."""
 
 import os
 import shutil

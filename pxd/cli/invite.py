@@ -1,4 +1,4 @@
-"""`pxd invite`: show a code with which another machine joins, and say who came."""
+"""`pxd invite`: show an invitation code for another machine, and report who joined."""
 
 import time
 

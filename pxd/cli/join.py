@@ -1,4 +1,4 @@
-"""`pxd join`: join the cluster of a member that shows a code."""
+"""`pxd join`: join a cluster with an invitation code."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""Makes the answer of `pxd plan` and converts it to JSON."""
+"""Builds the report of `pxd plan` and converts it to JSON."""
 
 from collections.abc import Sequence
 from functools import partial

@@ -1,4 +1,4 @@
-"""Draws the answer of `pxd plan` for people."""
+"""Renders the report of `pxd plan` for the terminal."""
 
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.padding import Padding

@@ -1,4 +1,4 @@
-"""Has systemd or launchd run the daemon."""
+"""Manages the daemon as a systemd or launchd service."""
 
 import getpass
 import os

@@ -1,4 +1,4 @@
-"""Checks that multicast works, with which machines on the same network find each other."""
+"""Checks that multicast works; nodes need it to discover each other on the local network."""
 
 from collections.abc import Sequence
 

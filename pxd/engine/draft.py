@@ -1,4 +1,4 @@
-"""Has a small model, the draft, guess the next tokens of requests, for their own model to check.
+"""Proposes tokens with a draft model for the target model to verify (speculative decoding).
 
 The draft draws like the model, with the same random numbers. It goes on while a pass is under way:
 if all guesses of the pass come true, those for the next one are there already.

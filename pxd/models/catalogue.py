@@ -1,4 +1,4 @@
-"""Knows well-known models by short names, and what they are good at.
+"""Lists well-known models with their short names and strengths.
 
 catalogue.json lists them, the most capable first, each with the fields of its repository's
 config.json from which its size and speed follow. So nothing is fetched to compare them.

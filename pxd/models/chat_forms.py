@@ -1,4 +1,4 @@
-"""Rewrites chats for templates that do not take them as clients send them.
+"""Rewrites chat messages into a form that the model's chat template accepts.
 
 Each rewriting leaves the beginning of a growing conversation as it was, so that its KV can be used
 again.

@@ -1,4 +1,4 @@
-"""Runs in a process that makes a copy of a model: sets its limits, and prints how far it is."""
+"""Sets resource limits and reports progress inside a model conversion subprocess."""
 
 import os
 import resource

@@ -1,4 +1,4 @@
-"""Writes down what an answer must look like, as a grammar for llguidance.
+"""Builds llguidance grammars for structured output and tool calls.
 
 `pxd.executors.constraints` has answers follow it. There are no rules for thoughts, which may come
 first.

@@ -1,4 +1,4 @@
-"""Tells whether a model can guess tokens for another one: ids must mean the same text to both."""
+"""Checks that a draft model and its target model have compatible vocabularies."""
 
 import hashlib
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Finds out which further machine would help most, for the page."""
+"""Recommends on the web page the kind of machine that would help most if added."""
 
 import sys
 from pathlib import Path

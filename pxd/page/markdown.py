@@ -1,4 +1,4 @@
-"""Turns a model's Markdown into HTML that can run nothing.
+"""Renders a model's Markdown as safe HTML that cannot run scripts.
 
 Tags in the text are shown as text, links lead to the web only, and pictures are links: loading one
 would tell its server what was said here.

@@ -1,4 +1,4 @@
-"""Says in words and bars how the cluster is: the templates only have to place them.
+"""Turns the cluster's status into the labels and bars that the web page's templates show.
 
 One look has to answer "is it well, and what limits it?", with one node or with fifty.
 """

@@ -1,4 +1,4 @@
-"""Serves the page at `/`, and what it asks for below `/page/`.
+"""Serves the web page at `/`, and its assets and endpoints under `/page/`.
 
 The browser is told to run and to load nothing but these files, so that text from a model or from
 another node can do no harm even if it got into the page as HTML.

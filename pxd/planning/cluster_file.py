@@ -1,4 +1,4 @@
-"""Reads a cluster file: machines that need not exist, and what lies between them.
+"""Parses a cluster file, which describes real or hypothetical machines and their links.
 
 `{"nodes": [...], "rtt_ms": {"a": {"b": 1.0}}, "bandwidth_gbps": {"a": {"b": 1.25}},
 "water_fill_only": ["a", "b"]}`. Figures of a node are those of one of its GPUs; every gbps is

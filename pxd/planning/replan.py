@@ -1,4 +1,4 @@
-"""Plans again after the cluster changed: moves little, and keeps pipelines that are well.
+"""Replans after a cluster change, keeping healthy pipelines and moving few weights.
 
 Pipelines that lost a node, and nodes that are free, are planned anew; the others stay as they are,
 unless a free node would make one of them so much faster that reloading it pays.

@@ -1,4 +1,4 @@
-"""Defines the plan for a whole cluster, and all that it follows from."""
+"""Defines the cluster-wide plan and the inputs that it is computed from."""
 
 from typing import Annotated, Literal
 

@@ -1,4 +1,4 @@
-"""Says what is missing for a model, in figures that a person can act on."""
+"""Explains why a model does not fit on the cluster, and how much more memory it needs."""
 
 import math
 from collections.abc import Sequence

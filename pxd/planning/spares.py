@@ -1,4 +1,4 @@
-"""Has nodes that no pipeline needs stand by, each for the stage where it helps most."""
+"""Assigns unused nodes as standbys for the stages where they help most."""
 
 from collections import Counter
 from collections.abc import Sequence

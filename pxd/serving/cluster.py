@@ -1,4 +1,4 @@
-"""Shows the cluster to this node's services, and lets them change this node's record."""
+"""Gives this node's services a view of the cluster, and lets them update its node record."""
 
 import contextlib
 import time

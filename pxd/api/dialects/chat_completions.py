@@ -1,4 +1,4 @@
-"""POST /v1/chat/completions: OpenAI's chats, with vLLM's further fields.
+"""Serves POST /v1/chat/completions: OpenAI's chat API, plus vLLM's extra parameters.
 
 `timeout` is LiteLLM's: the answer must be complete within so many seconds.
 """

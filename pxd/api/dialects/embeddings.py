@@ -1,4 +1,4 @@
-"""POST /v1/embeddings, and the same in Ollama's words: texts turned into vectors."""
+"""Serves POST /v1/embeddings and Ollama's embedding endpoints."""
 
 import base64
 import time

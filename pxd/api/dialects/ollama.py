@@ -1,4 +1,4 @@
-"""Ollama's API, as far as its clients use it: chat, generate, embed, and what there is."""
+"""Serves the parts of Ollama's API that its clients use, such as chat and generate."""
 
 import time
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""POST /v1/responses: OpenAI's newer way to the same; Codex speaks nothing else.
+"""Serves POST /v1/responses: OpenAI's Responses API, which Codex requires.
 
 This node remembers the latest conversations, for `previous_response_id` and `item_reference`.
 """

@@ -1,4 +1,4 @@
-"""Turns weights that other libraries have quantised into the nearest that MLX computes with.
+"""Converts quantised weights (GPTQ, AWQ, FP8 and others) to the closest MLX format.
 
 GPTQ, AWQ and packed integers are small numbers with a scale and a zero point for each group. MLX
 stores the same, so they keep their numbers and bits. All else, such as FP8, gets 8 bits.

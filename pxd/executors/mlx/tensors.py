@@ -1,4 +1,4 @@
-"""Converts arrays to the bytes of a frame and back, unchanged or as one byte per number."""
+"""Converts arrays to frame bytes and back, optionally quantised to FP8 or INT8."""
 
 import mlx.core as mx
 import numpy as np

@@ -1,4 +1,4 @@
-"""Tries whether pxd's attention over KV blocks and its code for layers give the model's numbers."""
+"""Checks that pxd's paged attention and layer code match the model's original outputs."""
 
 from typing import Any
 

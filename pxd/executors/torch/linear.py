@@ -1,4 +1,4 @@
-"""Computes linear layers quickly on CPUs that cannot multiply numbers of 16 bits themselves.
+"""Speeds up linear layers on CPUs without native 16-bit matrix multiplication.
 
 There, PyTorch multiplies bfloat16 matrices at a seventh of its speed in float32. The results are
 the same to rounding, since it adds up in float32 either way.

@@ -1,5 +1,4 @@
-"""Keeps quantised weights small, and multiplies by them as they are: on CPUs with ONNX Runtime, on
-GPUs with PyTorch's own kernel."""
+"""Multiplies by packed quantised weights, with ONNX Runtime on CPUs and PyTorch on GPUs."""
 
 import math
 from abc import ABC, abstractmethod

@@ -1,4 +1,4 @@
-"""Computes a decoder layer with quantised weights on a CPU: two programs, and attention between."""
+"""Runs a quantised decoder layer on a CPU as two ONNX graphs, before and after attention."""
 
 from typing import Any
 

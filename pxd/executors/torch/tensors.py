@@ -1,4 +1,4 @@
-"""Converts tensors to the bytes of a frame and back, unchanged or as one byte per number."""
+"""Converts tensors to frame bytes and back, optionally quantised to FP8 or INT8."""
 
 import numpy as np
 import torch

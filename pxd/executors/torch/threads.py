@@ -1,4 +1,4 @@
-"""Chooses how many threads compute, so that a busy machine does not slow them down many times over.
+"""Adapts PyTorch's thread count to CPU contention, to avoid slowdowns on a busy machine.
 
 The threads of one operation wait for each other. If other programs keep one of them from running,
 all wait for it, thousands of times per step.

@@ -1,4 +1,4 @@
-"""Finds members on the local network by multicast DNS, without telling anybody else.
+"""Discovers members on the local network by mDNS, without revealing their cluster.
 
 Each node announces its peer id, its port and a short keyed digest of the peer id. Only a holder of
 the cluster key can tell from the digest that the node belongs to its cluster, and the digest does

@@ -1,4 +1,4 @@
-"""Cuts the model for nodes in a given order, and compares plans made of such cuts.
+"""Splits a model into stages for a given node order, and compares the resulting plans.
 
 Dynamic programming over (stage, cut), for many orders of equally many nodes at once. For each
 number of requests the slowest stage is made as fast as it can be, and among such cuts the whole

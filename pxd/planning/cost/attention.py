@@ -1,4 +1,4 @@
-"""Costs the part of a layer that mixes positions: attention, or a state of fixed size.
+"""Estimates the memory and compute of a layer's attention or recurrent block (e.g. Mamba).
 
 Dimensions as the models' code has them in Hugging Face transformers and mlx-lm. Norms, biases and
 convolutions over a few positions are left out: together below 0.1 % of a layer.

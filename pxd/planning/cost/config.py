@@ -1,4 +1,4 @@
-"""Costs a model from its configuration, and exactly where the sizes of its tensors are known.
+"""Estimates a model's memory and compute from its config, using exact tensor sizes if known.
 
 Layers are taken one by one: attention over all positions, over a window or over a compressed
 latent, states of fixed size in its place, dense networks and experts in any order.

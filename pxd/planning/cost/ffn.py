@@ -1,4 +1,4 @@
-"""Costs the part of a layer that works on each position alone: a dense network, or experts."""
+"""Estimates the cost of a layer's feed-forward network, dense or mixture-of-experts."""
 
 import msgspec
 

@@ -1,4 +1,4 @@
-"""Reads a model's configuration, whatever its makers call things, and trusts nothing in it."""
+"""Reads and validates model config fields, whose names vary between model families."""
 
 from collections.abc import Mapping
 from typing import Any

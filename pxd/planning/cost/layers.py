@@ -1,4 +1,4 @@
-"""Tells the kind of each layer of a model."""
+"""Determines the type of each layer of a model."""
 
 from collections.abc import Set
 from itertools import cycle, islice

@@ -1,4 +1,4 @@
-"""Reads a model of equal layers from its plain dimensions, by the cost model of Parallax v0.1.2.
+"""Implements the cost model of Parallax v0.1.2, which assumes identical layers.
 
 Kept beside `config` because public vectors are defined by it. What it gets wrong (the FLOPs of
 experts) is corrected.

@@ -1,4 +1,4 @@
-"""Puts the inputs of the classic allocators in canonical order, with capacities in whole pieces.
+"""Sorts nodes canonically and computes their capacities for the classic layer allocators.
 
 Capacities count pieces: what lies between neighbouring cuts, so a layer where a model may be cut
 anywhere. They are exact for equal pieces. For unequal ones there are two estimates: by the mean

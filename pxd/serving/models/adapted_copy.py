@@ -1,4 +1,4 @@
-"""Merges an adapter into a copy of a model once, and stores the copy like one from other nodes."""
+"""Merges a LoRA adapter into a copy of a model, and caches the result in the model store."""
 
 import hashlib
 import logging

@@ -1,4 +1,4 @@
-"""Converts a GGUF file once, and stores the copy like one from other nodes."""
+"""Converts a GGUF file, and caches the result in the model store."""
 
 import hashlib
 import logging

@@ -1,5 +1,4 @@
-"""Finds the name of a model that a person asks for by a directory, a hub id or a name, and gives it
-one if it is new to the cluster."""
+"""Resolves a directory, hub id or name to a cluster model name, assigning one if needed."""
 
 import os
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Lists in this node's record the models of which it has files, with their revisions."""
+"""Advertises the locally stored models and their revisions in this node's record."""
 
 import logging
 import math

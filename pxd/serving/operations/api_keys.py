@@ -1,4 +1,4 @@
-"""Makes, lists and revokes API keys, and holds requests to the limits of theirs.
+"""Creates, lists and revokes API keys, and enforces per-key limits.
 
 The keys travel among the members with the cluster key; see `pxd.serving.operations.keys_and_bans`.
 Each node counts what it did for a key since it started.

@@ -1,4 +1,4 @@
-"""Defines what operations take and return, for the command line too, and finds nodes by name."""
+"""Defines the argument and result types of cluster operations, and finds nodes by name."""
 
 import re
 from typing import Literal, get_args

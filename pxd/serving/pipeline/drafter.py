@@ -1,4 +1,4 @@
-"""Runs a pipeline's draft at its head: gives it steps, and takes the tokens that it draws."""
+"""Runs the draft model at a pipeline's head: submits steps and collects sampled tokens."""
 
 import logging
 import math

@@ -1,4 +1,4 @@
-"""Gives the pipelines that begin at this node a draft, if people want one and memory is left."""
+"""Loads a draft model for pipelines that start at this node, if requested and memory allows."""
 
 import math
 from collections.abc import Iterator
