@@ -24,6 +24,20 @@ HeaderT = TypeVar("HeaderT")
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """All exceptions that msgspec's decoders raise for invalid bytes. `DecodeError` alone does not
 cover strings that are not UTF-8 and values that are nested too deeply."""
+LAST_COUNT = (1 << 48) - 1
+"""The greatest `Count`."""
+
+_COUNTS_AHEAD_S = 86400.0
+
+
+def greatest_count(now: float) -> int:
+    """The greatest count that this node accepts from others at `now`, in seconds since the epoch.
+
+    It is the number of milliseconds from 1970 to one day from now. It limits counters that every
+    member may raise, such as key generations, so that a malicious member cannot use them up: a
+    change every millisecond remains possible. Clocks matter only if there is such a member.
+    """
+    return max(0, min(LAST_COUNT - 1, int((now + _COUNTS_AHEAD_S) * 1000)))
 
 
 class WireError(Exception):
@@ -37,7 +51,7 @@ class Limits(msgspec.Struct, frozen=True):
     body: int = 256 << 20
 
 
-Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=LAST_COUNT)]
 Seed = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 TokenId = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
 Name = Annotated[str, msgspec.Meta(max_length=512)]
@@ -129,6 +143,15 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     grammar: Annotated[bytes, msgspec.Meta(max_length=MAX_GRAMMAR)] = b""
     given: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_GIVEN)] = ()
     pooling: Pooling | None = None
+
+    @property
+    def has_penalties(self) -> bool:
+        return self.repetition_penalty != 1 or bool(self.presence_penalty or self.frequency_penalty)
+
+    @property
+    def needs_answer(self) -> bool:
+        """Whether a token depends on the answer so far, and not only on the logits."""
+        return self.has_penalties or bool(self.grammar)
 
 
 MAX_HISTORY = 1 << 19

@@ -9,12 +9,12 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from pxd.api.answers import Answering
 from pxd.api.api_keys import AskForKey
 from pxd.api.control_routes import control_routes
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import chat_completions, completions, embeddings, messages, ollama, responses
 from pxd.api.dialects.models import Models
-from pxd.api.endpoints import Answering
 from pxd.api.errors import HANDLERS, Boundary
 from pxd.api.known_hosts import KnownHosts, known_names
 from pxd.api.pull import Pull

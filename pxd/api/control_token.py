@@ -7,37 +7,21 @@ own name at this machine (DNS rebinding).
 """
 
 import hmac
-import ipaddress
 
 from starlette.requests import Request
 
-from pxd.api.errors import ApiError
+from pxd.api.errors import forbidden
+from pxd.api.known_hosts import host_address, host_name
 
 CONTROL_HEADER = "X-Pxd-Control"
 
 _PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for", "x-real-ip")
 
 
-def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        address = ipaddress.ip_address(text.partition("%")[0])
-    except ValueError:
-        return None
-    return getattr(address, "ipv4_mapped", None) or address
-
-
 def _is_here(host: str, listening: str) -> bool:
     """Whether an IP address is loopback, or the address on which the connection came in."""
     address = host_address(host)
     return address is not None and (address.is_loopback or address == host_address(listening))
-
-
-def host_name(request: Request) -> str:
-    """The host of the Host header, without port and brackets."""
-    header = request.headers.get("host", "").lower()
-    if header.startswith("["):
-        return header[1:].partition("]")[0]
-    return header.partition(":")[0].rstrip(".")
 
 
 def require_here(request: Request) -> None:
@@ -63,7 +47,3 @@ def require_control(request: Request, token: str) -> None:
             f"the header `{CONTROL_HEADER}` does not hold the token of daemon.json in the daemon's "
             "data directory; use the pxd command, as the user that runs the daemon"
         )
-
-
-def forbidden(reason: str) -> ApiError:
-    return ApiError(403, f"Refused: {reason}", type="permission_error", code="forbidden")

@@ -179,3 +179,7 @@ class Boundary:
                 message = "Internal error; the daemon's log says more"
                 error = ApiError(500, message, type=SERVER)
                 await error.response(Request(scope))(scope, receive, send)
+
+
+def forbidden(reason: str) -> ApiError:
+    return ApiError(403, f"Refused: {reason}", type="permission_error", code="forbidden")

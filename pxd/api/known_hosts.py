@@ -4,12 +4,13 @@ A web page can point its own name at this node (DNS rebinding), and the browser 
 for a part of that page's site. It cannot do that to an address.
 """
 
+import ipaddress
 import socket
 
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from pxd.api.control_token import forbidden, host_address, host_name
+from pxd.api.errors import forbidden
 from pxd.settings import DEFAULT_HTTP, Settings, parse_endpoint
 
 
@@ -42,3 +43,19 @@ class KnownHosts:
                 await error.response(request)(scope, receive, send)
                 return
         await self._app(scope, receive, send)
+
+
+def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        address = ipaddress.ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+def host_name(request: Request) -> str:
+    """The host of the Host header, without port and brackets."""
+    header = request.headers.get("host", "").lower()
+    if header.startswith("["):
+        return header[1:].partition("]")[0]
+    return header.partition(":")[0].rstrip(".")

@@ -11,9 +11,9 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from pxd.api.api_keys import permitted
-from pxd.api.control_token import forbidden, require_here
+from pxd.api.control_token import require_here
 from pxd.api.daemon import Daemon
-from pxd.api.errors import ApiError, json_response
+from pxd.api.errors import ApiError, forbidden, json_response
 from pxd.api.fields import decode_body
 from pxd.api.request_body import read_json_body
 from pxd.cluster.model_names import without_marks

@@ -12,8 +12,8 @@ import msgspec
 import trio
 from starlette.requests import Request
 
-from pxd.api.control_token import CONTROL_HEADER, forbidden, require_control, require_here
-from pxd.api.errors import ApiError
+from pxd.api.control_token import CONTROL_HEADER, require_control, require_here
+from pxd.api.errors import ApiError, forbidden
 
 PAGE_HEADER = "X-Pxd-Page"
 LINK_S = 300.0

@@ -11,8 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.cluster.messages import LAST_COUNT
-from pxd.wire import Count, Identifier
+from pxd.wire import LAST_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
 MAX_KEY_MODELS = 8

@@ -6,9 +6,10 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from pxd.cluster.messages import LAST_COUNT, MAX_MESSAGE, Claim, News, SignedRecord
+from pxd.cluster.messages import MAX_MESSAGE, Claim, News, SignedRecord
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.token_bucket import TokenBucket
+from pxd.wire import LAST_COUNT
 
 NEWS_BUDGET = MAX_MESSAGE - 512
 """Bytes of news in one message. The rest is for the message's other fields."""

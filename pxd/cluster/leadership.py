@@ -17,8 +17,8 @@ from collections.abc import Mapping
 import msgspec
 
 from pxd.cluster.member_list import Member
-from pxd.cluster.messages import LAST_COUNT
 from pxd.cluster.records import NodeRecord
+from pxd.wire import LAST_COUNT
 
 SETTLE_ALONE_S = 0.3
 """A node that expects no others takes its place in join order this long after its start."""

@@ -22,7 +22,6 @@ from pxd.cluster.anti_entropy import ENTRIES, compare, deltas, digests
 from pxd.cluster.dissemination import FLAT_MEMBERS, BroadcastQueue, OwnNews
 from pxd.cluster.member_list import EventKind, Member, MemberEvent, MemberTable, standing
 from pxd.cluster.messages import (
-    LAST_COUNT,
     Ack,
     Claim,
     Delta,
@@ -39,6 +38,7 @@ from pxd.cluster.probing import PROBE_TIMEOUT_S, Prober, sample
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import Signer, goodbye, seal
 from pxd.cluster.suspicion import Suspicion
+from pxd.wire import LAST_COUNT
 
 GOSSIP_EVERY_S = 0.1
 GOSSIP_FANOUT = 3

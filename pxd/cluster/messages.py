@@ -13,10 +13,7 @@ MAX_MESSAGE = 64 << 10
 """Most bytes of a message. Senders split larger ones, and receivers refuse them undecoded."""
 MAX_RECORD = 32 << 10
 """Most bytes of an encoded record."""
-LAST_COUNT = (1 << 48) - 1
-"""The greatest incarnation and version."""
 
-_COUNTS_AHEAD_S = 86400.0
 
 MemberState = Literal["alive", "suspect", "dead", "left"]
 ClaimState = Literal["suspect", "dead", "left"]
@@ -127,13 +124,3 @@ class Delta(msgspec.Struct, frozen=True, tag="delta", kw_only=True):
 
 
 GossipMessage = Ping | Ack | PingRequest | Nack | Digest | Delta
-
-
-def greatest_count(now: float) -> int:
-    """The greatest count that this node accepts from others at `now`, in seconds since the epoch.
-
-    It is the number of milliseconds from 1970 to one day from now. It limits counters that every
-    member may raise, such as key generations, so that a malicious member cannot use them up: a
-    change every millisecond remains possible. Clocks matter only if there is such a member.
-    """
-    return max(0, min(LAST_COUNT - 1, int((now + _COUNTS_AHEAD_S) * 1000)))

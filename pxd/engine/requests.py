@@ -1,15 +1,19 @@
 """Defines a request as the step scheduler sees it."""
 
 import math
+from collections.abc import Iterable
 from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
 import msgspec
+import numpy as np
 
 from pxd.engine.blocks import BlockHashes
-from pxd.engine.penalty_history import history_of
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.wire import Finish, History, Logprobs, Sampling
+
+MAX_VOCABULARY = 1 << 20
+"""No model has larger token ids. Gaps between smaller ids keep a `History` small."""
 
 
 class NewRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,3 +129,16 @@ class Sequence:
     def is_idle(self) -> bool:
         """Whether no step in flight has rows of it, and nothing is being copied into its blocks."""
         return not (self.awaiting or self.loading) and self.sent == self.done
+
+
+def history_of(sampling: Sampling, tokens: list[int], prompt: int) -> History | None:
+    """Pack `tokens` for the last stage; the first `prompt` of them are the prompt."""
+    if not sampling.has_penalties:
+        return None
+    seen = tokens[:prompt] if sampling.repetition_penalty != 1 else ()
+    return History(prompt=_gaps(set(seen)), answer=_gaps(tokens[prompt:]))
+
+
+def _gaps(tokens: Iterable[int]) -> tuple[int, ...]:
+    ascending = np.sort(np.fromiter(tokens, np.int64))
+    return tuple(np.diff(ascending[ascending < MAX_VOCABULARY], prepend=0).tolist())

@@ -13,12 +13,12 @@ need at least `min_p` times the greatest probability; the `top_k` likeliest stay
 the last place; then the fewest stay that have `top_p` of the remaining probability.
 """
 
+from itertools import accumulate
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.engine.penalty_history import TokenCounts
 from pxd.wire import LEAST_LOGPROB, MAX_VECTOR_BYTES, History, Logprobs, Pooling, Sampling
 
 Floats = NDArray[np.float64]
@@ -29,6 +29,34 @@ _MARGIN = 1e-9
 """Larger than the rounding error of a logarithm."""
 
 STUCK = "constraint"
+
+
+class TokenCounts:
+    """Distinct `tokens` of prompt and answer, and `counts` of each in the answer alone.
+
+    Ids beyond the vocabulary can never be drawn, so they are left out.
+    """
+
+    __slots__ = ("counts", "tokens")
+
+    def __init__(self, history: History, vocabulary: int) -> None:
+        prompt, answer = (
+            np.fromiter(accumulate(gaps), np.int64) for gaps in (history.prompt, history.answer)
+        )
+        tokens, places = np.unique(np.concatenate([prompt, answer]), return_inverse=True)
+        counts = np.bincount(places[prompt.size :], minlength=tokens.size)
+        known = tokens < vocabulary
+        self.tokens: Tokens = tokens[known]
+        self.counts: Tokens = counts[known]
+
+    def add(self, token: int) -> None:
+        """Count one more token of the answer."""
+        found = np.flatnonzero(self.tokens == token)
+        if found.size:
+            self.counts[found] += 1
+        else:
+            self.tokens = np.append(self.tokens, token)
+            self.counts = np.append(self.counts, 1)
 
 
 class Stuck(Exception):

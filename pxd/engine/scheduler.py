@@ -21,7 +21,6 @@ from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
 from pxd.engine.draft import Draft
 from pxd.engine.kv_tier_moves import Part, Tier
-from pxd.engine.penalty_history import needs_answer
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import Generated, NewRequest, Sequence
 from pxd.engine.waiting_queue import WaitingQueue
@@ -371,7 +370,7 @@ class Continuous:
             len(sequence.blocks) * BLOCK_TOKENS - known,
             room,
         )
-        if most <= 0 or needs_answer(sequence.request.sampling):
+        if most <= 0 or sequence.request.sampling.needs_answer:
             return []
         guesses: list[int] = []
         if self.guesses:

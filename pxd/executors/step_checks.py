@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from pxd.engine.penalty_history import needs_answer
 from pxd.executors.open_request import Request
 from pxd.executors.protocol import StepRejected
 from pxd.wire import MAX_DRAWS, Buffer, Limits, Row, Step
@@ -91,7 +90,7 @@ def check_guesses(step: Step, requests: Mapping[int, Request], *, trims: bool) -
         sampling = samplings.get(row.request)
         if known is not None and known.sampler is not None:
             sampling = known.sampler.sampling
-        if sampling is not None and needs_answer(sampling):
+        if sampling is not None and sampling.needs_answer:
             raise StepRejected(
                 "bad-step", "penalties and grammars cannot depend on guesses", (row.request,)
             )

@@ -17,10 +17,11 @@ from pxd.cluster.leadership import (
 )
 from pxd.cluster.member_list import Member, MemberEvent
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import MAX_MESSAGE, GossipMessage, greatest_count
+from pxd.cluster.messages import MAX_MESSAGE, GossipMessage
 from pxd.cluster.records import NodeRecord, RecordChanges
 from pxd.cluster.signing import Signer
 from pxd.p2p.network import Method, Network, NetworkError
+from pxd.wire import greatest_count
 
 log = logging.getLogger("pxd.p2p.gossip")
 

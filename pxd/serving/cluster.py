@@ -10,13 +10,13 @@ import trio
 
 from pxd import identity
 from pxd.cluster.member_list import Member
-from pxd.cluster.messages import greatest_count
 from pxd.cluster.model_choice import with_names
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice, NodeRecord, RecordChanges
 from pxd.identity import State, StateChanges
 from pxd.p2p.gossip import Gossip
 from pxd.settings import DEFAULT_MODEL, DataFiles
+from pxd.wire import greatest_count
 
 SAVE_AGAIN_S = 30.0
 

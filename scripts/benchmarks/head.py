@@ -20,8 +20,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.p2p.network import Method, Network
 from pxd.serving.metrics import Metrics
-from pxd.serving.pipeline.head import Submission
-from pxd.serving.pipeline.heads import HeadHost
+from pxd.serving.pipeline.head import HeadHost, Submission
 from pxd.serving.pipeline.stage import StageHost
 from pxd.settings import Settings
 from scripts.benchmarks.bench import Bench, say

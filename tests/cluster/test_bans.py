@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
-from pxd.cluster.messages import LAST_COUNT, greatest_count
+from pxd.wire import LAST_COUNT, greatest_count
 
 BANS = st.lists(
     st.builds(

@@ -15,9 +15,10 @@ from pxd.cluster.leadership import (
     TookOffice,
 )
 from pxd.cluster.member_list import Member
-from pxd.cluster.messages import LAST_COUNT, MemberState
+from pxd.cluster.messages import MemberState
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import NodeRecord
+from pxd.wire import LAST_COUNT
 
 
 class View:

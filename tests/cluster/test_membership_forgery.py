@@ -7,18 +7,11 @@ import pytest
 
 from pxd.cluster.member_list import DROP_AFTER_S
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import (
-    LAST_COUNT,
-    Claim,
-    Delta,
-    Digest,
-    DigestEntry,
-    News,
-    SignedRecord,
-)
+from pxd.cluster.messages import Claim, Delta, Digest, DigestEntry, News, SignedRecord
 from pxd.cluster.news_filter import IgnoredNews
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import seal
+from pxd.wire import LAST_COUNT
 from tests.cluster.single import (
     kinds,
     left,

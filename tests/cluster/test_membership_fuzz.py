@@ -5,7 +5,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.cluster.messages import (
-    LAST_COUNT,
     MAX_MESSAGE,
     Ack,
     Claim,
@@ -19,6 +18,7 @@ from pxd.cluster.messages import (
     PingRequest,
     SignedRecord,
 )
+from pxd.wire import LAST_COUNT
 from tests.cluster.single import left, member, record
 from tests.signers import signed
 

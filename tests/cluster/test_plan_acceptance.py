@@ -2,11 +2,12 @@ import msgspec
 import pytest
 
 from pxd.cluster.member_list import Member
-from pxd.cluster.messages import LAST_COUNT, MemberState
+from pxd.cluster.messages import MemberState
 from pxd.cluster.plan_acceptance import flaw, is_credible, later_source, may_push
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.planning.result import Basis
+from pxd.wire import LAST_COUNT
 from tests.planning.clusters import inputs_of, model_of
 
 

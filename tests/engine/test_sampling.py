@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.engine.penalty_history import history_of
+from pxd.engine.requests import history_of
 from pxd.engine.sampling import Sampler, logprobs, uniform
 from pxd.wire import LEAST_LOGPROB, Sampling
 

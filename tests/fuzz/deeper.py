@@ -24,7 +24,7 @@ from pxd.cli.http_client import Client, StreamFailed, Unreachable
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_of
 from pxd.cluster.bans import BanTable
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Claim, Delta, GossipMessage, News, greatest_count
+from pxd.cluster.messages import Claim, Delta, GossipMessage, News
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
@@ -43,7 +43,7 @@ from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.keys_and_bans import DoorState, read_bans
 from pxd.serving.requests.generation import Message
 from pxd.serving.status.types import ClusterStatus
-from pxd.wire import DECODE_ERRORS
+from pxd.wire import DECODE_ERRORS, greatest_count
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
 from tests.models.test_thinking import THINKING_TEMPLATE, tokenizer_with

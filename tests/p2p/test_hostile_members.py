@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from pxd import wire
-from pxd.cluster.messages import LAST_COUNT, Claim, Delta, News, SignedRecord
+from pxd.cluster.messages import Claim, Delta, News, SignedRecord
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import ModelChoice, NodeRecord
 from pxd.cluster.signing import goodbye, seal
@@ -18,6 +18,7 @@ from pxd.p2p.gossip import GOSSIP, Gossip
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
+from pxd.wire import LAST_COUNT
 from tests.p2p.data_channel.test_channels import Collector, step
 from tests.p2p.nodes import ECHO, Nodes, Text, eventually
 

@@ -19,14 +19,13 @@ import trio
 from pxd import identity
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
-from pxd.cluster.messages import LAST_COUNT
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.types import Kick, NodeRef, Rotation, Told, resolve
 from pxd.settings import DataFiles
-from pxd.wire import DECODE_ERRORS, Count
+from pxd.wire import DECODE_ERRORS, LAST_COUNT, Count
 
 log = logging.getLogger("pxd.serving.door")
 

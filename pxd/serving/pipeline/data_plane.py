@@ -7,7 +7,7 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.heads import HeadHost
+from pxd.serving.pipeline.head import HeadHost
 from pxd.serving.pipeline.stage import OpenExecutor, StageHost
 from pxd.serving.requests.choose_pipeline import pressure_tier
 from pxd.serving.requests.ingress import ChatIngress

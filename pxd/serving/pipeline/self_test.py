@@ -20,7 +20,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.data_plane import DataPlane
 from pxd.serving.pipeline.head import Submission
-from pxd.serving.requests.submissions import Attempt
+from pxd.serving.requests.dispatch import Attempt
 from pxd.wire import Sampling
 
 log = logging.getLogger("pxd.serving.selftest")

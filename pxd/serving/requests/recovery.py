@@ -23,7 +23,15 @@ from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.head import ONE_AT_A_TIME, Submission
 from pxd.serving.plan.readiness import readiness
 from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, Wish
-from pxd.serving.requests.dispatch import Dispatch, find_model
+from pxd.serving.requests.dispatch import (
+    SILENCE,
+    TOO_SLOW,
+    Attempt,
+    Dispatch,
+    Lives,
+    find_model,
+    size_of,
+)
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
     Delta,
@@ -37,7 +45,6 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
 )
 from pxd.serving.requests.output_text import AnswerText, named
-from pxd.serving.requests.submissions import SILENCE, TOO_SLOW, Attempt, Lives, size_of
 from pxd.wire import MAX_TIMEOUT_S, Finish, Logprobs, Output, Sampling
 
 log = logging.getLogger("pxd.serving.ingress")

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.penalty_history import history_of
+from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import Engine, LoadSpec, Scored, StepRejected
 from pxd.wire import MAX_DRAWS, MAX_GUESSES, Opening, Row, Sampling, Step, Tensor

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.penalty_history import history_of
+from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, Scored, StepRejected
 from pxd.models.describe import describe_checkpoint

@@ -12,7 +12,6 @@ from trio.testing import MockClock
 from pxd import identity
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
-from pxd.cluster.messages import greatest_count
 from pxd.cluster.records import NodeRecord
 from pxd.identity import IdentityError, Keyring
 from pxd.p2p.network import CallFailed
@@ -29,6 +28,7 @@ from pxd.serving.operations.keys_and_bans import (
 )
 from pxd.serving.operations.types import NodeRef
 from pxd.settings import DataFiles
+from pxd.wire import greatest_count
 from tests.memory_network import MemoryHub
 from tests.serving.views import view
 

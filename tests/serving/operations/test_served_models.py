@@ -8,7 +8,6 @@ import trio
 import trio.testing
 
 from pxd import identity
-from pxd.cluster.messages import LAST_COUNT, greatest_count
 from pxd.cluster.model_choice import OFF, ChoiceError, draft, stop, use
 from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
@@ -21,6 +20,7 @@ from pxd.serving.operations.served_models import (
     to_state,
     with_given_names,
 )
+from pxd.wire import LAST_COUNT, greatest_count
 from tests.models.files import write_random
 from tests.serving.views import Described, Remembered, view
 

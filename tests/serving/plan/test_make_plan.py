@@ -4,7 +4,6 @@ import msgspec
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.messages import LAST_COUNT
 from pxd.cluster.plans import Epoch, PipelinePlan, Plan
 from pxd.cluster.records import PeerLink, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelDescription
@@ -12,6 +11,7 @@ from pxd.models.errors import ModelError
 from pxd.planning.model import NodeOffer
 from pxd.serving.plan.sync import PUSH, PlanSync
 from pxd.serving.plan.verify import audit, mismatch
+from pxd.wire import LAST_COUNT
 from tests.memory_network import MemoryHub
 from tests.serving.harness import ServingCluster
 from tests.serving.plan.leader import GIB, Leader, Models, description

@@ -9,8 +9,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.engine.scheduler import ContinuousConfig
 from pxd.executors.protocol import ExecutorError
 from pxd.serving.pipeline import head, outbox
-from pxd.serving.pipeline.head import Submission
-from pxd.serving.pipeline.heads import SUBMIT
+from pxd.serving.pipeline.head import SUBMIT, Submission
 from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady, RequestError
 from pxd.serving.requests.recovery import HOPELESS_S, PATIENCE_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Sampling, Step
