@@ -580,6 +580,12 @@ class Scheduler:
         """When `expire` will next have something to do; infinity if never."""
         return self._deadlines[0][0] if self._deadlines else math.inf
 
+    @property
+    def only_prefills(self) -> bool:
+        """Whether requests run, and all of them are still in their prompts."""
+        running = self._running.values()
+        return bool(running) and all(sequence.prefill_left > 0 for sequence in running)
+
     def next_step(self) -> PlannedStep | None:
         """Return the next step to send; None if there is nothing to do or enough is in flight.
 

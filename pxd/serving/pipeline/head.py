@@ -224,6 +224,9 @@ class Head:
             policy.draft = self._drafter.at_pace(self._timings.lone)
         pace = PACE_S / len(self.pipeline.stages)
         policy.budget = self._timings.work_within(pace) or FIRST_PREFILL
+        # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
+        steps = policy.config.max_in_flight
+        policy.max_in_flight = steps + 1 if steps > 1 and self._scheduler.only_prefills else steps
         step = self._scheduler.next_step()
         if step is None:
             return None

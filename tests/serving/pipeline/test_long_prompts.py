@@ -14,6 +14,8 @@ POSITION_S = 0.002
 """What a position takes a stage, if it attends to little."""
 CONTEXT = 1500
 """Behind so many others, a position takes twice as long."""
+LONG_S = POSITION_S * len(LONG) * (1 + len(LONG) / 2 / CONTEXT)
+"""What the long prompt takes a stage."""
 
 
 class Attending(ArithmeticExecutor):
@@ -57,9 +59,18 @@ async def test_a_newcomer_hardly_waits_behind_a_long_prompt(stages: int, clock: 
         assert len(waits) > 3
         assert max(waits) < 2.0
         # The stages were busy nearly all the time.
-        alone = POSITION_S * len(LONG) * (1 + len(LONG) / 2 / CONTEXT)
         newcomers = POSITION_S * len(short) * len(waits)
-        assert ended[0] - began < 1.1 * (alone + newcomers)
+        assert ended[0] - began < 1.1 * (LONG_S + newcomers)
+
+
+async def test_stages_do_not_idle_while_pieces_of_a_prompt_travel(clock: MockClock) -> None:
+    async with slow_cluster().running() as cluster:
+        await cluster.ready(cluster.publish("a", "b"))
+        for node in cluster.nodes.values():
+            node.delay = 0.08
+        began = trio.current_time()
+        assert (await ask(cluster.nodes["a"], LONG, 1))[0] == expected(LONG, 1, 2)
+        assert trio.current_time() - began < 1.1 * LONG_S
 
 
 async def test_a_node_that_dies_during_a_long_prompt_costs_a_pause(clock: MockClock) -> None:
