@@ -16,6 +16,7 @@ import typer
 from platformdirs import user_cache_path
 
 from scripts.benchmarks import (
+    agents,
     draft,
     head,
     hop,
@@ -59,10 +60,13 @@ Examples
   scripts/bench --json bench.json  every sample besides, for programs
 
   scripts/bench plan               what planning takes for up to 1,000 nodes
+
+  scripts/bench agents DIR FILE    a recorded session of an agent, with the model in DIR
 """
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 app.command()(planning.plan)
+app.command()(agents.agents)
 
 
 def _letters(only: str) -> list[str]:

@@ -6,10 +6,12 @@ An agent sends all that was said so far at every turn, and a little more.
 import os
 import sys
 import time
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from scripts.benchmarks import models
-from scripts.benchmarks.bench import Bench, say
+from scripts.benchmarks.bench import Bench, Load, measure, say
 from scripts.benchmarks.nodes import Cluster, cluster
 
 MODEL = "100m"
@@ -34,19 +36,22 @@ def run(bench: Bench) -> None:
 
 def _nodes(bench: Bench, directory: Path, layers: int) -> None:
     lengths, counts = (LENGTHS[:1], NODES[:2]) if bench.quick else (LENGTHS, NODES)
-    cores, seconds = os.cpu_count() or 1, dict[tuple[int, int], float]()
-    for count in counts:
-        say(f"    {MODEL}: prompts of {lengths} tokens on {count} nodes, each on one core")
-        place = bench.place("long")
-        with cluster(place, directory, layers, count, options=TORCH, cores=cores) as nodes:
+    start = partial(cluster, options=TORCH, cores=os.cpu_count() or 1)
+    with ExitStack() as stack:
+        clusters = [
+            stack.enter_context(start(bench.place("long"), directory, layers, count))
+            for count in counts
+        ]
+        for nodes in clusters:
             _warm_up(nodes)
-            for length in lengths:
-                seconds[count, length] = _ttft_s(nodes, length, f"long {length}")
-    for length in lengths:
-        for count in counts[1:]:
-            what = f"{MODEL}, {length:,} tokens, {count} nodes vs 1: first token"
-            ours, theirs = seconds[count, length], seconds[1, length]
-            bench.compare(f"long.{length}.{count}", what, "s", [ours], [theirs])
+        for length in lengths:
+            say(f"    {MODEL}: a prompt of {length} tokens on {counts} nodes, each on one core")
+            key, load = f"long.{length}", Load(length, ANSWER)
+            found = measure(key, 3 if length == AGENT else 1, 1, load, *clusters)
+            one, *several = ([result.ttft_s for result in results] for results in found)
+            for count, ours in zip(counts[1:], several, strict=True):
+                what = f"{MODEL}, {length:,} tokens, {count} nodes vs 1: first token"
+                bench.compare(f"{key}.{count}", what, "s", ours, one)
 
 
 def _agent(bench: Bench, directory: Path, layers: int) -> None:
