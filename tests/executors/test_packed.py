@@ -41,13 +41,15 @@ class InMemory:
 @pytest.mark.parametrize(
     ("bits", "group"), [(2, 32), (3, 64), (4, 32), (4, 128), (5, 64), (6, 32), (8, 64)]
 )
-@pytest.mark.parametrize("raised", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "raised", "symmetric"])
 def test_products_and_rows_are_those_of_the_stored_weights(
-    bits: int, group: int, raised: bool
+    bits: int, group: int, kind: str
 ) -> None:
-    """With `raised`, all numbers of a group have the same sign, so that no zero point fits."""
-    numbers = mx.random.normal((100, 256), key=mx.random.key(bits)) + 10 * raised
+    """If raised, all numbers of a group have the same sign, so that no zero point fits."""
+    numbers = mx.random.normal((100, 256), key=mx.random.key(bits)) + 10 * (kind == "raised")
     parts = mx.quantize(numbers, group_size=group, bits=bits)
+    if kind == "symmetric":
+        parts = [*parts[:2], -parts[1] * (1 << bits - 1)]
     exact = torch.from_numpy(np.array(mx.dequantize(*parts, group, bits)))
     names = ("weight", "scales", "biases")
     stored = {f"0.{name}": InMemory(part) for name, part in zip(names, parts, strict=True)}
@@ -122,7 +124,7 @@ def test_a_file_that_somebody_writes_into_is_noticed(tmp_path: Path) -> None:
 
 def test_a_file_that_is_replaced_meanwhile_counts_as_it_was(tmp_path: Path) -> None:
     path = make_tiny_model("gemma3_text", tmp_path / "four", dtype="bfloat16", quantize="4")
-    wanted = Pipeline.load(path, LAYERS, kinds=["torch"]).prefill(1, [1, 2, 3])
+    wanted = Pipeline.load(path, LAYERS, kinds=["torch"]).generate([1, 2, 3], 4)
 
     def replace(_: float) -> None:
         (path / "other").touch()
@@ -130,4 +132,4 @@ def test_a_file_that_is_replaced_meanwhile_counts_as_it_was(tmp_path: Path) -> N
 
     engine = new_engine("torch")
     engine.load(LoadSpec(path=str(path), start=0, end=LAYERS, kv_bytes=1 << 30), replace)
-    assert Pipeline([engine]).prefill(1, [1, 2, 3]) == wanted
+    assert Pipeline([engine]).generate([1, 2, 3], 4) == wanted

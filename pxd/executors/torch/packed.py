@@ -130,12 +130,14 @@ class OnCpu(PackedWeight):
             packed = torch.cat([packed, _pack(codes, self._bits)], dim=1)
             scales = torch.cat([scales, scale.expand(-1, more)], dim=1)
             zeros = F.pad(zeros, (0, more), value=1 << self._bits - 1)
+        # Without zero points, ONNX Runtime assumes the middle and takes a third less time.
+        symmetric = bool((zeros == 1 << self._bits - 1).all())
         return graph.add(
             "MatMulNBits",
             inputs,
             graph.constant(packed.view(rows, scales.shape[1], -1)),
             graph.constant(scales),
-            graph.constant(_pack(zeros, self._bits)),
+            "" if symmetric else graph.constant(_pack(zeros, self._bits)),
             *(() if bias is None else ("", graph.constant(bias.float()))),
             K=columns, N=rows, bits=self._bits, block_size=self.group, accuracy_level=INTEGERS,
         )  # fmt: skip
