@@ -1,12 +1,15 @@
 """Keeps libraries from importing what pxd does not use, which would slow down every start."""
 
+import gc
 import os
 import sys
 import tempfile
 from contextlib import suppress
+from importlib import import_module
 from importlib.metadata import version
 from importlib.util import cache_from_source, find_spec, module_from_spec
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import msgspec
@@ -22,6 +25,15 @@ def without_torch() -> None:
     rest of a start, and 200 MB.
     """
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
+
+
+def import_quickly(name: str) -> ModuleType:
+    """Import a module with the garbage collector paused, which saves a tenth of the time."""
+    gc.disable()
+    try:
+        return import_module(name)
+    finally:
+        gc.enable()
 
 
 def postpone(package: str, **names: object) -> None:

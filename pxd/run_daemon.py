@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 import trio
@@ -12,6 +11,7 @@ from pxd.cluster.records import Device
 from pxd.executors import open_executor, scratch
 from pxd.executors.executor_choice import spread, stored_device
 from pxd.executors.ready_executors import ReadyExecutors
+from pxd.lean_imports import import_quickly
 from pxd.settings import Settings, StartupError
 from pxd.signals import stop_on_signal
 
@@ -57,7 +57,7 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> None
                 known = stored_device(settings)
                 early = _prepare(known, settings, nursery) if known else None
                 # This takes a second, in which the executor's process imports its own libraries.
-                await trio.to_thread.run_sync(import_module, "pxd.node")
+                await trio.to_thread.run_sync(import_quickly, "pxd.node")
                 from pxd import node as daemon
                 from pxd import startup
 

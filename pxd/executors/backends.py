@@ -1,7 +1,6 @@
 """Lists the kinds of executor, and imports the chosen one inside its worker process."""
 
 from collections.abc import Callable
-from importlib import import_module
 from pathlib import Path
 from typing import Any, cast
 
@@ -11,6 +10,7 @@ from pxd.cluster.records import Device
 from pxd.executors.kv_tier_storage import Report
 from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, ModelDescription, Progress
 from pxd.executors.sglang.required_release import check_version
+from pxd.lean_imports import import_quickly
 
 
 class Kind(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,8 +89,8 @@ class Backend:
         module, _, name = part.partition(":")
         try:
             if self._kind == "torch":
-                import_module("pxd.executors.torch.without_compiler").without_compiler()
-            return getattr(import_module(f"pxd.executors.{self._kind}.{module}"), name)
+                import_quickly("pxd.executors.torch.without_compiler").without_compiler()
+            return getattr(import_quickly(f"pxd.executors.{self._kind}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
             raise ExecutorError(
                 f"the {self._kind} executor cannot be used here: {error}"

@@ -3,6 +3,7 @@
 One architecture of each kind; `scripts/architectures` goes through all of them.
 """
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +23,8 @@ CHECKS = [
     "qwen3 --quantize 4 --dtype bfloat16 --shards 2",
     "qwen3_moe --quantize mxfp4",
 ]
+COMPILED = {"gemma3", "gpt_oss", "qwen3"}
+"""The others run as on a machine without g++: MLX takes seconds for each kernel that it builds."""
 
 
 def run(check: str, directory: Path) -> "subprocess.CompletedProcess[str]":
@@ -30,6 +33,7 @@ def run(check: str, directory: Path) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(
         [*command, architecture, str(directory), *options],
         cwd=ROOT,
+        env=None if architecture in COMPILED else os.environ | {"PATH": os.devnull},
         capture_output=True,
         text=True,
         timeout=600,
