@@ -4,15 +4,17 @@ It multiplies by quantised weights as they are, several times as fast as PyTorch
 operation in a tenth of PyTorch's time.
 """
 
+import os
 from collections.abc import Sequence
 from functools import cache
 
-import onnxruntime
 import torch
 
 from pxd.lean_imports import postpone
 
 postpone("onnx")  # whose other modules take a second to import
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # else it reports to Microsoft
+import onnxruntime  # noqa: E402
 from onnx.onnx_ml_pb2 import (  # noqa: E402
     AttributeProto,
     GraphProto,
@@ -25,6 +27,9 @@ from onnx.onnx_ml_pb2 import (  # noqa: E402
 
 THREADS = torch.get_num_threads()
 """How many threads may compute, before `threads` adapts PyTorch's own number."""
+MOST_OWN_THREADS = 8
+"""Only a program's own threads can be told to rest when it ends. Shared ones spin on, and take the
+cores from attention and from other nodes. With more cores, own threads would number thousands."""
 KINDS = {
     torch.float32: TensorProto.FLOAT,
     torch.int64: TensorProto.INT64,
@@ -83,7 +88,6 @@ class Program:
         inputs: Sequence[str],
         results: Sequence[str],
     ) -> None:
-        _share_threads()
         self._inputs = inputs
         made = ModelProto(
             ir_version=9,
@@ -100,7 +104,12 @@ class Program:
             ),
         )
         options = onnxruntime.SessionOptions()
-        options.use_per_session_threads = False
+        if THREADS <= MOST_OWN_THREADS:
+            options.intra_op_num_threads = THREADS
+            options.add_session_config_entry("session.force_spinning_stop", "1")
+        else:
+            _share_threads()
+            options.use_per_session_threads = False
         options.log_severity_level = 3
         # Each session would keep as much memory as its largest step took.
         options.enable_cpu_mem_arena = False
