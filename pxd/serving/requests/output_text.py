@@ -56,6 +56,8 @@ class AnswerText:
             certain, stopped = self._pass_on(self._detokenizer.add([token]))
             text += certain
             if stopped:
+                # Guesses that came with the stop string are not part of the answer.
+                tokens = tokens[: place + 1]
                 break
         if finish is not None and not stopped:
             certain, stopped = self._pass_on(self._detokenizer.finish())

@@ -101,6 +101,12 @@ def test_pieces_and_log_probabilities_are_those_of_the_text_that_counts(
         assert sum(len(entry.token.piece) for entry in delta.logprobs) <= sent
 
 
+def test_tokens_behind_a_stop_string_are_not_counted() -> None:
+    tokens = [NAMES[bytes([byte])] for byte in b"abaaa"]
+    delta = AnswerText(VOCABULARY, ["b"], ()).add(tokens, (), None)
+    assert (delta.text, delta.tokens) == ("a", 2)
+
+
 def test_calls_come_apart_from_the_text() -> None:
     text = 'So.\n<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>'
     tokens = [NAMES[bytes([byte])] for byte in text.encode()]
