@@ -65,7 +65,7 @@ def _used_by(client: Client, code: str) -> str:
             if now.state == "expired":
                 fail("nobody came, and the code has expired; `pxd invite` makes a new one")
             tried = f"; {plural(len(now.wrong), 'wrong one')} came from {wrong}" if wrong else ""
-            left = f"{now.seconds // 60:.0f}:{now.seconds % 60:02.0f}"
+            left = f"{now.seconds // 60:.0f}:{int(now.seconds) % 60:02}"
             show(f"the code works once, for {left} more{tried}")
             time.sleep(progress.EVERY_S)
 
