@@ -196,6 +196,9 @@ def use(
     pace = progress.Pace()
     served = partial(_until_served, name=result.model, pace=pace)
     status = progress.wait(client, served, quiet=as_json)
+    if only and result.outgoing:
+        # Until they end, they answer the requests that name no model.
+        progress.wait(client, partial(_until_ended, names=result.outgoing), quiet=as_json)
     if not as_json:
         doubt = "".join(clean(each.doubt) for each in status.models if each.name == result.model)
         tell(f"{clean(result.model)} is served" + (f", but {doubt}." if doubt else "."))
@@ -317,6 +320,11 @@ def _chosen(result: Chosen) -> str:
     names = ", ".join(map(clean, result.names)) or "no model"
     ending = ", ".join(map(clean, result.outgoing))
     return f"The cluster will serve {names}" + (f", and {ending} until then." if ending else ".")
+
+
+def _until_ended(status: ClusterStatus, names: list[str]) -> str:
+    left = [each.name for each in status.models if each.name in names and each.state == "serving"]
+    return f"stopping {clean(left[0])}" if left else ""
 
 
 def _until_served(status: ClusterStatus, name: str, pace: progress.Pace) -> str:

@@ -219,6 +219,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         with Load(daemons, either) as load:
             load.wait_more(4)
             assert control(ben, "models", "use", "--only", tiny)["outgoing"] == ["demo"]
+            assert served("tiny")(ben.status())
             for daemon in daemons:
                 daemon.wait_status(
                     lambda status: [m["name"] for m in status["models"]] == ["tiny"],
