@@ -51,7 +51,7 @@ PACKAGES = ("pxd", "mlx", "mlx-lm")
 EXAMPLES = """
 Examples
 
-  scripts/bench                    everything, in half an hour on 2 cores
+  scripts/bench                    everything, in about an hour on 2 cores
 
   scripts/bench --quick            fewer and smaller measurements, in a few minutes
 
@@ -95,13 +95,13 @@ def main(
     prefix cache; (e) slow links; (f) the head; (g) memory; (h) a draft; (i) one node and llama.cpp,
     which needs Node.js; (j) long prompts.
     """
+    # Whoever ends it, however: all that it has started goes with it.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if context.invoked_subcommand is None:
         raise typer.Exit(_bench(_letters(only), Bench(Path(), models, quick, gguf), json))
 
 
 def _bench(letters: list[str], bench: Bench, json: Path | None) -> int:
-    # Whoever ends it, however: all that it has started goes with it.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="pxd-bench-") as root:
         bench.root = Path(root)
         seconds = {letter: _section(bench, letter) for letter in letters}

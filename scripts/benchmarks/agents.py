@@ -40,7 +40,7 @@ def agents(
     recordings = {file: msgspec.json.decode(file.read_bytes(), type=Recording) for file in files}
     with (
         tempfile.TemporaryDirectory(prefix="pxd-bench-") as root,
-        cluster(Path(root), model.resolve(), 1, 1) as served,
+        cluster(Path(root), model.resolve(), 1, 1, options=["--executor", "auto"]) as served,
         httpx.Client(base_url=served.nodes[0].url(), timeout=TIMEOUT_S) as client,
     ):
         for file, recording in recordings.items():
