@@ -1,5 +1,6 @@
 """A member in a process of its own, for tests that kill it. Arguments: a directory, addresses."""
 
+import logging
 import sys
 from pathlib import Path
 
@@ -29,4 +30,5 @@ async def main(directory: str, *join: str) -> None:
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO)  # pytest shows it if the test fails
     trio.run(main, *sys.argv[1:])

@@ -20,7 +20,10 @@ async def start_peer(nursery: trio.Nursery, directory: Path, *join: str) -> trio
     command = [sys.executable, "-m", "tests.p2p.peer_process", str(directory), *join]
 
     async def run(*, task_status: trio.TaskStatus) -> None:
-        await trio.run_process(command, check=False, task_status=task_status)
+        # A stopped process gets SIGHUP when the shell that started its group ends.
+        await trio.run_process(
+            command, check=False, start_new_session=True, task_status=task_status
+        )
 
     process: trio.Process = await nursery.start(run)
     return process
