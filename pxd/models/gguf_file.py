@@ -3,7 +3,8 @@
 
 Quantised weights become MLX's affine ones, which all executors read. Most of llama.cpp's formats
 have groups of 32 weights with a scale and a bias, too, so they keep their numbers and bits. Those
-with smaller groups or tables are quantised anew with 8 bits. Plain weights become bfloat16.
+with smaller groups or tables are quantised anew with 8 bits. Scales stay in float16. Plain weights
+become bfloat16, which models then compute in: some overflow in float16.
 
 Only architectures are converted of which every setting and every tensor is understood; anything
 else in a file is an error.
@@ -309,8 +310,8 @@ class _Planned(NamedTuple):
         groups = (*rows, size // GROUP)
         return [
             (self.name, "U32", (*rows, size * self.bits // 32)),
-            (f"{self.module}.scales", "BF16", groups),
-            (f"{self.module}.biases", "BF16", groups),
+            (f"{self.module}.scales", "F16", groups),
+            (f"{self.module}.biases", "F16", groups),
         ]
 
 
@@ -372,17 +373,14 @@ def bfloat16(numbers: np.ndarray) -> np.ndarray:
     return ((words + 0x7FFF + (words >> 16 & 1)) >> 16).astype(np.uint16)
 
 
-def _rounded(numbers: np.ndarray) -> np.ndarray:
-    return (bfloat16(numbers).astype(np.uint32) << 16).view(np.float32)
-
-
 def _quantized(piece: np.ndarray, numbers: np.ndarray, kind: Type, bits: int) -> list[np.ndarray]:
     """Return the packed weights, the scales and the biases of some rows."""
     groups = numbers.reshape(-1, GROUP)
     if kind in _EXACT or kind == Type.Q8_0:
         scales, biases = _grid(piece, kind)
     else:
-        scales = _rounded(np.abs(groups).max(-1) / 127)
+        # The bias must be an exact multiple of the stored scale, or zero would not stay zero.
+        scales = (np.abs(groups).max(-1) / 127).astype(np.float16).astype(np.float32)
         biases = -128 * scales
     steps = np.where(scales == 0, 1, scales)
     codes = np.rint((groups - biases[:, None]) / steps[:, None]).clip(0, (1 << bits) - 1)
@@ -390,7 +388,7 @@ def _quantized(piece: np.ndarray, numbers: np.ndarray, kind: Type, bits: int) ->
     if bits != 8:
         each = np.unpackbits(stored[..., None], axis=-1, count=bits, bitorder="little")
         stored = np.packbits(each.reshape(len(numbers), -1), axis=-1, bitorder="little")
-    return [stored, bfloat16(scales), bfloat16(biases)]
+    return [stored, scales.astype(np.float16), biases.astype(np.float16)]
 
 
 def _grid(piece: np.ndarray, kind: Type) -> tuple[np.ndarray, np.ndarray]:
@@ -404,9 +402,7 @@ def _grid(piece: np.ndarray, kind: Type) -> tuple[np.ndarray, np.ndarray]:
     halves = piece.reshape(-1, sizes[kind])[:, :4].copy().view(np.float16).astype(np.float32)
     if kind in (Type.Q4_1, Type.Q5_1):
         return halves[:, 0], halves[:, 1]
-    # The bias must be an exact multiple of the rounded scale, or zero would become another number.
-    scales = _rounded(halves[:, 0])
-    return scales, -scales * {Type.Q4_0: 8, Type.Q5_0: 16, Type.Q8_0: 128}[kind]
+    return halves[:, 0], -halves[:, 0] * {Type.Q4_0: 8, Type.Q5_0: 16, Type.Q8_0: 128}[kind]
 
 
 def _endings(values: dict[str, Any]) -> list[int]:

@@ -6,14 +6,31 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from pxd.engine.blocks import blocks_for
 from pxd.executors.torch.attention import NAME, Passing, kept_by
 from pxd.executors.torch.fused import Attention, fuse
+from pxd.executors.torch.kv import KvPool, Rows
+from pxd.executors.torch.packed import OnCpu
+from pxd.executors.torch.packed_layer import SHORT, PackedLayer
+from pxd.executors.torch.weights.unread_tensors import Grouped
 
+CPU = torch.device("cpu")
 WINDOWS = {"use_sliding_window": True, "max_window_layers": 1, "sliding_window": 4}
 SMALL = {
     "vocab_size": 50, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2,
     "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 16,
 }  # fmt: skip
+
+
+def pack(layer: torch.nn.Linear, bits: int) -> None:
+    """Give a layer random quantised weights."""
+    codes = torch.randint(16, layer.weight.shape)
+    scales = 0.04 * torch.rand(len(codes), codes.shape[1] // 32)
+    stored = Grouped(
+        (), [*codes.shape], torch.float32, torch.clone,
+        bits=bits, group=32, divide=lambda: (codes, scales, -7.5 * scales),
+    )  # fmt: skip
+    OnCpu(stored, torch.float32, CPU).put_into(layer)
 
 
 @pytest.mark.parametrize(
@@ -25,22 +42,31 @@ SMALL = {
         ("qwen3", WINDOWS),
     ],
 )
-def test_results_are_those_of_the_models_own_layers(kind: str, more: dict[str, Any]) -> None:
+@pytest.mark.parametrize("packed", [False, True])
+def test_results_are_those_of_the_models_own_layers(
+    kind: str, more: dict[str, Any], packed: bool
+) -> None:
     torch.manual_seed(0)
     config = AutoConfig.for_model(kind, **SMALL, **more)
     model = AutoModelForCausalLM.from_config(config, attn_implementation=NAME, dtype=torch.float32)
     model.eval().requires_grad_(False)
     for parameter in model.parameters():
         parameter.add_(0.3 * torch.randn_like(parameter))
+    for name, layer in model.model.layers.named_modules():
+        if packed and isinstance(layer, torch.nn.Linear):
+            pack(layer, 8 if name == "1.self_attn.v_proj" else 4)
 
-    def logits() -> torch.Tensor:
-        keeper = Passing()
+    def logits(keeper: Any, begin: int, end: int) -> torch.Tensor:
+        places = torch.arange(begin, end)[None]
         with torch.inference_mode(), kept_by(keeper):
-            tokens = torch.arange(12)[None]
-            found: torch.Tensor = model(tokens, past_key_values=keeper, use_cache=True).logits
-        return found
+            return model(places % 50, position_ids=places, past_key_values=keeper).logits[0]
 
-    wanted = logits()
+    # Packed layers attend in one way in the second of these chunks, and in another in the rest.
+    chunks, blocks = [(0, 12), (12, SHORT + 1), (SHORT + 1, SHORT + 2)], blocks_for(SHORT + 2)
+    wanted = logits(passing := Passing(), 0, SHORT + 2)
     fuse(model)
-    assert sum(isinstance(module, Attention) for module in model.modules()) == 2
-    torch.testing.assert_close(logits(), wanted, rtol=1e-3, atol=1e-3)
+    for layer in model.model.layers:
+        assert isinstance(layer.forward if packed else layer.self_attn, PackedLayer | Attention)
+    pool = KvPool(passing.shapes, blocks, torch.float16 if packed else torch.float32, CPU)
+    found = [logits(Rows(pool, [(a, b - a, range(blocks))]), a, b) for a, b in chunks]
+    torch.testing.assert_close(torch.cat(found), wanted, rtol=1e-3, atol=0.02 if packed else 1e-3)

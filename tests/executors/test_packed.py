@@ -1,4 +1,4 @@
-"""Quantised weights that stay small: the numbers of MLX's, by either way to multiply."""
+"""Quantised weights that stay small: the numbers of MLX's."""
 
 import os
 from pathlib import Path
@@ -41,15 +41,9 @@ class InMemory:
 @pytest.mark.parametrize(
     ("bits", "group"), [(2, 32), (3, 64), (4, 32), (4, 128), (5, 64), (6, 32), (8, 64)]
 )
-@pytest.mark.parametrize("kind", ["plain", "raised", "symmetric"])
-def test_products_and_rows_are_those_of_the_stored_weights(
-    bits: int, group: int, kind: str
-) -> None:
-    """If raised, all numbers of a group have the same sign, so that no zero point fits."""
-    numbers = mx.random.normal((100, 256), key=mx.random.key(bits)) + 10 * (kind == "raised")
+def test_products_and_rows_are_those_of_the_stored_weights(bits: int, group: int) -> None:
+    numbers = mx.random.normal((100, 256), key=mx.random.key(bits))
     parts = mx.quantize(numbers, group_size=group, bits=bits)
-    if kind == "symmetric":
-        parts = [*parts[:2], -parts[1] * (1 << bits - 1)]
     exact = torch.from_numpy(np.array(mx.dequantize(*parts, group, bits)))
     names = ("weight", "scales", "biases")
     stored = {f"0.{name}": InMemory(part) for name, part in zip(names, parts, strict=True)}
@@ -82,8 +76,9 @@ def test_an_embedding_whose_scales_need_all_rows_is_spread_out() -> None:
         assert [*packable(nn.Sequential(module), tensors, torch.bfloat16, CPU)] == kept
 
 
-def test_weights_too_large_for_one_program_are_spread_out() -> None:
+def test_weights_too_large_for_the_kernel_of_gpus_are_spread_out(monkeypatch) -> None:
     """Those of embeddings stay in their file, unless they are tied."""
+    monkeypatch.setattr("pxd.executors.torch.packed.packs", lambda _: True)
     with torch.device("meta"):
         model = nn.ModuleList([nn.Linear(1 << 16, 1 << 15), nn.Embedding(1 << 15, 1 << 16)])
 
@@ -93,7 +88,7 @@ def test_weights_too_large_for_one_program_are_spread_out() -> None:
             bits=bits, group=64, divide=torch.split,
         )  # fmt: skip
         tensors = {"0.weight": weight, "1.weight": weight}
-        return [*packable(model, tensors, torch.bfloat16, CPU, tied)]
+        return [*packable(model, tensors, torch.bfloat16, torch.device("cuda"), tied)]
 
     assert kept(4, "1.weight") == ["0.weight", "1.weight"]
     assert kept(8) == ["1.weight"]

@@ -1,16 +1,22 @@
 """How many threads compute on a busy machine."""
 
+import itertools
+import os
+import subprocess
+import sys
+import time
+
 import pytest
 
-from pxd.executors.torch.threads import MOST_SWITCHES, WINDOW_S, ThreadCount
+from pxd.executors.torch.threads import MOST_WAITING, ThreadCount, waited_for_cores
 
-BUSY, CALM = 2 * MOST_SWITCHES * WINDOW_S, 0
+BUSY, CALM = 2 * MOST_WAITING, MOST_WAITING / 2
 
 
 def counts(most: int, *windows: float) -> list[int]:
     count, found = ThreadCount(most), []
-    for switches in windows:
-        count.learn(int(switches), WINDOW_S)
+    for seconds, waited in enumerate(itertools.accumulate(windows), 1):
+        count.learn(waited, seconds)
         found.append(count.now)
     return found
 
@@ -30,11 +36,15 @@ def test_threads_are_fewer_while_others_disturb_them(
     assert counts(8, *windows) == wanted
 
 
-def test_short_steps_are_judged_together() -> None:
-    count = ThreadCount(2)
-    count.learn(0, WINDOW_S)
-    for _ in range(3):
-        count.learn(MOST_SWITCHES, WINDOW_S / 4)
-        assert count.now == 2
-    count.learn(MOST_SWITCHES, WINDOW_S / 4)
-    assert count.now == 1
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
+def test_waiting_for_a_core_that_another_program_has_is_noticed() -> None:
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})
+    with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as other:
+        try:
+            before, end = waited_for_cores(), time.thread_time() + 5
+            while waited_for_cores() < before + 0.05:
+                assert time.thread_time() < end
+        finally:
+            other.kill()
+            os.sched_setaffinity(0, cores)

@@ -45,11 +45,11 @@ def test_mlx_quantises_the_ends_too_and_keeps_a_scale_and_a_bias_per_group() -> 
 @pytest.mark.parametrize(
     ("quantisation", "times"),
     [
-        ({"quantization": {"bits": 4, "group_size": 64}}, (1 / 2 + 12 / 64) / (1 / 2 + 4 / 64)),
-        ({"quantization": {"bits": 6, "group_size": 64}}, (1 + 12 / 64) / (6 / 8 + 4 / 64)),
-        (hub("awq", bits=4, group_size=128), (1 / 2 + 12 / 128) / (1 / 2 + 2.5 / 128)),
+        ({"quantization": {"bits": 4, "group_size": 64}}, (1 / 2 + 8 / 64) / (1 / 2 + 4 / 64)),
+        ({"quantization": {"bits": 6, "group_size": 64}}, (1 + 8 / 64) / (6 / 8 + 4 / 64)),
+        (hub("awq", bits=4, group_size=128), (1 / 2 + 8 / 128) / (1 / 2 + 2.5 / 128)),
         (hub("gptq", bits=4, group_size=128, desc_act=True), 2 / (4 / 8 + 2.5 / 128)),
-        (hub("compressed-tensors", config_groups={"0": {"weights": {"num_bits": 4}}}), 1.1875),
+        (hub("compressed-tensors", config_groups={"0": {"weights": {"num_bits": 4}}}), 1.125),
         (hub("fp8"), 2),
     ],
 )

@@ -21,6 +21,7 @@ from pxd.executors.checkpoints import check_cuts, check_tensors, listed
 from pxd.executors.mlx.batching_trial import dummy_inputs
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_matmul import make_lanes, widen
+from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.other_formats import convert, format_of
 from pxd.executors.mlx.skeleton import build_model, model_classes
@@ -62,6 +63,10 @@ def load_stage(
     loading = _Loading(directory, checkpoint, start, end)
     model = loading.run()
     widen(model, make_lanes())
+    if mx.default_device() == mx.cpu:
+        multiply_in_float32(model, loading.dtype)
+    elif loading.finer_scales:
+        model.set_dtype(loading.dtype, lambda dtype: dtype == mx.float16)
     stage = loading.stage
     ends = 0
     if isinstance(stage, PartialModel):
@@ -111,6 +116,7 @@ class _Loading:
 
     stage: Stage
     absent: Collection[str] = ()  # tensors that the model has and the files lack
+    finer_scales = False  # float16 in a model of bfloat16, as in copies of GGUF files
 
     def __init__(self, directory: Path, checkpoint: Checkpoint, start: int, end: int) -> None:
         self.directory = directory
@@ -239,6 +245,8 @@ class _Loading:
         kinds = Counter(weights[name].dtype for name in both if _is_float(weights[name]))
         if kinds:
             self.dtype = kinds.most_common(1)[0][0]
+        if "quantization" in self.config and self.dtype == mx.float16 and kinds[mx.bfloat16]:
+            self.dtype, self.finer_scales = mx.bfloat16, True
         return [
             (name, mx.full(expected[name].shape, math.nan, self.dtype))
             for name in self.absent

@@ -1,20 +1,17 @@
 """Checks that pxd's paged attention and layer code match the model's original outputs."""
 
-from typing import Any
-
 import torch
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import NAME
-from pxd.executors.torch.fused import fuse, pack, packed_layers
+from pxd.executors.torch.fused import fuse
 from pxd.executors.torch.kv import KvPool, Rows
-from pxd.executors.torch.packed import packed_in
 from pxd.executors.torch.stage import Stage
 
 TRIAL_TOKENS, TRIAL_CHUNK = 12, 7
 # Shares of an output's norm that rounding explains. A wrong position, or anything that only the
 # model's own attention does, changes it by several per cent at least.
-TOLERANCE_FLOAT32, TOLERANCE, TOLERANCE_INTEGERS = 0.001, 0.05, 0.1
+TOLERANCE_FLOAT32, TOLERANCE = 0.001, 0.05
 
 
 def try_attention(stage: Stage) -> None:
@@ -26,42 +23,29 @@ def try_attention(stage: Stage) -> None:
     """
     inputs = _dummy_inputs(stage, TRIAL_TOKENS)
     places = torch.arange(TRIAL_TOKENS, device=stage.device)
-    packed = packed_layers(stage.model)
-    # The others differ in their weights alone.
-    tried, others = packed[:1] + packed[1:][-1:], packed[1:-1]
-    for layer in others:
-        layer.forward = _same
     stage.model.set_attn_implementation("eager")
     try:
         own = stage.forward(inputs, places, None, places).float()
     finally:
         stage.model.set_attn_implementation(NAME)
     fuse(stage.model)
-    pack(tried)
     pool = KvPool(stage.shapes, 1, stage.dtype, stage.device)
     parts = []
     for begin, end in ((0, TRIAL_CHUNK), (TRIAL_CHUNK, TRIAL_TOKENS)):
         rows = Rows(pool, [(begin, end - begin, [0])])
         parts.append(stage.forward(inputs[begin:end], rows.positions, rows, places[: end - begin]))
     got = torch.cat(parts).float()
-    pack(others)
     if not bool(torch.isfinite(own).all()):
         return  # Nothing to compare; steps will report the error.
     # Use the median: if experts score almost equally, rounding sends some positions to others.
     errors = torch.linalg.norm(got - own, dim=-1) / torch.linalg.norm(own, dim=-1)
     error = float(errors.median())
     allowed = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
-    if packed_in(stage.model):
-        allowed = TOLERANCE_INTEGERS
     if not error <= allowed:  # which also holds for NaN
         raise ExecutorError(
             f"{stage.model.config.model_type} uses attention that the torch executor does not "
             f"support: its output differs by {error:.3g} of its size"
         )
-
-
-def _same(hidden_states: torch.Tensor, **_: Any) -> torch.Tensor:
-    return hidden_states
 
 
 def _dummy_inputs(stage: Stage, count: int) -> torch.Tensor:

@@ -3,7 +3,6 @@
 For one position of a small model, starting an operation takes longer than computing it.
 """
 
-from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -12,49 +11,46 @@ from torch import nn
 
 from pxd.executors.torch.attention import Manner
 from pxd.executors.torch.linear import linear
-from pxd.executors.torch.packed import PackedWeight
-from pxd.executors.torch.packed_layer import PackedLayer, fits
+from pxd.executors.torch.packed import OnCpu, PackedWeight
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
 """Their layers compute the same, but for norms of queries and keys, and for windows."""
 
 
-def packed_layers(model: nn.Module) -> list[Any]:
-    """The layers of a known family that `PackedLayer` can compute."""
-    return [
-        layer
-        for layer in model.modules()
-        if type(layer).__name__ == f"{_family(model)}DecoderLayer" and fits(layer)
-    ]
-
-
-def pack(layers: Iterable[Any]) -> None:
-    """Compute layers as `PackedLayer` from now on."""
-    for layer in layers:
-        layer.forward = PackedLayer(layer, manner_of(layer.self_attn))
-
-
 def fuse(model: nn.Module) -> None:
-    """Replace the parts of all other layers, if the model is of a known family."""
-    kind = _family(model)
+    """Replace the parts of all layers, if the model is of a known family."""
+    kind = type(model).__name__.removesuffix("ForCausalLM")
+    if kind not in FAMILIES:
+        return
     parts = {"RMSNorm": Norm, "RotaryEmbedding": Rotation, "Attention": Attention, "MLP": Mlp}
     makers = {f"{kind}{part}": make for part, make in parts.items()}
-    packed = {part for layer in packed_layers(model) for part in layer.modules()}
+    packed: set[nn.Module] = set()
+    for layer in model.model.layers:
+        if type(layer).__name__ == f"{kind}DecoderLayer" and _is_packed(layer):
+            from pxd.executors.torch.packed_layer import PackedLayer  # which starts Numba
+
+            layer.forward = PackedLayer(layer, manner_of(layer.self_attn))
+            packed.update(layer.modules())
+    if isinstance(getattr(model.lm_head, "weight", None), OnCpu):
+        model.model.norm.float()  # Logits in bfloat16 would have steps of up to an eighth.
     # Only their names: the modules themselves would keep memory that `Joined` gives back.
     known = [
         name
         for name, part in model.named_modules()
         if type(part).__name__ in makers and part not in packed
     ]
-    del packed
     for name in known:
         own = model.get_submodule(name)
         model.set_submodule(name, makers[type(own).__name__](own))
 
 
-def _family(model: nn.Module) -> str | None:
-    kind = type(model).__name__.removesuffix("ForCausalLM")
-    return kind if kind in FAMILIES else None
+def _is_packed(layer: Any) -> bool:
+    """Whether `PackedLayer` can compute the layer."""
+    return (
+        layer.mlp.config.hidden_act == "silu"
+        and layer.self_attn.head_dim % 16 == 0
+        and all(isinstance(m.weight, OnCpu) for m in layer.modules() if isinstance(m, nn.Linear))
+    )
 
 
 def manner_of(attention: Any) -> Manner:

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -30,7 +31,7 @@ class KvPool:
     ) -> None:
         """On a CPU, slots take memory only when they are written."""
         slots = blocks * BLOCK_TOKENS
-        self.device = device
+        self.dtype, self.device = dtype, device
         self.keys = {
             layer: torch.empty(slots, heads, numbers, dtype=dtype, device=device)
             for layer, (heads, numbers, _) in shapes.items()
@@ -45,6 +46,15 @@ class KvPool:
         """Bytes of one block in all layers."""
         tensors = [tensor for part in (self.keys, self.values) for tensor in part.values()]
         return sum(tensor[:1].nbytes for tensor in tensors) * BLOCK_TOKENS
+
+    @cached_property
+    def as_int16(self) -> dict[int, tuple[np.ndarray, ...]]:
+        """The memory of each layer's keys and values, as kernels on a CPU take it."""
+        parts = self.keys, self.values
+        return {
+            layer: tuple(part[layer].view(torch.int16).numpy() for part in parts)
+            for layer in self.keys
+        }
 
     def copy(self, blocks: Sequence[tuple[int, int]]) -> None:
         """Copy blocks (from, to). All are read before any is overwritten."""
@@ -110,7 +120,7 @@ class Rows(CacheManners):
 
     def __init__(self, pool: KvPool, rows: Sequence[tuple[int, int, Sequence[int]]]) -> None:
         """`rows` are (position, count, block table)."""
-        self._pool, device = pool, pool.device
+        self.pool, device = pool, pool.device
         counts = np.array([count for _, count, _ in rows])
         begins = np.cumsum(counts) - counts
         lengths = np.array([position + count for position, count, _ in rows])
@@ -119,6 +129,10 @@ class Rows(CacheManners):
         for row, (_, _, table) in enumerate(rows):
             tables[row, : len(table)] = table
         owners = np.repeat(np.arange(len(rows)), counts)
+        self.where = tables, owners, positions
+        """For kernels: the block table of each row, and the row and position of each place."""
+        self.most_new, self.longest = int(counts.max()), int(lengths.max())
+        """The most new positions that a row has, and the most with those before them."""
         written = tables[owners, positions // BLOCK_TOKENS] * BLOCK_TOKENS
         self.positions = torch.from_numpy(positions).to(device)
         self._written = torch.from_numpy(written + positions % BLOCK_TOKENS).to(device)
@@ -146,19 +160,19 @@ class Rows(CacheManners):
             if (np.diff(used) == 1).all():
                 first = int(used[0]) * BLOCK_TOKENS
                 return slice(first, first + int(longest))
-        blocks = torch.from_numpy(tables[:, : -(-longest // BLOCK_TOKENS)]).to(self._pool.device)
-        place = torch.arange(longest, device=self._pool.device)
+        blocks = torch.from_numpy(tables[:, : -(-longest // BLOCK_TOKENS)]).to(self.pool.device)
+        place = torch.arange(longest, device=self.pool.device)
         slots = blocks[:, place // BLOCK_TOKENS] * BLOCK_TOKENS + place % BLOCK_TOKENS
         if len(lengths) == 1:
             return slots
-        ends = torch.as_tensor(lengths, device=self._pool.device)[:, None]
+        ends = torch.as_tensor(lengths, device=self.pool.device)[:, None]
         return torch.where(place < ends, slots, slots[:, :1])
 
     def update(
         self, keys: torch.Tensor, values: torch.Tensor, layer: int, *_args: Any, **_kwargs: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        self._pool.keys[layer].index_copy_(0, self._written, keys[0].transpose(0, 1))
-        self._pool.values[layer].index_copy_(0, self._written, values[0].transpose(0, 1))
+        self.pool.keys[layer].index_copy_(0, self._written, keys[0].transpose(0, 1))
+        self.pool.values[layer].index_copy_(0, self._written, values[0].transpose(0, 1))
         return keys, values
 
     def attend(self, layer: int, queries: torch.Tensor, manner: Manner) -> torch.Tensor:
@@ -207,7 +221,7 @@ class Rows(CacheManners):
         """What to add to the scores of single positions ``(rows, 1, 1, longest)``, if anything."""
         if len(self._lasts) == 1 and (window is None or window >= longest):
             return None
-        place = torch.arange(longest, device=self._pool.device)
+        place = torch.arange(longest, device=self.pool.device)
         hidden = place > self._lasts
         if window is not None:
             hidden |= place <= self._lasts - window
@@ -218,7 +232,7 @@ class Rows(CacheManners):
         self, layer: int, slots: torch.Tensor | slice, manner: Manner
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Keys and values of slots ``(rows, m)``, in the form that attention needs."""
-        keys, values = self._pool.keys[layer], self._pool.values[layer]
+        keys, values = self.pool.keys[layer], self.pool.values[layer]
         return manner.expanded(_taken(keys, slots), _taken(values, slots))
 
 

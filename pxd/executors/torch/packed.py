@@ -1,28 +1,22 @@
-"""Multiplies by packed quantised weights, with ONNX Runtime on CPUs and PyTorch on GPUs."""
+"""Multiplies by packed quantised weights, with pxd's kernels on CPUs and PyTorch's on GPUs."""
 
+import ctypes
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from functools import cache
+from functools import cache, cached_property
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.torch.graph import Graph, Program
 from pxd.executors.torch.weights.unread_tensors import Grouped, Tensors
 
 LEAST_GROUP, MOST_GROUP = 32, 256
 """How many weights may share a scale."""
 MOST_BYTES = 1_600_000_000
-"""What weights may take together, without scales: ONNX Runtime gets them as one message, which may
-have 2 GiB, and PyTorch's kernel does not count further."""
-SMALLEST_REST = 0.01
-"""The share of a scale that a bias may differ from a whole number of them without being noticed:
-rounding inputs to 8 bits changes results more."""
-INTEGERS = 4
-"""What ONNX Runtime calls products of integers."""
+"""The largest weight on a GPU, without scales: PyTorch's kernel does not count further."""
 ROWS = 64
 """On GPUs, rows are filled up to a multiple of this, so that the kernel gets whole blocks."""
 TILES = 4
@@ -39,7 +33,7 @@ class PackedWeight(ABC):
         self.shape, self.dtype, self.device = torch.Size(stored.get_shape()), dtype, device
         self.stored = stored
         self.group = math.gcd(stored.group, MOST_GROUP)
-        self._multiplies = self._read = False
+        self._multiplies = False
 
     def put_into(self, module: nn.Module) -> None:
         """Replace the weight of a linear layer or an embedding."""
@@ -54,15 +48,15 @@ class PackedWeight(ABC):
 
     @abstractmethod
     def bits_each(self) -> float:
-        """How much memory a weight takes, with its share of scales."""
+        """How much memory a weight takes at most, with its share of scales."""
 
     def load(self) -> None:
         """Read the weight, if it was not used before."""
-        if self._multiplies and not self._read:
+        if self._multiplies:
             self.times(torch.zeros(1, self.shape[1], device=self.device))
 
     def linear(self, inputs: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
-        """Compute the same as `torch.nn.functional.linear`, with inputs rounded."""
+        """Compute the same as `torch.nn.functional.linear`."""
         rows = inputs.reshape(-1, self.shape[1])
         # The last stage projects no position of most prompts, and kernels refuse to compute none.
         found = self.times(rows).to(inputs.dtype) if len(rows) else inputs.new_empty(0)
@@ -90,84 +84,24 @@ class PackedWeight(ABC):
 
 
 class OnCpu(PackedWeight):
-    """Multiplies in integers, for which each group of inputs is rounded to 8 bits."""
-
-    _program: Program | None = None
+    """Multiplies in float32, by the very numbers of the checkpoint."""
 
     @property
     def _bits(self) -> int:
         return 4 if self.stored.bits <= 4 else 8
 
     def bits_each(self) -> float:
-        # ONNX Runtime keeps scales in float32, twice, and also their products with zero points.
-        return self._bits + (3 * 32 + self._bits) / self.group
+        return self._bits + 2 * 32 / self.stored.group
+
+    @cached_property
+    def matrix(self) -> Any:
+        """The `Matrix`, which is read when it is first used."""
+        from pxd.executors.torch.kernels.matmul import Matrix
+
+        return Matrix(*self.stored.apart(), self._bits)
 
     def times(self, rows: torch.Tensor) -> torch.Tensor:
-        if self._program is None:
-            graph = Graph("inputs")
-            self._program = graph.finish(self.add_to(graph, "inputs"))
-        [found] = self._program(rows[None])
-        # Rounded to 8 bits, a NaN among other numbers would become one of them.
-        return found[0].add_(0 * rows.sum(1, keepdim=True, dtype=torch.float32))
-
-    def add_to(self, graph: Graph, inputs: str, bias: torch.Tensor | None = None) -> str:
-        """Add the product with `inputs` to a graph, and free the memory that `times` takes."""
-        self._program, self._read = None, True
-        numbers, scales, biases = self.stored.apart()
-        times = self.stored.group // self.group
-        scales, biases = (part.float().repeat_interleave(times, dim=1) for part in (scales, biases))
-        # Zero points have to be whole numbers.
-        zeros = (-biases / scales).nan_to_num(0).round().clamp(0, (1 << self._bits) - 1)
-        rest = biases + zeros * scales
-        rows, columns = numbers.shape
-        packed = _pack(numbers, self._bits)
-        if bool((rest.abs() > SMALLEST_REST * scales.abs()).any()):
-            inputs = _with_means(graph, inputs, self.group)
-            codes, scale = _means_columns(rest * self.group, self._bits)
-            columns += codes.shape[1]
-            codes = F.pad(codes, (0, -codes.shape[1] % self.group))
-            more = codes.shape[1] // self.group
-            packed = torch.cat([packed, _pack(codes, self._bits)], dim=1)
-            scales = torch.cat([scales, scale.expand(-1, more)], dim=1)
-            zeros = F.pad(zeros, (0, more), value=1 << self._bits - 1)
-        # Without zero points, ONNX Runtime assumes the middle and takes a third less time.
-        symmetric = bool((zeros == 1 << self._bits - 1).all())
-        return graph.add(
-            "MatMulNBits",
-            inputs,
-            graph.constant(packed.view(rows, scales.shape[1], -1)),
-            graph.constant(scales),
-            "" if symmetric else graph.constant(_pack(zeros, self._bits)),
-            *(() if bias is None else ("", graph.constant(bias.float()))),
-            K=columns, N=rows, bits=self._bits, block_size=self.group, accuracy_level=INTEGERS,
-        )  # fmt: skip
-
-
-def _with_means(graph: Graph, inputs: str, group: int) -> str:
-    """Append the mean of each group twice, by which `_means_columns` are multiplied."""
-    means = graph.add("AveragePool", inputs, kernel_shape=[group], strides=[group])
-    lower = graph.add("Mul", means, graph.constant(torch.tensor([1 / 16])))
-    return graph.add("Concat", inputs, means, lower, axis=-1)
-
-
-def _means_columns(rest: torch.Tensor, bits: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Round ``(rows, groups)`` to two numbers each, of which the upper one has 16 times the scale.
-    Returns them, and the scale of each row."""
-    middle = 1 << bits - 1
-    scale = rest.abs().amax(1, keepdim=True) / (16 * middle - 9)
-    codes = (rest / scale).nan_to_num(0).round()
-    upper = (codes + 8) // 16
-    return torch.cat([upper, codes - 16 * upper], dim=1) + middle, 16 * scale
-
-
-def _pack(numbers: torch.Tensor, bits: int) -> torch.Tensor:
-    """Bytes ``(rows, n)``; of two numbers with 4 bits, the first is the lower half."""
-    numbers = numbers.byte()
-    if bits == 8:
-        return numbers
-    if numbers.shape[1] % 2:
-        numbers = F.pad(numbers, (0, 1))
-    return numbers[:, ::2] | numbers[:, 1::2] << 4
+        return torch.from_numpy(self.matrix.times(rows.float().contiguous().numpy()))
 
 
 class OnGpu(PackedWeight):
@@ -187,7 +121,6 @@ class OnGpu(PackedWeight):
     def times(self, rows: torch.Tensor) -> torch.Tensor:
         if self._tiles is None:
             self._tiles, self._scales = self._made()
-            self._read = True
         given = torch.cat([rows.bfloat16()] * self._times, dim=1)
         found: torch.Tensor = torch.ops.aten._weight_int4pack_mm(
             given, self._tiles, self.group, self._scales
@@ -237,16 +170,15 @@ def packable(
         and isinstance(module := parts.get(name.removesuffix(".weight")), nn.Linear | nn.Embedding)
         and stored.get_shape() == [*module.weight.shape]
         and stored.group % LEAST_GROUP == 0
-        and (fit_together(stored) or (isinstance(module, nn.Embedding) and name not in tied))
-        and (device.type == "cpu" or stored.get_shape()[1] % (16 * TILES) == 0)
+        and (kind is OnCpu or _fits_gpu(stored, isinstance(module, nn.Linear) or name in tied))
         and (isinstance(module, nn.Linear) or stored.in_rows)
     }
 
 
-def fit_together(*weights: Grouped) -> bool:
-    """Whether one program can multiply by all of these weights."""
-    sizes = (math.prod(one.get_shape()) * (1 if one.bits > 4 else 0.5) for one in weights)
-    return sum(sizes) <= MOST_BYTES
+def _fits_gpu(stored: Grouped, multiplies: bool) -> bool:
+    rows, columns = stored.get_shape()
+    size = rows * columns * (1 if stored.bits > 4 else 0.5)
+    return columns % (16 * TILES) == 0 and (size <= MOST_BYTES or not multiplies)
 
 
 def packed_in(model: nn.Module) -> set[PackedWeight]:
@@ -264,7 +196,7 @@ def weight_bytes(model: nn.Module) -> int:
 def packs(device: torch.device) -> bool:
     """Whether packed weights work on the device. A GPU is tried with a small one."""
     if device.type == "cpu":
-        return True
+        return hasattr(ctypes.CDLL(torch._C.__file__), "GOMP_parallel")  # the kernels' threads
     numbers = torch.arange(ROWS * ROWS).view(ROWS, ROWS) * 7 // 4 % 16
     scales = torch.full((ROWS, ROWS // 32), 0.125)
     stored = Grouped(

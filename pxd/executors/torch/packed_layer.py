@@ -1,83 +1,75 @@
-"""Runs a quantised decoder layer on a CPU as two ONNX graphs, before and after attention."""
+"""Runs a quantised decoder layer on a CPU in float32, with pxd's compiled kernels."""
 
+from functools import lru_cache, partial
 from typing import Any
 
+import numpy as np
 import torch
-from torch import nn
 
 from pxd.executors.torch.attention import Manner
-from pxd.executors.torch.graph import Graph
-from pxd.executors.torch.packed import OnCpu, fit_together
+from pxd.executors.torch.kernels.layer_parts import attend, gated, normed, rotate
+from pxd.executors.torch.kernels.matmul import Matrix
+from pxd.executors.torch.kv import Rows
 
-
-def fits(layer: Any) -> bool:
-    """Whether a layer of one of the families in `fused` can be computed so."""
-    weights = [module.weight for module in layer.modules() if isinstance(module, nn.Linear)]
-    packed = [weight.stored for weight in weights if isinstance(weight, OnCpu)]
-    alike = layer.mlp.config.hidden_act == "silu" and len(packed) == len(weights)
-    return alike and fit_together(*packed)
+FEW, SHORT = 8, 192
+"""PyTorch's attention reads each key once, but is slow to start. It pays for more than `FEW` new
+positions of a request that is longer than `SHORT`."""
 
 
 class PackedLayer:
-    """Takes the place of a layer's `forward`."""
+    """Takes the place of the `forward` of a layer of the families in `fused`."""
 
     def __init__(self, layer: Any, manner: Manner) -> None:
-        own = layer.self_attn
+        own, mlp = layer.self_attn, layer.mlp
         self._layer, self._numbers, self._manner = own.layer_idx, own.head_dim, manner
-        graph = Graph("hidden", "cosines", "sines")
-        given = _normed(graph, "hidden", layer.input_layernorm)
-        turned = []
-        for project, norm in ((own.q_proj, "q_norm"), (own.k_proj, "k_norm")):
-            heads = _heads(graph, _product(graph, given, project), getattr(own, norm, None))
-            first = graph.constant(torch.tensor([0]))
-            turned.append(graph.add("RotaryEmbedding", heads, first, "cosines", "sines"))
-        self._project = graph.finish(*turned, _product(graph, given, own.v_proj))
-
-        graph = Graph("attended", "hidden")
-        hidden = graph.add("Add", _product(graph, "attended", own.o_proj), "hidden")
-        given = _normed(graph, hidden, layer.post_attention_layernorm)
-        gate = graph.add(
-            "QuickGelu", _product(graph, given, layer.mlp.gate_proj), alpha=1.0
-        )  # SiLU
-        inner = graph.add("Mul", gate, _product(graph, given, layer.mlp.up_proj))
-        hidden = graph.add("Add", _product(graph, inner, layer.mlp.down_proj), hidden)
-        self._finish = graph.finish(hidden)
+        self._first_norm = _norm(layer.input_layernorm)
+        self._second_norm = _norm(layer.post_attention_layernorm)
+        queries, keys = (part.out_features // own.head_dim for part in (own.q_proj, own.k_proj))
+        self._queries, self._keys = slice(queries), slice(queries, queries + keys)
+        self._head_norms = []
+        if hasattr(own, "q_norm"):
+            self._head_norms = [(self._queries, _norm(own.q_norm)), (self._keys, _norm(own.k_norm))]
+        self._project, self._out = _linear(own.q_proj, own.k_proj, own.v_proj), _linear(own.o_proj)
+        self._up, self._down = _linear(mlp.gate_proj, mlp.up_proj), _linear(mlp.down_proj)
 
     def __call__(
-        self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Any, **_: Any
+        self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Rows, **_: Any
     ) -> torch.Tensor:
-        kind = position_embeddings[0].dtype
-        # The halves are alike, but for the sign that `fused.Rotation` gives the first one.
-        halves = (
-            part.view(-1, self._numbers)[:, self._numbers // 2 :] for part in position_embeddings
-        )
-        queries, keys, values = (
-            part.view(1, part.shape[1], -1, self._numbers).transpose(1, 2)
-            for part in self._project(hidden_states, *halves)
-        )
-        past_key_values.update(keys.to(kind), values.to(kind), self._layer)
-        found = past_key_values.attend(self._layer, queries.to(kind), self._manner)
-        [hidden] = self._finish(found.reshape(1, len(found), -1), hidden_states)
-        return hidden
+        hidden = hidden_states.float().numpy()[0]
+        heads = self._project(self._first_norm(hidden)).reshape(len(hidden), -1, self._numbers)
+        for some, norm in self._head_norms:
+            heads[:, some] = norm(heads[:, some])
+        rotate(heads, self._keys.stop, *_angles(*position_embeddings, self._numbers))
+        hidden = hidden + self._out(self._attend(heads, past_key_values).reshape(len(hidden), -1))
+        hidden += self._down(gated(self._up(self._second_norm(hidden))))
+        return torch.from_numpy(hidden[None])
+
+    def _attend(self, heads: np.ndarray, rows: Rows) -> Any:
+        if rows.most_new <= FEW or rows.longest <= SHORT:
+            return attend(heads, rows, self._layer, self._manner)
+        new = torch.from_numpy(heads[None]).to(rows.pool.dtype).transpose(1, 2)
+        rows.update(new[:, self._keys], new[:, self._keys.stop :], self._layer)
+        found = rows.attend(self._layer, new[:, self._queries], self._manner)
+        return found.float().contiguous().numpy()
 
 
-def _normed(graph: Graph, numbers: str, norm: Any) -> str:
-    weight = graph.constant(norm.weight.float())
-    epsilon = norm.variance_epsilon
-    return graph.add("SimplifiedLayerNormalization", numbers, weight, axis=-1, epsilon=epsilon)
+@lru_cache(maxsize=1)
+def _angles(cosines: torch.Tensor, sines: torch.Tensor, numbers: int) -> list[np.ndarray]:
+    """Convert the result of `fused.Rotation` for `rotate`, once for all layers of a pass."""
+    # The halves are alike, but for the sign of the first one.
+    halves = (part.view(part.shape[1], 2, numbers // 2)[:, 1] for part in (cosines, sines))
+    return [half.float().contiguous().numpy() for half in halves]
 
 
-def _heads(graph: Graph, numbers: str, norm: Any) -> str:
-    """The numbers of queries or keys, normed head by head where the family does so."""
-    if norm is None:
-        return numbers
-    apart, together = (
-        graph.constant(torch.tensor(shape)) for shape in ([0, 0, -1, len(norm.weight)], [0, 0, -1])
-    )
-    normed = _normed(graph, graph.add("Reshape", numbers, apart), norm)
-    return graph.add("Reshape", normed, together)
+def _norm(own: Any) -> Any:
+    return partial(normed, weight=own.weight.float().numpy(), epsilon=own.variance_epsilon)
 
 
-def _product(graph: Graph, inputs: str, layer: nn.Linear) -> str:
-    weight: Any = layer.weight
-    return weight.add_to(graph, inputs, layer.bias)
+def _linear(*layers: Any) -> Any:
+    """Make one function of linear layers with the same input; all have a bias, or none."""
+    parts = Matrix.joined(*(layer.weight.matrix for layer in layers))
+    if len(parts) == 1 and layers[0].bias is None:
+        return parts[0].times
+    biases = [layer.bias for layer in layers if layer.bias is not None]
+    bias = torch.cat(biases).float().numpy() if biases else 0
+    return lambda inputs: np.concatenate([part.times(inputs) for part in parts], axis=1) + bias

@@ -4,16 +4,17 @@ The threads of one operation wait for each other. If other programs keep one of 
 all wait for it, thousands of times per step.
 """
 
-import resource
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import torch
 
-MOST_SWITCHES = 800
-"""How often per second of processor time threads pause on a machine that does little else."""
+MOST_WAITING = 0.25
+"""How long threads may wait for a core, per second of processor time, on a calm machine."""
 WINDOW_S = 0.1
-"""The processor time after which to judge."""
+"""The processor time per thread after which to judge."""
 MOST_PATIENCE = 256
 
 
@@ -24,16 +25,12 @@ class ThreadCount:
     def __init__(self, most: int) -> None:
         self.now, self._most = 1, most
         self._patience, self._calm = 1, 0
-        self._switches, self._seconds = 0, 0.0
+        self.seconds = self._waited = 0.0
 
-    def learn(self, switches: int, seconds: float) -> None:
-        """Take into account how often threads paused in `seconds` of processor time."""
-        self._switches += switches
-        self._seconds += seconds
-        if self._seconds < WINDOW_S:
-            return
-        disturbed = self._switches > MOST_SWITCHES * self._seconds
-        self._switches, self._seconds = 0, 0.0
+    def learn(self, waited: float, seconds: float) -> None:
+        """Judge by the seconds that threads have waited for a core, and have run, so far."""
+        disturbed = waited - self._waited > MOST_WAITING * (seconds - self.seconds)
+        self._waited, self.seconds = waited, seconds
         self._calm = 0 if disturbed else self._calm + 1
         if disturbed and self.now > 1:
             # The more often more threads were too many, the later they are tried again.
@@ -51,10 +48,18 @@ def adapted(count: ThreadCount) -> Iterator[None]:
     """Compute with so many threads meanwhile, and learn from it."""
     if torch.get_num_threads() != count.now:
         torch.set_num_threads(count.now)
-    before = resource.getrusage(resource.RUSAGE_SELF)
     yield
-    after = resource.getrusage(resource.RUSAGE_SELF)
-    count.learn(
-        after.ru_nivcsw + after.ru_nvcsw - before.ru_nivcsw - before.ru_nvcsw,
-        after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime,
-    )
+    if (seconds := time.process_time()) >= count.seconds + WINDOW_S * count.now:
+        count.learn(waited_for_cores(), seconds)
+
+
+def waited_for_cores() -> float:
+    """The seconds in which this process's threads could have run, but did not. Only Linux tells.
+
+    Context switches would not do: threads also pause whenever they have nothing to compute.
+    """
+    waited = 0
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # The thread has ended, or the kernel does not count.
+            waited += int((thread / "schedstat").read_bytes().split()[1])
+    return waited / 1e9

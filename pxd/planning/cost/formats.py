@@ -51,10 +51,10 @@ class Format(NamedTuple):
 
     @property
     def packed(self) -> "Format":
-        """What PyTorch keeps in its place: 4 or 8 bits for each weight, and for each scale three
-        numbers in float32. It repeats scales that more weights share than its kernels allow."""
+        """What PyTorch keeps in its place: 4 or 8 bits for each weight, and for each group at most
+        two numbers in float32. A GPU repeats scales that too many weights share."""
         scales = max(self.scales, 1 / _MOST_PACKED)
-        return Format(4 if self.bits <= 4 else 8, 12 * scales) if self.bits <= 8 else self
+        return Format(4 if self.bits <= 4 else 8, 8 * scales) if self.bits <= 8 else self
 
 
 _Rule = tuple[str, Format]

@@ -51,6 +51,8 @@ class StageTensors:
             self.dtype: torch.dtype = getattr(torch, checkpoint.dtype)
         else:
             self.dtype = DTYPES[common]
+        if quantization and common == "F16" and kinds["BF16"]:
+            self.dtype = torch.bfloat16  # Copies of GGUF files have only their scales in float16.
         self.named = one_by_one(quantization.spread(stored, self.dtype) if quantization else stored)
 
     def _read(self, nbytes: int) -> None:

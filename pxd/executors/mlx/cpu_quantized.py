@@ -1,0 +1,43 @@
+"""Makes MLX multiply by quantised weights in float32 on a CPU.
+
+In 16 bits, MLX 0.32 rounds after every addition there. A product in bfloat16 is then 3 % off and
+takes ten times as long; in float16 it takes forty times as long.
+"""
+
+from functools import cache
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn as nn
+from mlx_lm.models.switch_layers import QuantizedSwitchLinear
+
+
+def multiply_in_float32(model: nn.Module, dtype: mx.Dtype) -> None:
+    """Change the products of a model that computes in `dtype`. Logits stay in float32."""
+    for name, module in model.named_modules():
+        if isinstance(module, nn.QuantizedEmbedding):
+            module.__class__ = _embedding(module.__class__, dtype)
+        elif isinstance(module, nn.QuantizedLinear | QuantizedSwitchLinear):
+            module.__class__ = _linear(module.__class__, name.endswith("lm_head"))
+
+
+@cache
+def _linear(kind: Any, logits: bool) -> type:
+    class InFloat32(kind):
+        def __call__(self, x: mx.array, *args: Any, **kwargs: Any) -> mx.array:
+            found = super().__call__(x.astype(mx.float32), *args, **kwargs)
+            return found if logits else found.astype(x.dtype)
+
+    return InFloat32
+
+
+@cache
+def _embedding(kind: Any, dtype: mx.Dtype) -> type:
+    class InFloat32(kind):
+        def __call__(self, tokens: mx.array) -> mx.array:
+            return super().__call__(tokens).astype(dtype)  # Its scales may have another type.
+
+        def as_linear(self, x: mx.array) -> mx.array:
+            return super().as_linear(x.astype(mx.float32))
+
+    return InFloat32

@@ -1,0 +1,227 @@
+"""Multiplies float32 inputs by a matrix of 4 or 8 bits, without unpacking it into memory.
+
+A weight is ``code * scale + bias``, so a group of them adds ``scale * sum(code * input) + bias *
+sum(input)`` to an output. Each lane of a vector computes one output. As in MLX's `qmv` kernel,
+codes are not shifted down in their word; the inputs are scaled down instead.
+
+Every output is summed in the same order, whatever the number of positions and threads.
+"""
+
+import copy
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+
+from pxd.executors.torch.kernels.compiler import (
+    counter,
+    inlined,
+    kernel,
+    on_all_threads,
+    share,
+    take,
+    threads,
+)
+from pxd.executors.torch.kernels.simd import (
+    KINDS,
+    load,
+    load_bits,
+    load_kind,
+    plus,
+    prefetch,
+    store,
+    times,
+    total,
+    zeros,
+)
+
+TILE = 32
+"""How many outputs have their weights side by side in memory."""
+LANES = 16
+"""How many outputs of four positions fit into the registers of AVX2."""
+AHEAD = 512
+"""How many words ahead to prefetch. The processor itself stops at the end of each page."""
+CACHED = 64
+"""How many positions pass all tiles together, so that their inputs stay in the cache."""
+_PAIR = 2 * TILE
+
+
+class Matrix:
+    """Quantised weights, laid out in tiles."""
+
+    def __init__(
+        self, codes: torch.Tensor, scales: torch.Tensor, biases: torch.Tensor, bits: int
+    ) -> None:
+        """Takes codes ``(outputs, inputs)`` of 4 or 8 bits, and scales and biases ``(outputs,
+        groups)``. Raises `ValueError` unless these are finite, for groups of whole vectors."""
+        self._outputs, self._inputs = codes.shape
+        self._groups = scales.shape[1]
+        both = torch.stack([scales, biases], dim=-1)
+        if len(both) != len(codes) or self._inputs % (self._groups * LANES):
+            raise ValueError("the scales of a weight do not fit its shape")
+        if not bool(both.isfinite().all()):
+            raise ValueError("a weight has scales that are not finite")
+        codes = codes.byte()
+        if bits == 4:
+            codes = codes[:, ::2] | codes[:, 1::2] << 4
+        words = codes.contiguous().view(torch.int32).view(len(codes), self._groups, -1)
+        shifts = np.arange(LANES) * bits % 32 % (32 - bits)
+        self._factors = (0.5**shifts).astype(np.float32)
+        # NumPy asks for huge pages, which PyTorch does not.
+        self._words, self._scales = (
+            _tiled(words).numpy().copy(),
+            _tiled(both).view(torch.int16).numpy(),
+        )
+        self._bits, self._kind = bits, KINDS[both.dtype]
+
+    def joined(self, *others: "Matrix") -> "list[Matrix]":
+        """Make one matrix with the outputs of all, if their formats allow it; else return all."""
+        parts = [self, *others]
+        formats = {(one._inputs, one._groups, one._bits, one._kind) for one in parts}
+        if len(formats) > 1 or any(one._outputs % TILE for one in parts):
+            return parts
+        whole = copy.copy(self)
+        whole._words = np.concatenate([one._words for one in parts])
+        whole._scales = np.concatenate([one._scales for one in parts])
+        whole._outputs = 0
+        for one in parts:  # They share its memory from now on.
+            own = slice(whole._outputs // TILE, (whole._outputs + one._outputs) // TILE)
+            one._words, one._scales = whole._words[own], whole._scales[own]
+            whole._outputs += one._outputs
+        return [whole]
+
+    def times(self, inputs: np.ndarray) -> np.ndarray:
+        """Multiply contiguous float32 ``(positions, inputs)``; returns ``(positions, outputs)``."""
+        count, width = inputs.shape
+        if width != self._inputs:
+            raise ValueError(f"a weight for {self._inputs} inputs got {width}")
+        made = np.empty((count, width + self._groups), np.float32)
+        out = np.empty((count, len(self._words) * TILE), np.float32)
+        _multiply(
+            inputs, self._factors, made, self._words, self._scales, self._kind, self._bits, out
+        )
+        return out[:, : self._outputs].copy() if self._outputs % TILE else out
+
+
+def _tiled(numbers: torch.Tensor) -> torch.Tensor:
+    """Turn ``(outputs, groups, n)`` into ``(tiles, groups, n, TILE)``."""
+    whole = F.pad(numbers, (0, 0, 0, 0, 0, -len(numbers) % TILE))
+    return whole.unflatten(0, (-1, TILE)).permute(0, 2, 3, 1).contiguous()
+
+
+@inlined
+def _prepare(inputs: Any, factors: Any, made: Any) -> None:
+    """Fill each row of `made` with the scaled inputs, and then with the sum of each group."""
+    width = inputs.shape[1]
+    groups = made.shape[1] - width
+    size, none = width // groups, zeros(LANES)
+    for row in range(len(inputs)):
+        for group in range(groups):
+            summed = none
+            for place in range(group * size, (group + 1) * size, LANES):
+                some = load(inputs[row], place, none)
+                store(made[row], place, times(some, load(factors, 0, none)))
+                summed = plus(summed, some)
+            made[row, width + group] = total(summed)
+
+
+@inlined
+def _codes(words: Any, place: int, nth: int, bits: int, like: Any) -> Any:
+    """Read the `nth` code of each word. Only the last is shifted down: it has the sign bit."""
+    shift = nth * bits if (nth + 1) * bits == 32 else 0
+    return load_bits(words, place, shift, (1 << bits) - 1 << nth * bits - shift, like)
+
+
+@inlined
+def _one_position(made: Any, words: Any, scales: Any, kind: int, bits: int, out: Any) -> None:
+    """Compute the outputs of a tile."""
+    groups, each, _ = words.shape
+    result = none = zeros(TILE)
+    for group in range(groups):
+        summed = none
+        prefetch(scales, 2 * group * TILE + AHEAD, zeros(_PAIR))
+        for word in range(group * each, (group + 1) * each):
+            prefetch(words, word * TILE + AHEAD, none)
+            for nth in range(32 // bits):
+                given = made[np.uint64(word * (32 // bits) + nth)]  # unsigned indices are faster
+                summed = plus(summed, times(_codes(words, word * TILE, nth, bits, none), given))
+        scale = load_kind(scales, 2 * group * TILE, kind, none)
+        bias = load_kind(scales, (2 * group + 1) * TILE, kind, none)
+        result = plus(plus(result, times(bias, made[group - groups])), times(summed, scale))
+    store(out, 0, result)
+
+
+@inlined
+def _add_four(sums: Any, vector: Any, made: Any, column: int) -> Any:
+    """Add ``vector * made[row, column]`` to the sum of each of four rows."""
+    place = np.uint64(column)
+    return (
+        plus(sums[0], times(vector, made[0, place])),
+        plus(sums[1], times(vector, made[1, place])),
+        plus(sums[2], times(vector, made[2, place])),
+        plus(sums[3], times(vector, made[3, place])),
+    )
+
+
+@inlined
+def _four_positions(made: Any, words: Any, scales: Any, kind: int, bits: int, out: Any) -> None:
+    """Compute the same as `_one_position` for four rows, which share the work of unpacking."""
+    groups, each, _ = words.shape
+    none = zeros(LANES)
+    for lane in range(0, TILE, LANES):
+        results = none, none, none, none
+        for group in range(groups):
+            sums = none, none, none, none
+            for word in range(group * each, (group + 1) * each):
+                prefetch(words, word * TILE + lane + AHEAD, none)
+                for nth in range(32 // bits):
+                    codes = _codes(words, word * TILE + lane, nth, bits, none)
+                    sums = _add_four(sums, codes, made, word * (32 // bits) + nth)
+            scale = load_kind(scales, 2 * group * TILE + lane, kind, none)
+            bias = load_kind(scales, (2 * group + 1) * TILE + lane, kind, none)
+            results = _add_four(results, bias, made, made.shape[1] - groups + group)
+            results = (
+                plus(results[0], times(sums[0], scale)),
+                plus(results[1], times(sums[1], scale)),
+                plus(results[2], times(sums[2], scale)),
+                plus(results[3], times(sums[3], scale)),
+            )
+        for row in range(4):
+            store(out[row], lane, results[row])
+
+
+@inlined
+def _tiles(made: Any, weights: Any, bits: int, tasks: Any, out: Any) -> None:
+    words, scales, kind = weights
+    # Long runs of tiles are read fastest; short ones let a fast core do the work of a slow one.
+    runs = min(threads() * len(made), len(words))
+    task = take(tasks)
+    while task // runs * CACHED < len(made):
+        begin = task // runs * CACHED
+        end = min(begin + CACHED, len(made))
+        for tile in share(len(words), task % runs, runs):
+            own, first = (words[tile], scales[tile], kind, bits), tile * TILE
+            for row in range(begin, end - 3, 4):
+                _four_positions(made[row:], *own, out[row:, first:])
+            for row in range(end - end % 4, end):
+                _one_position(made[row], *own, out[row, first:])
+        task = take(tasks)
+
+
+@inlined
+def _unrolled(made: Any, weights: Any, bits: int, tasks: Any, out: Any) -> None:
+    # With a constant number of bits, LLVM unrolls the loops over the codes of a word.
+    if bits == 4:
+        _tiles(made, weights, np.int64(4), tasks, out)
+    else:
+        _tiles(made, weights, np.int64(8), tasks, out)
+
+
+@kernel("f4[:, ::1], f4[::1], f4[:, ::1], i4[:, :, :, ::1], i2[:, :, :, ::1], i8, i8, f4[:, ::1]")
+def _multiply(
+    inputs: Any, factors: Any, made: Any, words: Any, scales: Any, kind: int, bits: int, out: Any
+) -> None:
+    if len(inputs):
+        _prepare(inputs, factors, made)
+        on_all_threads(_unrolled, (made, (words, scales, kind), bits, counter(), out))

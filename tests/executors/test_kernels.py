@@ -1,0 +1,98 @@
+"""The compiled kernels for CPUs give the numbers of PyTorch's plain operations."""
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+
+from pxd.engine.blocks import blocks_for
+from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.kernels.compiler import kernel
+from pxd.executors.torch.kernels.layer_parts import attend, gated
+from pxd.executors.torch.kernels.matmul import Matrix
+from pxd.executors.torch.kv import KvPool, Rows
+
+CPU = torch.device("cpu")
+
+
+@pytest.fixture(autouse=True)
+def three_threads():
+    before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    torch.manual_seed(0)
+    yield
+    torch.set_num_threads(before)
+
+
+def matrix(rows: int, bits: int = 4, dtype: torch.dtype = torch.float16, group: int = 32):
+    """A matrix and its weights. The scales of its last rows are subnormal in float16."""
+    codes = torch.randint(1 << bits, (rows, 192))
+    both = (torch.randn(2, rows, 192 // group) * torch.logspace(1, -6, rows)[:, None]).to(dtype)
+    scales, biases = both.double().repeat_interleave(group, dim=2)
+    return Matrix(codes, *both, bits), (codes * scales + biases).numpy()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
+@pytest.mark.parametrize(("bits", "group"), [(4, 32), (4, 96), (8, 64), (8, 192)])
+def test_products_are_exact_and_the_same_in_any_batch(bits, group, dtype) -> None:
+    ours, weights = matrix(135, bits, dtype, group)
+    inputs = torch.randn(71, 192).numpy()
+    found, wanted = ours.times(inputs), inputs @ weights.T
+    assert (abs(found - wanted) <= 1e-5 * abs(wanted).max(axis=0)).all()
+    torch.set_num_threads(1)
+    for count in (0, 1, 6):
+        np.testing.assert_array_equal(ours.times(inputs[:count]), found[:count])
+
+
+@pytest.mark.parametrize(("rows", "bits", "count"), [(64, 4, 1), (64, 8, 2), (40, 4, 2)])
+def test_matrices_are_joined_where_their_formats_allow_it(rows, bits, count) -> None:
+    parts, inputs = [matrix(rows, bits)[0], matrix(32)[0]], torch.randn(5, 192).numpy()
+    wanted = np.hstack([one.times(inputs) for one in parts])
+    joined = Matrix.joined(*parts)
+    assert len(joined) == count
+    for some in (joined, parts):
+        np.testing.assert_array_equal(np.hstack([one.times(inputs) for one in some]), wanted)
+
+
+def test_wrong_shapes_and_scales_never_reach_compiled_code() -> None:
+    with pytest.raises(ValueError, match="192 inputs got 64"):
+        matrix(32)[0].times(np.zeros((1, 64), np.float32))
+    for scales in (torch.ones(7, 2), torch.ones(8, 3), torch.full((8, 2), torch.inf).half()):
+        with pytest.raises(ValueError, match="scales"):
+            Matrix(torch.zeros(8, 64), scales, scales, 4)
+
+
+def test_swiglu_holds_for_any_gate() -> None:
+    gates = torch.cat([torch.linspace(-120, 120, 997), torch.tensor([-1e6, 1e6, torch.nan])])
+    gates, inner = gates.view(4, -1), torch.randn(4, 250)
+    found = gated(torch.cat([gates, inner], dim=1).numpy())
+    np.testing.assert_allclose(found, F.silu(gates) * inner, rtol=2e-5, atol=1e-25)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("window", [None, 20])
+def test_attention_finds_each_requests_blocks(dtype, window) -> None:
+    tables = torch.randperm(3 * blocks_for(200)).view(3, -1).tolist()
+    ours, plain = (
+        KvPool({0: (2, 16, 16)}, 3 * blocks_for(200), kind, CPU) for kind in (dtype, torch.float32)
+    )
+    manner = Manner(0.3, window)
+    for spans in ([(0, 150), (0, 1), (0, 33)], [(150, 1), (1, 4), (33, 1)]):
+        rows = [(*span, table) for span, table in zip(spans, tables, strict=True)]
+        new = torch.randn(sum(count for _, count in spans), 10, 16)
+        queries, keys, values = new[None].transpose(1, 2).split([6, 2, 2], dim=1)
+        batch = Rows(plain, rows)
+        batch.update(keys.to(dtype).float(), values.to(dtype).float(), 0)
+        found = attend(new.numpy(), Rows(ours, rows), 0, manner)
+        np.testing.assert_allclose(found, batch.attend(0, queries, manner), atol=1e-5)
+    new[0, -1, 3] = torch.finfo(dtype).max * 1.003
+    found = attend(new.numpy(), Rows(ours, rows), 0, manner)
+    assert np.isnan(found).any(axis=(1, 2)).tolist() == [True] + 5 * [False]
+
+
+def test_a_kernel_is_compiled_although_its_cache_is_damaged(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("numba.core.config.CACHE_DIR", str(tmp_path))
+    for _ in range(2):
+        assert kernel("(i8,)")(lambda number: 2 * number)(4) == 8
+        [index] = tmp_path.rglob("*.nbi")
+        index.write_bytes(b"damaged")
