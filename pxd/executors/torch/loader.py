@@ -5,6 +5,7 @@ The loader gets the tensors of all files present, unread, and reads only those o
 
 import contextlib
 import copy
+import ctypes
 from pathlib import Path
 from typing import Any
 
@@ -86,5 +87,7 @@ def load_stage(
         try_attention(stage)
         for weight in packed_in(model):
             weight.load()
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)  # glibc would keep what converting has freed: up to half as much as the weights
     progress(1.0)
     return stage
