@@ -28,11 +28,15 @@ def without_torch() -> None:
 
 
 def import_quickly(name: str) -> ModuleType:
-    """Import a module with the garbage collector paused, which saves a tenth of the time."""
+    """Import a module with the garbage collector paused, which saves a tenth of the time.
+    Later collections leave out all that exists then."""
+    if name in sys.modules:
+        return import_module(name)
     gc.disable()
     try:
         return import_module(name)
     finally:
+        gc.freeze()
         gc.enable()
 
 

@@ -17,9 +17,9 @@ from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import Report
-from pxd.executors import quantize_model
 from pxd.executors.backends import KINDS
 from pxd.executors.ready_executors import ReadyExecutors
+from pxd.executors.worker_process import quantize_model
 from pxd.notify import announced, notify
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.address.multiaddrs import for_tickets

@@ -8,9 +8,10 @@ import trio
 
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors import open_executor, scratch
+from pxd.executors import scratch
 from pxd.executors.executor_choice import spread, stored_device
 from pxd.executors.ready_executors import ReadyExecutors
+from pxd.executors.worker_process import open_executor
 from pxd.lean_imports import import_quickly
 from pxd.settings import Settings, StartupError
 from pxd.signals import stop_on_signal

@@ -9,8 +9,7 @@ from pxd import hardware, identity
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
 from pxd.cluster.records import Device
-from pxd.executors import choose_executor
-from pxd.executors.executor_choice import device_key
+from pxd.executors.executor_choice import choose_executor, device_key
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.transport.noise import peer_id_of

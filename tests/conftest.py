@@ -10,6 +10,10 @@ from hypothesis import HealthCheck, settings
 # Tests share the cores: PyTorch's threads would wait for each other for longer than they compute.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# On busy cores, MLX's threads would interrupt each other at every operation.
+if hasattr(os, "SCHED_BATCH") and os.sched_getscheduler(0) == os.SCHED_OTHER:
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
 # A shell ignores Ctrl-C in what it starts in the background, and so would the commands under test.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -51,6 +51,7 @@ StateDirectory={SERVICE_DATA_DIR.name}
 StateDirectoryMode=0700
 RuntimeDirectory={SERVICE_ADDRESS.parent.name}
 Environment=HF_HOME={SERVICE_DATA_DIR}/huggingface
+Environment=NUMBA_CACHE_DIR={SERVICE_DATA_DIR}/kernels
 
 ProtectSystem=strict
 ProtectHome=read-only

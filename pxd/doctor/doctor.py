@@ -29,7 +29,7 @@ from pxd.doctor.executor_check import executors
 from pxd.doctor.facts import gather, interfaces
 from pxd.doctor.findings import Finding, Report
 from pxd.doctor.firewall_rules import Port
-from pxd.executors import choose_executor
+from pxd.executors.executor_choice import choose_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, Clock

@@ -23,6 +23,8 @@ from tests.netns import Machine
 
 # What has not happened by then never will; it says nothing about how fast a machine should be.
 DEADLINE_S = 240.0
+PAUSE_S = 0.2
+"""Between two looks. Without it, watching takes the cores from what is watched."""
 Status = dict[str, Any]
 
 
@@ -35,7 +37,7 @@ def wait_for(condition: Callable[[], Any], what: str, deadline_s: float = DEADLI
             return found
         if time.monotonic() > deadline:
             raise AssertionError(f"not within {deadline_s:g} s: {what}")
-        time.sleep(0.1)
+        time.sleep(PAUSE_S)
 
 
 class Daemon:

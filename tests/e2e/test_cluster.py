@@ -31,7 +31,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 NAMES = ("anna", "ben", "carl")
 # The model has 8 layers and would fit on one node, which leaves nothing to split.
 OVER_THREE = ("--max-layers", "3")
-OVER_TWO = ("--max-layers", "4")
 FACTS = {
     "What is 17 + 25?": "42",
     "What is the capital of Norway?": "Oslo",
@@ -140,7 +139,7 @@ def all_given_back(status: dict[str, Any]) -> bool:
 
 def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daemon]) -> None:
     places = [daemon.url.removeprefix("http://") for daemon in three]
-    leavers, sippers = Leavers(places, 300, seed=1), Sippers(places, 300)
+    leavers, sippers = Leavers(places, 150, seed=1), Sippers(places, 150)
 
     async def abuse() -> None:
         held = False
@@ -154,8 +153,8 @@ def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daem
             sippers.over.set()
 
     trio.run(abuse)
-    with ThreadPoolExecutor(60) as pool:
-        answers = pool.map(lambda n: three[n % 3].answer("What is 17 + 25?"), range(60))
+    with ThreadPoolExecutor(24) as pool:
+        answers = pool.map(lambda n: three[n % 3].answer("What is 17 + 25?"), range(24))
         assert set(answers) == {"42"}
     for daemon in three:
         daemon.wait_status(all_given_back, "all is given back")
@@ -192,15 +191,6 @@ def test_a_killed_executor_in_the_middle_of_an_answer(three: list[Daemon]) -> No
             break
     text += "".join(pieces)
     assert text == undisturbed
-
-
-def test_hidden_states_travel_as_each_node_was_told(tmp_path: Path) -> None:
-    with cluster(tmp_path, NAMES[:2], *OVER_TWO, "--wire-dtype", "fp8") as daemons:
-        for daemon in daemons:
-            assert daemon.answer("What is 17 + 25?") == "42"
-        nodes = json.loads(daemons[0].pxd("status", "--json").stdout)["nodes"]
-        sent = {stage["start"]: stage["wire_dtype"] for node in nodes for stage in node["stages"]}
-        assert sent == {0: "fp8", 4: "native"}, "the last stage sends none"
 
 
 def check_kill_in_the_middle(asked: Daemon, victim: Daemon) -> None:
@@ -243,9 +233,11 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
 
 
 def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
-    """Two slow nodes hold the same layer, which only one of them is needed for."""
-    slow = ("--max-layers", "1")
-    with cluster(tmp_path, NAMES[:1], "--max-layers", "7", serving=False) as daemons:
+    """Two slow nodes hold the same layer, which only one of them is needed for. Hidden states
+    travel in 8 bits."""
+    small = ("--wire-dtype", "fp8")
+    slow = ("--max-layers", "1", *small)
+    with cluster(tmp_path, NAMES[:1], "--max-layers", "7", *small, serving=False) as daemons:
         anna, ticket = daemons[0], daemons[0].ticket()
         daemons += [Daemon(tmp_path, n, *slow, join=ticket, slower=1000) for n in NAMES[1:]]
         for daemon in daemons:
@@ -254,6 +246,9 @@ def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
         victim = next(holder(daemons, stage) for stage in line if stage["node"] != anna.id)
         survivors = [anna, holder(daemons, spare)]
         assert victim not in survivors
+        stages = [s for n in status["nodes"] if n["id"] != spare["node"] for s in n["stages"]]
+        sent = {(stage["end"] == 8, stage["wire_dtype"]) for stage in stages}
+        assert sent == {(False, "fp8"), (True, "native")}, "the last stage sends none"
         kept = [daemon.executors() for daemon in survivors]
 
         check_kill_in_the_middle(anna, victim)

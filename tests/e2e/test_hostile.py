@@ -17,7 +17,7 @@ import pytest
 
 from pxd.identity import Ticket
 
-from .daemons import Daemon, all_hold, cluster
+from .daemons import PAUSE_S, Daemon, all_hold, cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
@@ -55,12 +55,12 @@ def watched(daemons: list[Daemon]) -> Iterator[None]:
     answers: list[str] = []
 
     def ask() -> None:
-        while not over.is_set():
+        while not over.wait(PAUSE_S):
             for daemon in daemons:
                 answers.append(daemon.answer(QUESTION))
 
     def measure() -> None:
-        while not over.wait(0.2):
+        while not over.wait(PAUSE_S):
             most[:] = [max(m, memory(d)) for m, d in zip(most, daemons, strict=True)]
 
     threads = [threading.Thread(target=ask), threading.Thread(target=measure)]

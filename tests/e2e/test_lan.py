@@ -18,7 +18,7 @@ import pytest
 from pxd.identity import Ticket
 from tests.netns import lan, needs_netns, partition
 
-from .daemons import Daemon, Status, pipelines, wait_for
+from .daemons import PAUSE_S, Daemon, Status, pipelines, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
 
@@ -94,6 +94,7 @@ def clients(daemons: list[Daemon]) -> Iterator[list[str]]:
                 return
             if answer != FACT:
                 failures.append(f"{daemon.name}: {answer!r}")
+            over.wait(PAUSE_S)
 
     threads = [threading.Thread(target=ask, args=(daemon,)) for daemon in daemons]
     for thread in threads:
@@ -212,6 +213,7 @@ def test_half_of_all_packets_lost_does_not_make_leaders_take_turns(five: list[Da
         while time.monotonic() < until:
             for seen, daemon in zip(history, five, strict=True):
                 seen.append(daemon.status()["leader"])
+            time.sleep(PAUSE_S)
     finally:
         for daemon in five:
             assert daemon.machine

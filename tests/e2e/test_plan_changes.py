@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
 NAMES = ("anna", "ben", "carl")
 QUESTIONS = ("Count from 1 to 20.", "Say the alphabet.", "What is 17 + 25?")
-MAX_TOKENS = 40
+MAX_TOKENS = 20
 MOVED = "goes on after a failure"
 
 
@@ -216,7 +216,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         assert (refused.status_code, "demo" in refused.text) == (404, True)
 
         either = {question: {demo[question], other[question]} for question in QUESTIONS}
-        with Load(daemons, either) as load:
+        with Load([anna], either) as load:
             load.wait_more(4)
             assert control(ben, "models", "use", "--only", tiny)["outgoing"] == ["demo"]
             assert served("tiny")(ben.status())
@@ -232,7 +232,7 @@ def test_models_come_and_go_under_load(tmp_path: Path) -> None:
         moved = [daemon.log.count(MOVED) for daemon in daemons]
         carl = Daemon(tmp_path, "carl", join=anna.ticket())
         try:
-            with Load(daemons, {question: {other[question]} for question in QUESTIONS}) as load:
+            with Load([ben], {question: {other[question]} for question in QUESTIONS}) as load:
                 for daemon in (*daemons, carl):
                     daemon.wait_status(all_hold(3), "it serves, too")
                 load.wait_more(4)

@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
 from pxd.executors.watchdog import Patience
+from pxd.executors.worker_process import open_executor
 from pxd.models.chat import ChatTokenizer
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from pxd.executors import quantize_model
 from pxd.executors.child_process import worker_environment
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker_process import quantize_model
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from tests.models.files import write_model
 

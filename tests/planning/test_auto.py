@@ -92,7 +92,7 @@ def test_plans_are_possible_and_never_worse_than_the_classic_ones(inputs: PlanIn
     check_against_classic(inputs)
 
 
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=settings().max_examples // 6, deadline=None)
 @given(random_inputs(least=11, most=40, most_layers=24))
 def test_nor_are_they_for_clusters_too_large_to_try_everything(inputs: PlanInputs) -> None:
     check_against_classic(inputs)

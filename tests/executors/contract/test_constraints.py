@@ -130,7 +130,7 @@ def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> Samp
     return Sampling(grammar=grammar, logit_bias=bias, **options)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=settings().max_examples // 3, deadline=None)
 @given(schema=schemas, temperature=st.sampled_from([0.0, 1.0]), seed=st.integers(0, 99))
 def test_answers_fit_and_are_the_same_on_any_pipeline(
     pipelines: list[Pipeline],
