@@ -90,6 +90,8 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     expansion: Expansion = 1.0
     packed_expansion: Expansion = 1.0
     float8: bool = False
+    packs_only_on_cpus: bool = False
+    """Whether GPUs have no kernel for these weights, so that `expansion` holds for them."""
 
     @property
     def layers(self) -> int:

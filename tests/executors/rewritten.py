@@ -24,7 +24,10 @@ def random(*shape: int, seed: int = 0) -> Any:
 
 def scores(path: Path, kinds: list[str], cuts: list[int], layers: int = LAYERS) -> dict[int, float]:
     """Log probabilities of the likeliest tokens behind the prompt."""
-    pipeline = Pipeline.load(path, layers, cuts, kinds=kinds)
+    return scores_of(Pipeline.load(path, layers, cuts, kinds=kinds))
+
+
+def scores_of(pipeline: Pipeline) -> dict[int, float]:
     wanted = {1: Sampling(temperature=0, logprobs=20)}
     pipeline.prefill(1, PROMPT, chunk=20, samplings=wanted)
     [drawn] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])

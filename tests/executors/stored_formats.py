@@ -111,6 +111,18 @@ def packed_integers(
     return stored, made.meant
 
 
+def reordered_integers(weight: Any) -> tuple[Tensors, Any]:
+    groups = torch.arange(weight.shape[1]) * 37 % weight.shape[1] // 32
+    made = grid(weight, 4, 32, symmetric=True, groups=groups)
+    stored = {
+        "weight_packed": packed(made.codes, 4),
+        "weight_scale": made.scales,
+        "weight_shape": torch.tensor(weight.shape),
+        "weight_g_idx": groups.int(),
+    }
+    return stored, made.meant
+
+
 def plain_integers(weight: Any) -> tuple[Tensors, Any]:
     made = grid(weight, 8, weight.shape[1], symmetric=True)
     return {"weight": (made.codes - 128).to(torch.int8), "weight_scale": made.scales}, made.meant
@@ -252,7 +264,8 @@ _POINT8 = "float-quantized"
 
 FORMATS = {
     "MLX: 2, 3, 4, 5, 6 and 8 bits": [_mlx("affine", bits, 64) for bits in (2, 3, 4, 5, 6, 8)],
-    "MLX: mxfp4, mxfp8, nvfp4": [_mlx("mxfp4", 4, 32), _mlx("mxfp8", 8, 32), _mlx("nvfp4", 4, 16)],
+    "MLX: mxfp4, nvfp4": [_mlx("mxfp4", 4, 32), _mlx("nvfp4", 4, 16)],
+    "MLX: mxfp8": [_mlx("mxfp8", 8, 32)],
     "FP8, with a scale for all, for each row or for blocks": [
         Format(
             partial(float8, form="all", scale="weight_scale_inv"),
@@ -307,6 +320,7 @@ FORMATS = {
             strategy="channel",
         ),
     ],
+    "compressed-tensors with `actorder`": [_packed(4, 32)._replace(change=reordered_integers)],
     "NVFP4 of compressed-tensors and ModelOpt": [
         _compressed(
             "nvfp4-pack-quantized",

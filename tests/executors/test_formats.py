@@ -1,6 +1,7 @@
 """Tries each format of weights on each executor, and compares with the table in the README."""
 
 import re
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from pxd.executors.protocol import ExecutorError  # noqa: E402
-from tests.executors.rewritten import Tensors, save_changed, scores  # noqa: E402
+from tests.executors.pipeline import Pipeline  # noqa: E402
+from tests.executors.rewritten import Tensors, save_changed, scores, scores_of  # noqa: E402
 from tests.executors.stored_formats import FORMATS, Format, float4  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
 
@@ -18,7 +20,7 @@ pytestmark = pytest.mark.slow
 README = Path(__file__).resolve().parents[2] / "pxd" / "executors" / "README.md"
 KINDS = ("mlx", "torch")
 LAYERS = 2
-ROOM = {"yes": 1e-3, "as 8 bits": 0.5}
+ROOM = {"yes": 1e-3, "spread out": 1e-3, "as 8 bits": 0.5}
 """How far log probabilities may be off. Rounding to 8 bits changes them a little."""
 
 MXFP4 = "MXFP4 of gpt-oss"
@@ -27,7 +29,9 @@ MXFP4 = "MXFP4 of gpt-oss"
 def table() -> dict[str, list[str]]:
     """What each row says of MLX and of PyTorch."""
     found = re.findall(
-        r"^\| (.*) \| (yes|as 8 bits|refused) \| (yes|refused) \|$", README.read_text(), re.M
+        r"^\| (.*) \| (yes|as 8 bits|refused) \| (yes|spread out|refused) \|$",
+        README.read_text(),
+        re.M,
     )
     return {name: cells for name, *cells in found}
 
@@ -56,12 +60,21 @@ def check(name: str, stored: Path, meant: Path) -> None:
             with pytest.raises(ExecutorError):
                 scores(stored, [kind], [], LAYERS)
             continue
-        got = scores(stored, [kind], [1], LAYERS)
+        pipeline = Pipeline.load(stored, LAYERS, [1], kinds=[kind])
+        if kind == "torch":
+            assert _is_small(pipeline.engines[0]) == (cell == "yes")
+        got = scores_of(pipeline)
         both = wanted.keys() & got.keys()
         assert len(both) > len(wanted) / 2
         off = max(abs(got[token] - wanted[token]) for token in both)
         assert off < ROOM[cell], kind
-        assert cell == "yes" or off > ROOM["yes"], f"{kind} keeps the numbers"
+        assert cell != "as 8 bits" or off > ROOM["yes"], f"{kind} keeps the numbers"
+
+
+def _is_small(engine: Any) -> bool:
+    """Whether no weight of the feed-forward layers is held as plain numbers."""
+    plain = engine._stage._stage.model.named_parameters()
+    return not any(re.search(r"mlp\..*proj", name) and "bias" not in name for name, _ in plain)
 
 
 CASES = [(name, each) for name, formats in FORMATS.items() for each in formats]
@@ -76,6 +89,16 @@ def test_answers_are_those_of_the_weights_that_are_meant(
     stored = save_changed(base, lambda *each: _stored(form, *each), form.said, tmp_path / "stored")
     meant = save_changed(base, lambda *each: _meant(form, *each), None, tmp_path / "meant")
     check(name, stored, meant)
+
+
+@pytest.mark.parametrize(
+    ("architecture", "name"), [("qwen3_moe", "AWQ"), ("mixtral", "MXFP4 of compressed-tensors")]
+)
+def test_experts(architecture: str, name: str, tmp_path: Path) -> None:
+    base = make_torch_model(architecture, tmp_path / "base", num_hidden_layers=LAYERS)
+    [form], which = FORMATS[name], r"(_proj|w\d)\.weight$"
+    stored = save_changed(base, partial(_stored, form), form.said, tmp_path / "stored", which)
+    check(name, stored, save_changed(base, partial(_meant, form), None, tmp_path / "meant", which))
 
 
 def _stored(form: Format, module: str, weight: Any) -> Tensors:

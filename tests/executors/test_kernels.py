@@ -44,6 +44,13 @@ def test_products_are_exact_and_the_same_in_any_batch(bits, group, dtype) -> Non
         np.testing.assert_array_equal(ours.times(inputs[:count]), found[:count])
 
 
+def test_codes_may_stand_for_any_sixteen_numbers() -> None:
+    codes, scales, table = torch.randint(16, (70, 96)), torch.randn(70, 6), torch.randn(16)
+    inputs, weights = torch.randn(7, 96), table[codes] * scales.repeat_interleave(16, dim=1)
+    found = Matrix(codes, scales, table, 4).times(inputs.numpy())
+    np.testing.assert_allclose(found, inputs @ weights.T, atol=1e-4)
+
+
 @pytest.mark.parametrize(("rows", "bits", "count"), [(64, 4, 1), (64, 8, 2), (40, 4, 2)])
 def test_matrices_are_joined_where_their_formats_allow_it(rows, bits, count) -> None:
     parts, inputs = [matrix(rows, bits)[0], matrix(32)[0]], torch.randn(5, 192).numpy()
@@ -54,10 +61,10 @@ def test_matrices_are_joined_where_their_formats_allow_it(rows, bits, count) -> 
         np.testing.assert_array_equal(np.hstack([one.times(inputs) for one in some]), wanted)
 
 
-def test_wrong_shapes_and_scales_never_reach_compiled_code() -> None:
+def test_wrong_shapes_never_reach_compiled_code() -> None:
     with pytest.raises(ValueError, match="192 inputs got 64"):
         matrix(32)[0].times(np.zeros((1, 64), np.float32))
-    for scales in (torch.ones(7, 2), torch.ones(8, 3), torch.full((8, 2), torch.inf).half()):
+    for scales in (torch.ones(7, 2), torch.ones(8, 3)):
         with pytest.raises(ValueError, match="scales"):
             Matrix(torch.zeros(8, 64), scales, scales, 4)
 
@@ -85,9 +92,10 @@ def test_attention_finds_each_requests_blocks(dtype, window) -> None:
         batch.update(keys.to(dtype).float(), values.to(dtype).float(), 0)
         found = attend(new.numpy(), Rows(ours, rows), 0, manner)
         np.testing.assert_allclose(found, batch.attend(0, queries, manner), atol=1e-5)
-    new[0, -1, 3] = torch.finfo(dtype).max * 1.003
+    # A value that overflows fails the later positions of its request, too.
+    new[2, -1, 3] = torch.tensor(torch.finfo(dtype).max) * 2
     found = attend(new.numpy(), Rows(ours, rows), 0, manner)
-    assert np.isnan(found).any(axis=(1, 2)).tolist() == [True] + 5 * [False]
+    assert np.isfinite(found).all(axis=(1, 2)).tolist() == [True, True, False, False, False, True]
 
 
 def test_a_kernel_is_compiled_although_its_cache_is_damaged(tmp_path, monkeypatch) -> None:

@@ -190,7 +190,7 @@ def test_gptq_weights_follow_their_groups_and_zero_points(bits: int, form: str) 
     size, out, per = 64, 32, 32 // bits
     numbers = small_numbers(size, out, below=1 << bits)
     zeros = small_numbers(2, out, below=1 << bits) | 1  # none is 0
-    scales, groups = random(2, out), torch.arange(size, dtype=torch.int32) % 2
+    scales, groups = random(2, out).half().float(), torch.arange(size, dtype=torch.int32) % 2
     kept = zeros - int(form == "gptq")
 
     def words(values: Any) -> Any:

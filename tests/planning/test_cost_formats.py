@@ -48,7 +48,9 @@ def test_mlx_quantises_the_ends_too_and_keeps_a_scale_and_a_bias_per_group() -> 
         ({"quantization": {"bits": 4, "group_size": 64}}, (1 / 2 + 8 / 64) / (1 / 2 + 4 / 64)),
         ({"quantization": {"bits": 6, "group_size": 64}}, (1 + 8 / 64) / (6 / 8 + 4 / 64)),
         (hub("awq", bits=4, group_size=128), (1 / 2 + 8 / 128) / (1 / 2 + 2.5 / 128)),
-        (hub("gptq", bits=4, group_size=128, desc_act=True), 2 / (4 / 8 + 2.5 / 128)),
+        (hub("gptq", bits=4, group_size=128, desc_act=True), 4.5 / (4 + 20 / 128)),
+        (hub("bitsandbytes", load_in_4bit=True), 5 / 4.5),
+        ({"quantization": {"bits": 4, "group_size": 32, "mode": "mxfp4"}}, 5 / 4.25),
         (hub("compressed-tensors", config_groups={"0": {"weights": {"num_bits": 4}}}), 1.125),
         (hub("fp8"), 2),
     ],
@@ -56,7 +58,8 @@ def test_mlx_quantises_the_ends_too_and_keeps_a_scale_and_a_bias_per_group() -> 
 def test_pytorch_keeps_most_quantised_weights_small(
     quantisation: dict[str, Any], times: float
 ) -> None:
-    assert model(DENSE, **quantisation).packed_expansion == pytest.approx(times)
+    for shape in (DENSE, MIXTURE):
+        assert model(shape, **quantisation).packed_expansion == pytest.approx(times)
 
 
 def test_pytorch_spreads_out_quantised_experts() -> None:

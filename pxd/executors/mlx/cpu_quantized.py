@@ -1,4 +1,4 @@
-"""Makes MLX multiply by quantised weights in float32 on a CPU.
+"""Computes MLX's quantised matrix products in float32 on a CPU.
 
 In 16 bits, MLX 0.32 rounds after every addition there. A product in bfloat16 is then 3 % off and
 takes ten times as long; in float16 it takes forty times as long.
@@ -9,6 +9,7 @@ from typing import Any
 
 import mlx.core as mx
 import mlx.nn as nn
+from mlx_lm.models.mla import QuantizedMultiLinear
 from mlx_lm.models.switch_layers import QuantizedSwitchLinear
 
 
@@ -17,7 +18,7 @@ def multiply_in_float32(model: nn.Module, dtype: mx.Dtype) -> None:
     for name, module in model.named_modules():
         if isinstance(module, nn.QuantizedEmbedding):
             module.__class__ = _embedding(module.__class__, dtype)
-        elif isinstance(module, nn.QuantizedLinear | QuantizedSwitchLinear):
+        elif isinstance(module, nn.QuantizedLinear | QuantizedSwitchLinear | QuantizedMultiLinear):
             module.__class__ = _linear(module.__class__, name.endswith("lm_head"))
 
 

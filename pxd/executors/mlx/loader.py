@@ -65,8 +65,8 @@ def load_stage(
     widen(model, make_lanes())
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
-    elif loading.finer_scales:
-        model.set_dtype(loading.dtype, lambda dtype: dtype == mx.float16)
+    elif loading.mixed:
+        model.set_dtype(loading.dtype, lambda dtype: dtype in (mx.float16, mx.bfloat16))
     stage = loading.stage
     ends = 0
     if isinstance(stage, PartialModel):
@@ -116,7 +116,7 @@ class _Loading:
 
     stage: Stage
     absent: Collection[str] = ()  # tensors that the model has and the files lack
-    finer_scales = False  # float16 in a model of bfloat16, as in copies of GGUF files
+    mixed = False  # float16 beside bfloat16, as in copies of GGUF files; config.json then decides
 
     def __init__(self, directory: Path, checkpoint: Checkpoint, start: int, end: int) -> None:
         self.directory = directory
@@ -243,10 +243,9 @@ class _Loading:
             ],
         )
         kinds = Counter(weights[name].dtype for name in both if _is_float(weights[name]))
-        if kinds:
+        self.mixed = "quantization" in self.config and {mx.float16, mx.bfloat16} <= kinds.keys()
+        if kinds and not self.mixed:
             self.dtype = kinds.most_common(1)[0][0]
-        if "quantization" in self.config and self.dtype == mx.float16 and kinds[mx.bfloat16]:
-            self.dtype, self.finer_scales = mx.bfloat16, True
         return [
             (name, mx.full(expected[name].shape, math.nan, self.dtype))
             for name in self.absent

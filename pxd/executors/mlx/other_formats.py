@@ -194,6 +194,8 @@ def _affine(
     group = -(-size // scales.shape[-1])
     columns = mx.arange(size) // group
     if order is not None and not mx.array_equal(order, columns).item():
+        if not ((order >= 0) & (order < scales.shape[-1])).all().item():
+            raise ValueError("its g_idx names groups that have no scale")
         columns = order
     fit = next((each for each in _GROUPS if group % each == 0), None)
     biases = -zeros * scales

@@ -46,10 +46,11 @@ def fuse(model: nn.Module) -> None:
 
 def _is_packed(layer: Any) -> bool:
     """Whether `PackedLayer` can compute the layer."""
+    weights = [part.weight for part in layer.modules() if isinstance(part, nn.Linear)]
     return (
         layer.mlp.config.hidden_act == "silu"
-        and layer.self_attn.head_dim % 16 == 0
-        and all(isinstance(m.weight, OnCpu) for m in layer.modules() if isinstance(m, nn.Linear))
+        and layer.self_attn.head_dim in range(16, 513, 16)
+        and all(isinstance(one, OnCpu) for one in weights)
     )
 
 

@@ -6,6 +6,7 @@ The loader gets the tensors of all files present, unread, and reads only those o
 import contextlib
 import copy
 import ctypes
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +20,16 @@ from pxd.executors.torch.attention_trial import try_attention
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.linear import use_linear
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
+from pxd.executors.torch.packed_experts import packable_experts
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import Stage, stage_class
 from pxd.executors.torch.weights.formats import quantization_of
 from pxd.executors.torch.weights.stage_tensors import StageTensors
+from pxd.executors.torch.weights.unread_tensors import Computed
 from pxd.models.describe import Checkpoint
+
+log = logging.getLogger("pxd.executors.torch")
 
 
 def load_stage(
@@ -46,7 +51,11 @@ def load_stage(
         tensors = StageTensors(directory, checkpoint, start, end, quantization, files, progress)
         tied = skeleton.get_expanded_tied_weights_keys(all_submodels=True)
         packed = packable(skeleton, tensors.named, tensors.dtype, device, tied.values())
-        plain = {name: tensor for name, tensor in tensors.named.items() if name not in packed}
+        experts = packable_experts(skeleton, tensors.named, tensors.dtype, device)
+        small = {*packed, *(name for some in experts.values() for name in some.names)}
+        plain = {name: tensor for name, tensor in tensors.named.items() if name not in small}
+        if spread := sum(isinstance(tensor, Computed) for tensor in plain.values()):
+            log.info("%d quantised weights are spread out to %s", spread, tensors.dtype)
         shared = {
             name: packed[source]
             for name, source in tied.items()
@@ -57,7 +66,7 @@ def load_stage(
             # projection to share them with.
             config = copy.deepcopy(config)
             config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-        made: Any = stage_class(model_class(config), plan, start, end, packed | shared)
+        made: Any = stage_class(model_class(config), plan, start, end, packed | shared | experts)
         needed = stage_bytes(checkpoint, start, end)
         if quantization is not None:
             # Dequantised weights take more memory than the files.

@@ -5,16 +5,16 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from functools import cache, cached_property
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.torch.weights.unread_tensors import Grouped, Tensors
+from pxd.executors.torch.weights.unread_tensors import Grouped, Stored, Tensors
 
 LEAST_GROUP, MOST_GROUP = 32, 256
-"""How many weights may share a scale."""
+"""How many weights may share a scale on a GPU."""
 MOST_BYTES = 1_600_000_000
 """The largest weight on a GPU, without scales: PyTorch's kernel does not count further."""
 ROWS = 64
@@ -33,18 +33,18 @@ class PackedWeight(ABC):
         self.shape, self.dtype, self.device = torch.Size(stored.get_shape()), dtype, device
         self.stored = stored
         self.group = math.gcd(stored.group, MOST_GROUP)
-        self._multiplies = False
+        self.multiplies = False
 
-    def put_into(self, module: nn.Module) -> None:
+    def put_into(self, module: nn.Module, name: str = "weight") -> None:
         """Replace the weight of a linear layer or an embedding."""
-        self._multiplies |= not isinstance(module, nn.Embedding)
-        del module.weight
-        module.weight = self
+        self.multiplies |= not isinstance(module, nn.Embedding)
+        delattr(module, name)
+        setattr(module, name, self)
 
     @property
     def nbytes(self) -> int:
         """What it takes once it is used. The rows of an embedding stay in their file."""
-        return int(self.shape.numel() * self.bits_each() / 8) if self._multiplies else 0
+        return int(self.shape.numel() * self.bits_each() / 8) if self.multiplies else 0
 
     @abstractmethod
     def bits_each(self) -> float:
@@ -52,7 +52,7 @@ class PackedWeight(ABC):
 
     def load(self) -> None:
         """Read the weight, if it was not used before."""
-        if self._multiplies:
+        if self.multiplies:
             self.times(torch.zeros(1, self.shape[1], device=self.device))
 
     def linear(self, inputs: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
@@ -91,14 +91,14 @@ class OnCpu(PackedWeight):
         return 4 if self.stored.bits <= 4 else 8
 
     def bits_each(self) -> float:
-        return self._bits + 2 * 32 / self.stored.group
+        return self._bits + (1 if self.stored.has_table else 64 / self.stored.group)
 
     @cached_property
     def matrix(self) -> Any:
         """The `Matrix`, which is read when it is first used."""
         from pxd.executors.torch.kernels.matmul import Matrix
 
-        return Matrix(*self.stored.apart(), self._bits)
+        return Matrix(*self.stored.apart(), self._bits, self.stored.order)
 
     def times(self, rows: torch.Tensor) -> torch.Tensor:
         return torch.from_numpy(self.matrix.times(rows.float().contiguous().numpy()))
@@ -121,6 +121,8 @@ class OnGpu(PackedWeight):
     def times(self, rows: torch.Tensor) -> torch.Tensor:
         if self._tiles is None:
             self._tiles, self._scales = self._made()
+        if self.stored.order is not None:
+            rows = rows[:, self.stored.order]
         given = torch.cat([rows.bfloat16()] * self._times, dim=1)
         found: torch.Tensor = torch.ops.aten._weight_int4pack_mm(
             given, self._tiles, self.group, self._scales
@@ -159,31 +161,44 @@ def packable(
 ) -> dict[str, PackedWeight]:
     """The quantised weights that can stay small, by their names in `model`. Embeddings that are
     `tied` also project."""
-    if dtype == torch.float32 or not packs(device):
-        return {}
     parts = dict(model.named_modules())
-    kind = OnCpu if device.type == "cpu" else OnGpu
     return {
-        name: kind(stored, dtype, device)
+        name: pack(stored, dtype, device)
         for name, stored in tensors.items()
-        if isinstance(stored, Grouped)
-        and isinstance(module := parts.get(name.removesuffix(".weight")), nn.Linear | nn.Embedding)
+        if isinstance(module := parts.get(name.removesuffix(".weight")), nn.Linear | nn.Embedding)
+        and can_pack(stored, dtype, device, isinstance(module, nn.Linear) or name in tied)
         and stored.get_shape() == [*module.weight.shape]
-        and stored.group % LEAST_GROUP == 0
-        and (kind is OnCpu or _fits_gpu(stored, isinstance(module, nn.Linear) or name in tied))
         and (isinstance(module, nn.Linear) or stored.in_rows)
     }
 
 
-def _fits_gpu(stored: Grouped, multiplies: bool) -> bool:
-    rows, columns = stored.get_shape()
-    size = rows * columns * (1 if stored.bits > 4 else 0.5)
-    return columns % (16 * TILES) == 0 and (size <= MOST_BYTES or not multiplies)
+def can_pack(
+    stored: Stored, dtype: torch.dtype, device: torch.device, multiplies: bool = True
+) -> TypeGuard[Grouped]:
+    """Whether the device's kernel takes this weight, in a model of `dtype`."""
+    if not isinstance(stored, Grouped) or not packs(device):
+        return False
+    if device.type == "cpu":
+        return stored.group % 16 == 0
+    size = math.prod(stored.get_shape()) * (1 if stored.bits > 4 else 0.5)
+    return (
+        dtype != torch.float32
+        and not stored.has_table
+        and stored.group % LEAST_GROUP == 0
+        and stored.get_shape()[-1] % (16 * TILES) == 0
+        and (size <= MOST_BYTES or not multiplies)
+    )
+
+
+def pack(stored: Grouped, dtype: torch.dtype, device: torch.device) -> PackedWeight:
+    """Make the packed form of a weight that `can_pack` allows."""
+    return (OnCpu if device.type == "cpu" else OnGpu)(stored, dtype, device)
 
 
 def packed_in(model: nn.Module) -> set[PackedWeight]:
     """The packed weights of a model's modules."""
     weights = {getattr(module, "weight", None) for module in model.modules()}
+    weights.update(*(getattr(module, "packed_weights", ()) for module in model.modules()))
     return {weight for weight in weights if isinstance(weight, PackedWeight)}
 
 

@@ -45,7 +45,7 @@ class PackedLayer:
         return torch.from_numpy(hidden[None])
 
     def _attend(self, heads: np.ndarray, rows: Rows) -> Any:
-        if rows.most_new <= FEW or rows.longest <= SHORT:
+        if rows.pool.dtype.itemsize == 2 and (rows.most_new <= FEW or rows.longest <= SHORT):
             return attend(heads, rows, self._layer, self._manner)
         new = torch.from_numpy(heads[None]).to(rows.pool.dtype).transpose(1, 2)
         rows.update(new[:, self._keys], new[:, self._keys.stop :], self._layer)

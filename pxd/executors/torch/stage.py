@@ -13,6 +13,7 @@ from torch import nn
 
 from pxd.executors.torch.attention import Keeper, kept_by
 from pxd.executors.torch.packed import PackedWeight
+from pxd.executors.torch.packed_experts import PackedExperts
 from pxd.executors.torch.split import SplitPlan, find_layers
 from pxd.executors.torch.threads import ThreadCount, adapted
 
@@ -54,7 +55,7 @@ def stage_class(
     plan: SplitPlan,
     start: int,
     end: int,
-    packed: Mapping[str, PackedWeight],
+    packed: Mapping[str, PackedWeight | PackedExperts],
 ) -> type[nn.Module]:
     """Make a model class like `base` that loads only what the stage needs, without the weights that
     are `packed`."""
@@ -63,9 +64,9 @@ def stage_class(
         base.__init__(self, config)
         self.stage_boundary = _cut(self, plan, start, end)
         for name, weight in packed.items():
-            module = self.get_submodule(name.removesuffix(".weight"))
-            if hasattr(module, "weight"):
-                weight.put_into(module)
+            place, _, own = name.rpartition(".")
+            if hasattr(module := self.get_submodule(place), own):
+                weight.put_into(module, own)
 
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
 

@@ -80,6 +80,7 @@ def cost_from_config(
         expansion=max(1.0, sum(layer.plain for layer in weights) / stored),
         packed_expansion=max(1.0, sum(layer.packed for layer in weights) / stored),
         float8=formats.float8,
+        packs_only_on_cpus=formats.only_on_cpus,
     )
     return within_bounds(_measured(cost, tensors) if tensors else cost)
 
@@ -100,7 +101,7 @@ def _weights(formats: Formats, layer: int, mixer: Mixer, network: FeedForward) -
         found = formats.of(layer, name)
         size += found.size(elements)
         plain += formats.plain.size(elements)
-        packed += (found.packed if formats.packs else formats.plain).size(elements)
+        packed += formats.packed(found).size(elements)
         active += elements
         bits += elements * found.bits
     for name, elements in network.expert.items():
@@ -109,7 +110,7 @@ def _weights(formats: Formats, layer: int, mixer: Mixer, network: FeedForward) -
         plain += network.total * formats.plain.size(elements)
         active += network.active * elements
         bits += network.active * elements * found.bits
-        packed += network.total * formats.plain.size(elements)
+        packed += network.total * formats.packed(found).size(elements)
     return _Weights(size + network.total * expert, expert, plain, packed, active, bits)
 
 

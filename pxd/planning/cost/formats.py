@@ -49,13 +49,6 @@ class Format(NamedTuple):
     def size(self, elements: int) -> int:
         return math.ceil(elements * (self.bits / 8 + self.overhead))
 
-    @property
-    def packed(self) -> "Format":
-        """What PyTorch keeps in its place: 4 or 8 bits for each weight, and for each group at most
-        two numbers in float32. A GPU repeats scales that too many weights share."""
-        scales = max(self.scales, 1 / _MOST_PACKED)
-        return Format(4 if self.bits <= 4 else 8, 8 * scales) if self.bits <= 8 else self
-
 
 _Rule = tuple[str, Format]
 """Matrices whose path, between dots, contains this text have this format."""
@@ -64,7 +57,7 @@ _Rule = tuple[str, Format]
 class Formats:
     """The formats of a model's matrices. `plain` is that of everything not quantised. `float8`
     tells whether the others are floating-point numbers of 8 bits, and `packs` whether PyTorch can
-    multiply by them without spreading them out."""
+    multiply by them without spreading them out, perhaps `only_on_cpus`."""
 
     def __init__(self, fields: Fields) -> None:
         """Raises ValueError for a quantisation that cannot be right.
@@ -73,7 +66,7 @@ class Formats:
         """
         self.plain = Format(8 * fields.element_bytes)
         self.default = self.ends = self.plain
-        self.float8 = self.packs = False
+        self.float8 = self.packs = self._float4 = False
         self._rules: dict[int | None, list[_Rule]] = {None: []}
         self._found: dict[str, Format | None] = {}
         mlx = fields.mapping("quantization")
@@ -82,7 +75,17 @@ class Formats:
             self._read_mlx(mlx or other)
         elif other:
             self._read(other)
-        self.packs &= fields.element_bytes < 4
+        self.packs |= self._float4
+        self.only_on_cpus = self.packs and (self._float4 or fields.element_bytes == 4)
+
+    def packed(self, stored: Format) -> Format:
+        """What PyTorch keeps: 4 or 8 bits for each weight, and 8 bytes at most for each group."""
+        if not self.packs or stored.bits > 8:
+            return self.plain
+        if self._float4 and stored.bits == 4:
+            return Format(4, 1 / 8)  # at most: NVFP4 has two bytes for 16 weights
+        # A GPU repeats scales that too many weights share.
+        return Format(4 if stored.bits <= 4 else 8, 8 * max(stored.scales, 1 / _MOST_PACKED))
 
     def of(self, layer: int | None, name: str) -> Format:
         """The format of a matrix such as `self_attn.q_proj`; layer None is outside the layers."""
@@ -96,6 +99,7 @@ class Formats:
     def _read_mlx(self, config: Mapping[str, Any]) -> None:
         self.default = self.ends = _mlx(config)
         self.packs = config.get("mode", "affine") == "affine"
+        self._float4 = not self.packs and self.default.bits == 4
         overrides = {
             name: _mlx(value) if isinstance(value, Mapping) else self.plain
             for name, value in config.items()
@@ -109,7 +113,7 @@ class Formats:
             names = config.get(key)
             if isinstance(names, list | tuple):
                 self._add((name, self.plain) for name in names)
-        self.packs = method in ("gptq", "awq") and not config.get("desc_act")
+        self.packs = method in ("gptq", "awq")
         self.float8 = method in _FLOAT8 or config.get("quant_algo") == "FP8"
         if method == "mxfp4":
             self._add([("experts", Format(4, 1 / 32))])
@@ -117,6 +121,8 @@ class Formats:
             self._read_groups(config)
         else:
             self.default = _by_method(method, config) or self.plain
+        four = method == "bitsandbytes" or config.get("quant_algo") == "NVFP4"
+        self._float4 |= method == "mxfp4" or (four and self.default.bits == 4)
 
     def _read_groups(self, config: Mapping[str, Any]) -> None:
         groups = config["config_groups"]
@@ -137,6 +143,7 @@ class Formats:
             else:
                 self._add((target, found) for target in targets)
         self.packs = types == {"int"}
+        self._float4 = types == {"float"} and not self.float8
 
     def _add(self, rules: Iterable[tuple[Any, Format]]) -> None:
         """Take patterns such as `model.layers.*.self_attn` or `re:.*mlp.gate$`.

@@ -135,6 +135,7 @@ def _offer(record: NodeRecord, model: str, cost: ModelCost) -> NodeOffer:
     slow = max(1.0, record.slow if report is None else report.slow)
     kinds = [KINDS[name] for name in device.executors if name in KINDS]
     expands = any(kind.expands_float8 if cost.float8 else kind.expands_quantized for kind in kinds)
+    packs = device.packs and (device.kind == "cpu" or not cost.packs_only_on_cpus)
     return NodeOffer(
         id=record.id,
         memory=record.memory,
@@ -143,7 +144,7 @@ def _offer(record: NodeRecord, model: str, cost: ModelCost) -> NodeOffer:
         max_layers=record.max_layers,
         measured=_measured(report, slow) if report is not None else None,
         slow=record.slow > 0,
-        expansion=(cost.packed_expansion if device.packs else cost.expansion) if expands else 1.0,
+        expansion=(cost.packed_expansion if packs else cost.expansion) if expands else 1.0,
     )
 
 

@@ -42,6 +42,10 @@ def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
     }
     packs = member("torch", device=Device(executors=("torch",), packs=True))
     assert [offer.expansion for offer in inputs_of("m", cost, {"a": packs}).offers] == [1.5]
+    gpu = member("gpu", device=Device(kind="cuda", executors=("torch",), packs=True))
+    floats = msgspec.structs.replace(cost, packs_only_on_cpus=True)
+    offers = inputs_of("m", floats, {"a": packs, "b": gpu}).offers
+    assert [offer.expansion for offer in offers] == [1.5, 3.0]
     inputs = inputs_of("m", cost, members)
     mlx, torch = (budget(offer, cost, inputs.settings) for offer in inputs.offers)
     assert (torch.weights, torch.kv) == (mlx.weights // 3, mlx.kv)

@@ -1,7 +1,7 @@
 """Compiles kernels with Numba, and runs them on PyTorch's threads.
 
 Numba's own threads would be a second pool that fights PyTorch's for the cores. Compiled code checks
-no index: the Python function in front of each kernel checks the shapes.
+no index: the loader has checked the shapes of weights, and the engine the numbers of blocks.
 """
 
 import ctypes
@@ -16,6 +16,8 @@ from llvmlite import binding, ir
 from numba import njit, types
 from numba.core import cgutils
 from numba.extending import intrinsic
+
+from pxd.engine.blocks import BLOCK_TOKENS
 
 log = logging.getLogger("pxd.executors.torch")
 
@@ -43,7 +45,9 @@ def kernel(signature: str) -> Callable[[Function], Any]:
     def compiled(function: Function) -> Any:
         # Numba's cache goes by this name, and would not notice changes in the other modules.
         constants = (cell.cell_contents for cell in function.__closure__ or ())
-        function.__qualname__ += "".join(f"_{part}" for part in (*constants, _SOURCES))
+        function.__qualname__ += "".join(
+            f"_{part}" for part in (*constants, BLOCK_TOKENS, _SOURCES)
+        )
         try:
             return njit(signature, cache=True, nogil=True, **_OPTIONS)(function)
         except Exception as error:  # noqa: BLE001 - a damaged cache raises anything

@@ -1,4 +1,4 @@
-"""Computes the rest of a decoder layer: norms, RoPE, attention and SwiGLU.
+"""Computes a decoder layer's norms, RoPE, attention and SwiGLU.
 
 Activations are contiguous float32. For one position, PyTorch takes longer to start these operations
 than to compute them.
@@ -132,15 +132,15 @@ def _slot(table: Any, position: int) -> Any:
 @inlined
 def _keep(numbers: Any, kind: int, kept: Any) -> bool:
     """Round ``(heads, numbers)`` to 16 bits, ties to even. Returns whether all are finite then."""
-    factor, shift, most = (1.0, 16, 3.3e38) if kind == BFLOAT16 else (2.0**-112, 13, 65504.0)
+    factor, shift, infinity = (1.0, 16, 0x7F80) if kind == BFLOAT16 else (2.0**-112, 13, 0x7C00)
     finite = True
     for head in range(len(numbers)):
         for place in range(numbers.shape[1]):
             number = numbers[head, place]
-            finite &= abs(number) <= most
             word = np.float32(abs(number) * factor).view(np.int32)
             word += (1 << shift - 1) - 1 + (word >> shift & 1)
-            kept[head, place] = word >> shift | (number < 0) << 15
+            finite &= bool(word >> shift < infinity)
+            kept[head, place] = min(word >> shift, infinity) | (number < 0) << 15
     return finite
 
 

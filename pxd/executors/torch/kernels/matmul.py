@@ -1,8 +1,9 @@
-"""Multiplies float32 inputs by a matrix of 4 or 8 bits, without unpacking it into memory.
+"""Multiplies float32 inputs by 4- or 8-bit weights, without unpacking them into memory.
 
 A weight is ``code * scale + bias``, so a group of them adds ``scale * sum(code * input) + bias *
 sum(input)`` to an output. Each lane of a vector computes one output. As in MLX's `qmv` kernel,
-codes are not shifted down in their word; the inputs are scaled down instead.
+codes are not shifted down in their word; the inputs are scaled down instead. Formats of 4-bit
+floats have no bias, and their weight is ``table[code] * scale``.
 
 Every output is summed in the same order, whatever the number of positions and threads.
 """
@@ -28,6 +29,7 @@ from pxd.executors.torch.kernels.simd import (
     load,
     load_bits,
     load_kind,
+    look_up,
     plus,
     prefetch,
     store,
@@ -51,23 +53,31 @@ class Matrix:
     """Quantised weights, laid out in tiles."""
 
     def __init__(
-        self, codes: torch.Tensor, scales: torch.Tensor, biases: torch.Tensor, bits: int
+        self,
+        codes: torch.Tensor,
+        scales: torch.Tensor,
+        more: torch.Tensor,
+        bits: int,
+        order: torch.Tensor | None = None,
     ) -> None:
-        """Takes codes ``(outputs, inputs)`` of 4 or 8 bits, and scales and biases ``(outputs,
-        groups)``. Raises `ValueError` unless these are finite, for groups of whole vectors."""
+        """Takes codes ``(outputs, inputs)`` of 4 or 8 bits, scales ``(outputs, groups)``, and
+        `more`: as many biases, or a table ``(16,)``. `order` is the input that each column takes.
+        Raises `ValueError` if they do not fit."""
         self._outputs, self._inputs = codes.shape
+        self._order = None if order is None else order.numpy()
         self._groups = scales.shape[1]
-        both = torch.stack([scales, biases], dim=-1)
+        has_table = more.shape == (16,) and bits == 4
+        both = torch.stack([scales] if has_table else [scales, more], dim=-1)
         if len(both) != len(codes) or self._inputs % (self._groups * LANES):
             raise ValueError("the scales of a weight do not fit its shape")
-        if not bool(both.isfinite().all()):
-            raise ValueError("a weight has scales that are not finite")
         codes = codes.byte()
         if bits == 4:
             codes = codes[:, ::2] | codes[:, 1::2] << 4
         words = codes.contiguous().view(torch.int32).view(len(codes), self._groups, -1)
         shifts = np.arange(LANES) * bits % 32 % (32 - bits)
-        self._factors = (0.5**shifts).astype(np.float32)
+        # The factors of inputs, and then the table if there is one.
+        numbers = [*np.ones(LANES), *more.tolist()] if has_table else 0.5**shifts
+        self._factors = np.array(numbers, np.float32)
         # NumPy asks for huge pages, which PyTorch does not.
         self._words, self._scales = (
             _tiled(words).numpy().copy(),
@@ -78,8 +88,8 @@ class Matrix:
     def joined(self, *others: "Matrix") -> "list[Matrix]":
         """Make one matrix with the outputs of all, if their formats allow it; else return all."""
         parts = [self, *others]
-        formats = {(one._inputs, one._groups, one._bits, one._kind) for one in parts}
-        if len(formats) > 1 or any(one._outputs % TILE for one in parts):
+        formats = {(one._inputs, one._groups, one._kind, one._factors.tobytes()) for one in parts}
+        if len(formats) > 1 or any(one._outputs % TILE or one._order is not None for one in parts):
             return parts
         whole = copy.copy(self)
         whole._words = np.concatenate([one._words for one in parts])
@@ -96,6 +106,8 @@ class Matrix:
         count, width = inputs.shape
         if width != self._inputs:
             raise ValueError(f"a weight for {self._inputs} inputs got {width}")
+        if self._order is not None:
+            inputs = inputs.take(self._order, axis=1)
         made = np.empty((count, width + self._groups), np.float32)
         out = np.empty((count, len(self._words) * TILE), np.float32)
         _multiply(
@@ -127,28 +139,33 @@ def _prepare(inputs: Any, factors: Any, made: Any) -> None:
 
 
 @inlined
-def _codes(words: Any, place: int, nth: int, bits: int, like: Any) -> Any:
-    """Read the `nth` code of each word. Only the last is shifted down: it has the sign bit."""
-    shift = nth * bits if (nth + 1) * bits == 32 else 0
+def _codes(words: Any, place: int, nth: int, form: Any, like: Any) -> Any:
+    """Read the `nth` code of each word. `form` is (bits, whether there are biases, else table)."""
+    bits, biased, table = form
+    if not biased:
+        return look_up(words, place, nth * bits, table, like)
+    shift = nth * bits if (nth + 1) * bits == 32 else 0  # The last code has the word's sign bit.
     return load_bits(words, place, shift, (1 << bits) - 1 << nth * bits - shift, like)
 
 
 @inlined
-def _one_position(made: Any, words: Any, scales: Any, kind: int, bits: int, out: Any) -> None:
+def _one_position(made: Any, words: Any, scales: Any, kind: int, form: Any, out: Any) -> None:
     """Compute the outputs of a tile."""
-    groups, each, _ = words.shape
+    (groups, each, _), (bits, biased, _) = words.shape, form
     result = none = zeros(TILE)
     for group in range(groups):
         summed = none
-        prefetch(scales, 2 * group * TILE + AHEAD, zeros(_PAIR))
+        prefetch(scales[group], AHEAD, zeros(_PAIR))
         for word in range(group * each, (group + 1) * each):
             prefetch(words, word * TILE + AHEAD, none)
             for nth in range(32 // bits):
                 given = made[np.uint64(word * (32 // bits) + nth)]  # unsigned indices are faster
-                summed = plus(summed, times(_codes(words, word * TILE, nth, bits, none), given))
-        scale = load_kind(scales, 2 * group * TILE, kind, none)
-        bias = load_kind(scales, (2 * group + 1) * TILE, kind, none)
-        result = plus(plus(result, times(bias, made[group - groups])), times(summed, scale))
+                summed = plus(summed, times(_codes(words, word * TILE, nth, form, none), given))
+        scale = load_kind(scales[group], 0, kind, none)
+        if biased:
+            bias = load_kind(scales[group], TILE, kind, none)
+            result = plus(result, times(bias, made[group - groups]))
+        result = plus(result, times(summed, scale))
     store(out, 0, result)
 
 
@@ -165,9 +182,9 @@ def _add_four(sums: Any, vector: Any, made: Any, column: int) -> Any:
 
 
 @inlined
-def _four_positions(made: Any, words: Any, scales: Any, kind: int, bits: int, out: Any) -> None:
+def _four_positions(made: Any, words: Any, scales: Any, kind: int, form: Any, out: Any) -> None:
     """Compute the same as `_one_position` for four rows, which share the work of unpacking."""
-    groups, each, _ = words.shape
+    (groups, each, _), (bits, biased, _) = words.shape, form
     none = zeros(LANES)
     for lane in range(0, TILE, LANES):
         results = none, none, none, none
@@ -176,11 +193,12 @@ def _four_positions(made: Any, words: Any, scales: Any, kind: int, bits: int, ou
             for word in range(group * each, (group + 1) * each):
                 prefetch(words, word * TILE + lane + AHEAD, none)
                 for nth in range(32 // bits):
-                    codes = _codes(words, word * TILE + lane, nth, bits, none)
+                    codes = _codes(words, word * TILE + lane, nth, form, none)
                     sums = _add_four(sums, codes, made, word * (32 // bits) + nth)
-            scale = load_kind(scales, 2 * group * TILE + lane, kind, none)
-            bias = load_kind(scales, (2 * group + 1) * TILE + lane, kind, none)
-            results = _add_four(results, bias, made, made.shape[1] - groups + group)
+            scale = load_kind(scales[group], lane, kind, none)
+            if biased:
+                bias = load_kind(scales[group], TILE + lane, kind, none)
+                results = _add_four(results, bias, made, made.shape[1] - groups + group)
             results = (
                 plus(results[0], times(sums[0], scale)),
                 plus(results[1], times(sums[1], scale)),
@@ -192,7 +210,7 @@ def _four_positions(made: Any, words: Any, scales: Any, kind: int, bits: int, ou
 
 
 @inlined
-def _tiles(made: Any, weights: Any, bits: int, tasks: Any, out: Any) -> None:
+def _tiles(made: Any, weights: Any, form: Any, tasks: Any, out: Any) -> None:
     words, scales, kind = weights
     # Long runs of tiles are read fastest; short ones let a fast core do the work of a slow one.
     runs = min(threads() * len(made), len(words))
@@ -201,7 +219,7 @@ def _tiles(made: Any, weights: Any, bits: int, tasks: Any, out: Any) -> None:
         begin = task // runs * CACHED
         end = min(begin + CACHED, len(made))
         for tile in share(len(words), task % runs, runs):
-            own, first = (words[tile], scales[tile], kind, bits), tile * TILE
+            own, first = (words[tile], scales[tile], kind, form), tile * TILE
             for row in range(begin, end - 3, 4):
                 _four_positions(made[row:], *own, out[row:, first:])
             for row in range(end - end % 4, end):
@@ -210,12 +228,16 @@ def _tiles(made: Any, weights: Any, bits: int, tasks: Any, out: Any) -> None:
 
 
 @inlined
-def _unrolled(made: Any, weights: Any, bits: int, tasks: Any, out: Any) -> None:
-    # With a constant number of bits, LLVM unrolls the loops over the codes of a word.
-    if bits == 4:
-        _tiles(made, weights, np.int64(4), tasks, out)
+def _unrolled(made: Any, weights: Any, bits: int, factors: Any, tasks: Any, out: Any) -> None:
+    # With a constant form, LLVM unrolls the loops over the codes of a word.
+    if len(factors) > LANES:
+        _tiles(
+            made, weights, (np.int64(4), np.bool_(0), load(factors, LANES, zeros(16))), tasks, out
+        )
+    elif bits == 4:
+        _tiles(made, weights, (np.int64(4), np.bool_(1), zeros(16)), tasks, out)
     else:
-        _tiles(made, weights, np.int64(8), tasks, out)
+        _tiles(made, weights, (np.int64(8), np.bool_(1), zeros(16)), tasks, out)
 
 
 @kernel("f4[:, ::1], f4[::1], f4[:, ::1], i4[:, :, :, ::1], i2[:, :, :, ::1], i8, i8, f4[:, ::1]")
@@ -224,4 +246,4 @@ def _multiply(
 ) -> None:
     if len(inputs):
         _prepare(inputs, factors, made)
-        on_all_threads(_unrolled, (made, (words, scales, kind), bits, counter(), out))
+        on_all_threads(_unrolled, (made, (words, scales, kind), bits, factors, counter(), out))

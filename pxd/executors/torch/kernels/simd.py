@@ -1,4 +1,4 @@
-"""Gives kernels SIMD vectors of float32, which LLVM maps to the registers of any processor.
+"""Adds SIMD vectors of float32 to Numba. LLVM maps them to the registers of any processor.
 
 Numba vectorises simple loops by itself, but does not keep a tile of sums in registers. A `place` is
 an index into the flattened array, and `like` is any vector of the wanted length.
@@ -76,6 +76,42 @@ def load_bits(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: Any
 
 
 @intrinsic
+def look_up(_: Any, array: Any, place: Any, _shift: Any, table: Any, like: Any) -> Any:
+    """Read words of 32 bits, and return ``table[word >> shift & 15]``, from a vector of 16."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        words = builder.load(_pointer(context, builder, signature, args, _WORD), align=4)
+        codes = builder.lshr(words, _repeated(builder, args[2], like.lanes))
+        if "+avx2" in context.codegen().magic_tuple()[2]:
+            return _permuted(builder, args[3], codes)
+        found = args[-1]
+        for lane in map(_WORD, range(like.lanes)):
+            code = builder.and_(builder.extract_element(codes, lane), _WORD(15))
+            found = builder.insert_element(found, builder.extract_element(args[3], code), lane)
+        return found
+
+    return like(array, place, types.int32, table, like), build
+
+
+def _permuted(builder: Any, table: Any, codes: Any) -> Any:
+    """Look up eight lanes at a time, in both halves of the table."""
+
+    def lanes(first: Any, second: Any, begin: int, count: int) -> Any:
+        wanted = ir.VectorType(_WORD, count)([*range(begin, begin + count)])
+        return builder.shuffle_vector(first, second, wanted)
+
+    if (half := codes.type.count // 2) >= 8:
+        low, high = (_permuted(builder, table, lanes(codes, codes, at, half)) for at in (0, half))
+        return lanes(low, high, 0, 2 * half)
+    eight = ir.VectorType(_FLOAT, 8)
+    kind = ir.FunctionType(eight, [eight, codes.type])
+    permute = builder.module.declare_intrinsic("llvm.x86.avx2.permps", fnty=kind)
+    low, high = (builder.call(permute, [lanes(table, table, at, 8), codes]) for at in (0, 8))
+    upper = builder.icmp_signed("<", builder.shl(codes, codes.type([28] * 8)), codes.type(None))
+    return builder.select(upper, high, low)
+
+
+@intrinsic
 def _load_short(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: Any) -> Any:
     """Read int16, and take ``number << shift & mask`` for the bits of a float32."""
 
@@ -90,12 +126,13 @@ def _load_short(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: A
 
 @inlined
 def load_kind(array: Any, place: int, kind: int, like: Any) -> Any:
-    """Read numbers of one of the `KINDS`. Those in float16 must be finite."""
+    """Read numbers of one of the `KINDS`. A NaN in float16 becomes infinite."""
     if kind == BFLOAT16:
         return _load_short(array, place, 16, -1, like)
     if kind == FLOAT16:
         # Not all processors can convert float16. Its exponent counts from 15 instead of 127.
-        return times(_load_short(array, place, 13, ~0x7000_0000, like), 2.0**112)
+        found = times(_load_short(array, place, 13, ~0x7000_0000, like), 2.0**112)
+        return times(times(found, 2.0**112), 2.0**-112)  # overflows where float16 has
     return load(array, place, like)
 
 

@@ -11,7 +11,15 @@ import msgspec
 import torch
 
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.torch.weights.unread_tensors import Computed, Stored, Tensors, check, part_of
+from pxd.executors.torch.weights.unread_tensors import (
+    Apart,
+    Computed,
+    Grouped,
+    Stored,
+    Tensors,
+    check,
+    part_of,
+)
 
 _STATES = tuple(f".quant_state.bitsandbytes__{kind}" for kind in ("nf4", "fp4"))
 _PARTS = (".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map", *_STATES)
@@ -36,7 +44,7 @@ def dequantize_8bit(weight: torch.Tensor, greatest: torch.Tensor) -> torch.Tenso
     return weight.float() * (greatest.float() / _GREATEST)[:, None]
 
 
-def dequantize_4bit(
+def divide(
     packed: torch.Tensor,
     scales: torch.Tensor,
     numbers: torch.Tensor,
@@ -44,15 +52,26 @@ def dequantize_4bit(
     nested_numbers: torch.Tensor | None = None,
     *,
     state: State,
-) -> torch.Tensor:
-    """Return ``(out, in)`` in float32; each byte has two weights, the first in the upper half."""
+) -> Apart:
+    """Return flat codes, flat scales and the table. A byte's upper half comes first."""
     scales = scales.flatten()
     if nested_scales is not None and nested_numbers is not None:
         scales = _times(nested_numbers[scales.int()], nested_scales, state.nested_blocksize)
         scales = scales + state.nested_offset
     packed = packed.flatten().view(torch.uint8)
     halves = torch.stack([packed >> 4, packed & 15], dim=-1).flatten()
-    return _times(numbers[halves.int()], scales, state.blocksize).view(state.shape)
+    return halves, scales, numbers
+
+
+def dequantize_4bit(*parts: torch.Tensor, state: State) -> torch.Tensor:
+    """Return ``(out, in)`` in float32, from what `divide` takes."""
+    codes, scales, table = divide(*parts, state=state)
+    return _times(table[codes.int()], scales, state.blocksize).view(state.shape)
+
+
+def _in_rows(*parts: torch.Tensor, state: State) -> Apart:
+    codes, scales, table = divide(*parts, state=state)
+    return codes.view(state.shape), scales.view(state.shape[0], -1), table
 
 
 def _times(numbers: torch.Tensor, scales: torch.Tensor, size: int) -> torch.Tensor:
@@ -101,7 +120,13 @@ def _of_4bit(name: str, tensors: Tensors, said: Stored, dtype: torch.dtype) -> C
         check(nested.get_shape() == [-(-blocks // state.nested_blocksize)], f"{name}.nested_absmax")
         check(own.get_shape() == [256], f"{name}.nested_quant_map")
         parts = *parts, nested, own
-    return Computed(parts, list(state.shape), dtype, partial(dequantize_4bit, state=state))
+    make = partial(dequantize_4bit, state=state)
+    if state.shape[1] % state.blocksize:
+        return Computed(parts, list(state.shape), dtype, make)
+    return Grouped(
+        parts, list(state.shape), dtype, make, bits=4, group=state.blocksize,
+        divide=partial(_in_rows, state=state), has_table=True,
+    )  # fmt: skip
 
 
 def _read_state(name: str, said: Stored) -> State:

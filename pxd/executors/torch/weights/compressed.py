@@ -9,7 +9,14 @@ import torch
 from pxd.executors.torch.weights import fp8, mlx
 from pxd.executors.torch.weights.floats import MODES, spread_out
 from pxd.executors.torch.weights.gptq_awq import unpack
-from pxd.executors.torch.weights.unread_tensors import Computed, Stored, Tensors, check, part_of
+from pxd.executors.torch.weights.unread_tensors import (
+    Computed,
+    Stored,
+    Tensors,
+    check,
+    part_of,
+    regrouped,
+)
 
 _GROUPS = (128, 64, 32)
 
@@ -31,7 +38,13 @@ def dense(
             made[f"{module}.weight"] = _floats(f"{module}.weight", tensor, scales, made, dtype)
         else:
             packings[module] = _integers(module, tensor, scales, made, dtype)
-    return fp8.dense(mlx.dense(made, mlx.Packings(packings)), dtype, block=block)
+    read: dict[str, Any] = mlx.dense(made, mlx.Packings(packings))
+    for name in (f"{module}.weight" for module in packings):
+        if (groups := read.pop(f"{name}_g_idx", None)) is not None:
+            size = read[name].get_shape()[1] // tensors[f"{name}_scale"].get_shape()[-1]
+            read[name] = regrouped(read[name], groups[...], size)
+            check(read[name] is not None, f"{name}_g_idx")
+    return fp8.dense(read, dtype, block=block)
 
 
 def _floats(

@@ -1,8 +1,7 @@
 """Finds out how a model's weights are quantised, and chooses the code that reads them.
 
-Quantised weights are converted to plain numbers on loading: PyTorch itself cannot compute with
-them, and other libraries' kernels run only on some GPUs. pxd reads most formats itself;
-transformers converts the rest.
+Each reader offers plain numbers, and where it can also the codes and scales that `packed` keeps.
+Other libraries' kernels for these formats run only on some GPUs.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,7 +12,7 @@ import torch
 
 from pxd.executors.checkpoints import block_sides
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.torch.weights import bnb, compressed, fp8, gptq_awq, mlx
+from pxd.executors.torch.weights import bnb, compressed, floats, fp8, gptq_awq, mlx
 from pxd.executors.torch.weights.unread_tensors import Stored, Tensors
 
 Spread = Callable[[Tensors, torch.dtype], dict[str, Stored]]
@@ -22,16 +21,15 @@ _COMPRESSED = frozenset({"compressed-tensors", "fbgemm_fp8", "modelopt"})
 
 
 class Quantization(NamedTuple):
-    """How to read quantised weights. `spread` dequantises them to a type, or returns them unchanged
-    if transformers does that. `typed` says that the number type comes from the stored tensors, not
-    from config.json."""
+    """How to read quantised weights. `spread` dequantises them to a type. `typed` says that the
+    number type comes from the stored tensors, not from config.json."""
 
     spread: Spread
     typed: bool = False
 
 
 def quantization_of(config: Any) -> Quantization | None:
-    """Read how a model is quantised. `config` then keeps only what transformers must handle.
+    """Read how a model is quantised, and take that out of `config`.
 
     Raises `ExecutorError` for a kind that this executor cannot read.
     """
@@ -55,8 +53,7 @@ def quantization_of(config: Any) -> Quantization | None:
         return Quantization(partial(compressed.dense, block=_block(theirs)))
     if method != "mxfp4":
         raise ExecutorError(f"it is quantised with {method}, which the torch executor cannot read")
-    config.quantization_config = {**theirs, "dequantize": True}
-    return Quantization(lambda tensors, _: dict(tensors))
+    return Quantization(floats.of_gpt_oss)
 
 
 def _block(said: Mapping[str, Any]) -> tuple[int, int] | None:

@@ -19,6 +19,7 @@ from pxd.executors.torch.weights.unread_tensors import (
     Tensors,
     check,
     part_of,
+    regrouped,
     spread_modules,
 )
 
@@ -74,7 +75,7 @@ def dequantize(
 def divide(
     packed: torch.Tensor, zeros: torch.Tensor, scales: torch.Tensor, *_: torch.Tensor, form: Format
 ) -> Apart:
-    """Unpack the numbers of a matrix whose groups are in order; see `Grouped.apart`."""
+    """Unpack the numbers of a matrix; see `Grouped.apart`."""
     numbers, zeros = _unpacked(packed, zeros, form)
     return numbers.t(), scales.t(), -(zeros * scales.float()).t()
 
@@ -128,10 +129,11 @@ def _spread_out(module: str, tensors: Tensors, form: Format, dtype: torch.dtype)
         check(order.get_shape() == [size] and order.get_dtype() == "I32", f"{module}.g_idx")
         parts = *parts, order
     make, group = partial(dequantize, form=form), form.group if form.group > 0 else size
-    in_order = order is None or torch.equal(order[...], torch.arange(size).int() // group)
-    if size % group or not in_order:
-        return Computed(parts, [out, size], dtype, make)
-    return Grouped(
+    plain = Computed(parts, [out, size], dtype, make)
+    if size % group:
+        return plain
+    grouped = Grouped(
         parts, [out, size], dtype, make, bits=form.bits, group=group,
         divide=partial(divide, form=form),
     )  # fmt: skip
+    return grouped if order is None else regrouped(grouped, order[...], group) or plain

@@ -23,6 +23,7 @@ from pxd.executors.torch.weights.unread_tensors import (
     Tensors,
     check,
     dtype_of,
+    expert_of,
     part_of,
     spread_modules,
 )
@@ -132,27 +133,9 @@ def _spread_out(module: str, tensors: Tensors, packing: Packing) -> Computed:
     shape = [*rows, groups * packing.group]
     parts = weight, scales, biases
     dtype, make = dtype_of(scales, f"{module}.scales"), partial(dequantize, packing=packing)
-    if len(shape) != 2:
-        return Computed(parts, shape, dtype, make)
     return Grouped(
         parts, shape, dtype, make, **packing._asdict(), divide=partial(divide, packing=packing)
     )
-
-
-class _Expert:
-    """One expert from a tensor that holds all experts of a layer."""
-
-    def __init__(self, stacked: Stored, number: int) -> None:
-        self._stacked, self._number = stacked, number
-
-    def get_shape(self) -> list[int]:
-        return self._stacked.get_shape()[1:]
-
-    def get_dtype(self) -> str:
-        return self._stacked.get_dtype()
-
-    def __getitem__(self, index: Any) -> torch.Tensor:
-        return self._stacked[self._number][index]
 
 
 def one_by_one(tensors: Tensors) -> dict[str, Stored]:
@@ -171,4 +154,4 @@ def _experts(match: re.Match[str], stacked: Stored) -> Iterator[tuple[str, Store
     place, kind = match.groups()
     kind = _OLDER[kind] if place.endswith(".block_sparse_moe.") else kind
     for number in range(stacked.get_shape()[0]):
-        yield f"{place}experts.{number}.{kind}.weight", _Expert(stacked, number)
+        yield f"{place}experts.{number}.{kind}.weight", expert_of(stacked, number)

@@ -47,12 +47,11 @@ class StageTensors:
                     stored[tensor] = unread = _Unread(file, tensor, self._read)
                     kinds[unread.get_dtype()] += layer is not None
         common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
-        if common is None or (quantization and not quantization.typed):
+        mixed = kinds["F16"] and kinds["BF16"]  # as in copies of GGUF files
+        if common is None or (quantization and (mixed or not quantization.typed)):
             self.dtype: torch.dtype = getattr(torch, checkpoint.dtype)
         else:
             self.dtype = DTYPES[common]
-        if quantization and common == "F16" and kinds["BF16"]:
-            self.dtype = torch.bfloat16  # Copies of GGUF files have only their scales in float16.
         self.named = one_by_one(quantization.spread(stored, self.dtype) if quantization else stored)
 
     def _read(self, nbytes: int) -> None:

@@ -1,5 +1,6 @@
 """Represents checkpoint tensors that are read only when needed."""
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -57,7 +58,11 @@ Apart = tuple[torch.Tensor, torch.Tensor, torch.Tensor]
 
 class Grouped(Computed):
     """A matrix of numbers with `bits` bits. Each `group` of them in a row has a scale and a bias: a
-    weight is its number times the scale, plus the bias."""
+    weight is its number times the scale, plus the bias. If it `has_table`, a weight is the table's
+    entry for its number, times the scale."""
+
+    order: torch.Tensor | None = None
+    """The column that each of `apart`'s columns stands for, if groups are not side by side."""
 
     def __init__(
         self,
@@ -69,24 +74,77 @@ class Grouped(Computed):
         bits: int,
         group: int,
         divide: Callable[..., Apart],
+        has_table: bool = False,
     ) -> None:
         """`divide` computes from the stored parts what `apart` returns."""
         super().__init__(parts, shape, dtype, make)
-        self.bits, self.group = bits, group
+        self.bits, self.group, self.has_table = bits, group, has_table
         self._divide = divide
 
     @property
     def in_rows(self) -> bool:
         """Whether it can be indexed by the numbers of rows."""
         # Parts that are computed themselves need all rows.
-        return all(
+        return self.order is None and all(
             not isinstance(part, Computed) and part.get_shape()[:1] == self._shape[:1]
             for part in self._parts
         )
 
     def apart(self) -> Apart:
-        """Numbers ``(rows, columns)``, and scales and biases ``(rows, groups)``."""
+        """Numbers ``(rows, columns)``, scales ``(rows, groups)``, and biases or the table."""
         return self._divide(*(part[...] for part in self._parts))
+
+
+def regrouped(stored: Grouped, groups: torch.Tensor, size: int) -> Grouped | None:
+    """Put each column into the group that `groups` names. None unless each has `size` columns."""
+    rows, columns = stored.get_shape()
+    named, order = groups.long().sort(stable=True)
+    if not torch.equal(named, torch.arange(columns) // size):
+        return None
+    if torch.equal(named, groups.long()):
+        return stored
+
+    def divide() -> Apart:
+        numbers, scales, biases = stored.apart()
+        return numbers[:, order], scales, biases
+
+    def make() -> torch.Tensor:
+        numbers, scales, biases = stored.apart()
+        own = order.argsort() // stored.group
+        return (numbers * scales.float()[:, own] + biases[:, own]).contiguous()
+
+    dtype = DTYPES[stored.get_dtype()]
+    made = Grouped(
+        (), [rows, columns], dtype, make, bits=stored.bits, group=stored.group, divide=divide
+    )
+    made.order = order
+    return made
+
+
+class _Expert:
+    """One expert from a tensor that holds all experts of a layer."""
+
+    def __init__(self, stacked: Stored, number: int) -> None:
+        self._stacked, self._number = stacked, number
+
+    def get_shape(self) -> list[int]:
+        return self._stacked.get_shape()[1:]
+
+    def get_dtype(self) -> str:
+        return self._stacked.get_dtype()
+
+    def __getitem__(self, index: Any) -> torch.Tensor:
+        return self._stacked[self._number][index]
+
+
+def expert_of(stacked: Stored, number: int) -> Stored:
+    """Take one expert from a tensor that holds all. One that is `Grouped` stays so."""
+    if not isinstance(stacked, Grouped):
+        return _Expert(stacked, number)
+    one = copy.copy(stacked)
+    one._parts = tuple(_Expert(part, number) for part in stacked._parts)
+    one._shape = stacked._shape[1:]
+    return one
 
 
 def spread_modules(
