@@ -179,7 +179,7 @@ def test_what_does_not_fit_is_refused_and_harms_nobody(case: Case) -> None:
         ("begins at 20", [(1, 20, [1], 1)], None),
         ("beyond the vocabulary", [(2, 0, [VOCABULARY], 1)], None),
         ("too few blocks", [(3, 0, [1] * 65, 1)], [Grant(3, (9,))]),
-        ("and no 1048576", [(4, 0, [1], 1)], [Grant(4, (1 << 20,))]),
+        ("no block 1048576", [(4, 0, [1], 1)], [Grant(4, (1 << 20,))]),
         ("longer than the model's context", [(5, 0, [1] * 1025, 0)], None),
     ):
         error = direct.rejected(rows, grants=grants)

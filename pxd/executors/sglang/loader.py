@@ -15,6 +15,7 @@ from pxd.executors.sglang.model_code import can_be_staged, read_config
 from pxd.executors.sglang.runtime import RankSpec, choose_device
 from pxd.executors.sglang.stage_view import make_view
 from pxd.executors.sglang.tensor_parallel import NodeStage
+from pxd.executors.sglang.unused_tensors import refusing_unused
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.device import free_memory
 
@@ -38,7 +39,11 @@ def load(spec: LoadSpec, progress: Progress) -> NodeStage:
     # All ranks have equal shares, and their GPUs are usually alike.
     share = -(-stage_bytes(checkpoint, spec.start, spec.end) // spec.tensor_parallel)
     check_fits(share, free_memory(device), ADVICE)
-    with explained(spec), tempfile.TemporaryDirectory(dir=own_directory()) as view:
+    with (
+        explained(spec),
+        tempfile.TemporaryDirectory(dir=own_directory()) as view,
+        refusing_unused(checkpoint, spec.start, spec.end),
+    ):
         make_view(source, Path(view), checkpoint, spec.start, spec.end, config)
         stage = NodeStage(
             RankSpec(

@@ -54,6 +54,6 @@ def can_be_staged(config: Config) -> bool:
     own = [name for name, path in modules.items() if wanted.search(path.read_text("utf-8"))]
     if not own:
         raise ExecutorError(f"SGLang has no model code for {architecture}")
-    os.environ.setdefault(DISABLED, ",".join(name for name in modules if name != own[0]))
+    os.environ[DISABLED] = ",".join(name for name in modules if name != own[0])
     found = getattr(importlib.import_module(f"sglang.srt.models.{own[0]}"), architecture)
     return "pp_proxy_tensors" in inspect.signature(found.forward).parameters

@@ -31,12 +31,16 @@ def renamed(old: str, new: str) -> Editor:
     [
         (
             renamed(UP, UP.replace("up_", "upper_")),
-            r"lacks \S*up_proj.*has \S*upper_proj",
+            r"lacks .*up_proj.*has \S*upper_proj",
         ),
         (renamed("model.norm.weight", "model.last.weight"), r"model\.last\.weight"),
-        (lambda weights: {**weights, UP + "_scale_inv": mx.ones(1)}, r"no use for .*_scale_inv"),
+        (lambda weights: {**weights, UP + "_scale_inv": mx.ones(1)}, r"up_proj\.weight_scale_inv"),
         (lambda weights: {**weights, "lm_head.bias": mx.ones(288)}, r"lm_head\.bias"),
-        (lambda weights: {**weights, UP: weights[UP].T}, r"wrong shape: model\.layers\.1\.mlp"),
+        pytest.param(
+            lambda weights: {**weights, UP: weights[UP].T},
+            r"wrong shape: model\.layers\.1\.mlp",
+            id="wrong_shape",
+        ),
     ],
 )
 def test_what_a_model_has_no_use_for_is_refused(
