@@ -1,6 +1,7 @@
 """Carries frames over TLS 1.3, or over a libp2p stream."""
 
 import functools
+import os
 import socket
 import ssl
 import tempfile
@@ -17,6 +18,8 @@ from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from pxd.wire import Buffer
 
 CHUNK = 256 * 1024
+RECORD = 16 * 1024
+"""The most bytes in a TLS record. Parts that fit into one are encrypted together."""
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 
@@ -114,7 +117,7 @@ class TlsStream:
             raise
 
     def _encrypt(self, parts: tuple[Buffer, ...]) -> Iterator[None]:
-        for part in parts:
+        for part in [b"".join(parts)] if sum(map(len, parts)) <= RECORD else parts:
             view = memoryview(part)
             while len(view):
                 try:
@@ -143,9 +146,15 @@ class TlsStream:
         self._transport.socket.close()
 
     async def _fill(self) -> None:
+        if (descriptor := self._transport.socket.fileno()) < 0:
+            raise StreamClosed("this node closed the connection")
         try:
-            data = await self._transport.receive_some(CHUNK)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            # trio would first try to read, which between two frames is nearly always in vain.
+            await trio.lowlevel.wait_readable(descriptor)
+            data = os.read(self._transport.socket.fileno(), CHUNK)
+        except BlockingIOError:
+            return
+        except (OSError, trio.ClosedResourceError) as error:
             raise StreamClosed(str(error)) from error
         if not data:
             raise StreamClosed("the peer closed the connection")

@@ -65,10 +65,8 @@ def _loses_many(each: trio.socket.SocketType) -> bool:
     if sys.platform != "linux":
         return False
     info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_OUT.stop)
-    repeated, out = (
-        int.from_bytes(info[place], sys.byteorder) for place in (_REPEATED, _SEGMENTS_OUT)
-    )
-    return repeated * MANY > out
+    repeated = int.from_bytes(info[_REPEATED], sys.byteorder)
+    return repeated * MANY > int.from_bytes(info[_SEGMENTS_OUT], sys.byteorder)
 
 
 def cause_of(error: BaseException) -> BaseException:

@@ -46,7 +46,7 @@ AHEAD = 512
 """How many words ahead to prefetch. The processor itself stops at the end of each page."""
 CACHED = 64
 """How many positions pass all tiles together, so that their inputs stay in the cache."""
-_PAIR = 2 * TILE
+_PAIR = 2 * TILE  # the scales and biases of a group
 
 
 class Matrix:
@@ -79,10 +79,8 @@ class Matrix:
         numbers = [*np.ones(LANES), *more.tolist()] if has_table else 0.5**shifts
         self._factors = np.array(numbers, np.float32)
         # NumPy asks for huge pages, which PyTorch does not.
-        self._words, self._scales = (
-            _tiled(words).numpy().copy(),
-            _tiled(both).view(torch.int16).numpy(),
-        )
+        self._words = _tiled(words).numpy().copy()
+        self._scales = _tiled(both).view(torch.int16).numpy()
         self._bits, self._kind = bits, KINDS[both.dtype]
 
     def joined(self, *others: "Matrix") -> "list[Matrix]":
