@@ -95,10 +95,10 @@ def awq(weight: Any) -> tuple[Tensors, Any]:
 
 
 def packed_integers(
-    weight: Any, bits: int, group: int, *, symmetric: bool, old: bool
+    weight: Any, bits: int, group: int, *, symmetric: bool, old: bool, groups: Any = None
 ) -> tuple[Tensors, Any]:
     """`old` releases do not pack zero points."""
-    made = grid(weight, bits, group or weight.shape[1], symmetric=symmetric)
+    made = grid(weight, bits, group or weight.shape[1], symmetric=symmetric, groups=groups)
     stored = {
         "weight_packed": packed(made.codes, bits),
         "weight_scale": made.scales,
@@ -113,14 +113,8 @@ def packed_integers(
 
 def reordered_integers(weight: Any) -> tuple[Tensors, Any]:
     groups = torch.arange(weight.shape[1]) * 37 % weight.shape[1] // 32
-    made = grid(weight, 4, 32, symmetric=True, groups=groups)
-    stored = {
-        "weight_packed": packed(made.codes, 4),
-        "weight_scale": made.scales,
-        "weight_shape": torch.tensor(weight.shape),
-        "weight_g_idx": groups.int(),
-    }
-    return stored, made.meant
+    stored, meant = packed_integers(weight, 4, 32, symmetric=True, old=False, groups=groups)
+    return stored | {"weight_g_idx": groups.int()}, meant
 
 
 def plain_integers(weight: Any) -> tuple[Tensors, Any]:

@@ -69,6 +69,10 @@ def check(name: str, stored: Path, meant: Path) -> None:
         off = max(abs(got[token] - wanted[token]) for token in both)
         assert off < ROOM[cell], kind
         assert cell != "as 8 bits" or off > ROOM["yes"], f"{kind} keeps the numbers"
+    if table()[name][1] == "yes":
+        with pytest.MonkeyPatch.context() as patch:  # as on a device without a kernel for them
+            patch.setattr("pxd.executors.torch.packed.packs", lambda _: False)
+            assert scores(stored, ["torch"], [], LAYERS) == pytest.approx(wanted, abs=ROOM["yes"])
 
 
 def _is_small(engine: Any) -> bool:

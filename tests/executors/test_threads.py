@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from pxd.executors.torch import threads
 from pxd.executors.torch.threads import MOST_WAITING, ThreadCount, waited_for_cores
 
 BUSY, CALM = 2 * MOST_WAITING, MOST_WAITING / 2
@@ -34,6 +35,18 @@ def test_threads_are_fewer_while_others_disturb_them(
     windows: list[float], wanted: list[int]
 ) -> None:
     assert counts(8, *windows) == wanted
+
+
+def test_short_steps_are_judged_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    count = ThreadCount(2)
+    count.learn(0, 0)
+    monkeypatch.setattr("torch.set_num_threads", lambda _: None)
+    monkeypatch.setattr(threads, "waited_for_cores", lambda: BUSY)
+    for step, wanted in enumerate([2, 2, 2, 1], 1):
+        monkeypatch.setattr(time, "process_time", lambda step=step: step * threads.WINDOW_S / 2)
+        with threads.adapted(count):
+            pass
+        assert count.now == wanted
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")

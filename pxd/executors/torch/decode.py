@@ -19,7 +19,7 @@ def draw(
     """
     # The greatest of several numbers is NaN if one of them is.
     finite = torch.isfinite(logits.amax(dim=-1))
-    # NumPy takes a twentieth of PyTorch's time for this.
+    # On a CPU, NumPy's argmax uses SIMD.
     greatest = (logits.float().numpy() if logits.is_cpu else logits).argmax(-1)
     if not bool(finite.all()):
         bad = {draws[row][0] for row, fine in enumerate(finite.tolist()) if not fine}

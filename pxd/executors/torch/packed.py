@@ -32,7 +32,6 @@ class PackedWeight(ABC):
         """Takes no memory before it is used."""
         self.shape, self.dtype, self.device = torch.Size(stored.get_shape()), dtype, device
         self.stored = stored
-        self.group = math.gcd(stored.group, MOST_GROUP)
         self.multiplies = False
 
     def put_into(self, module: nn.Module, name: str = "weight") -> None:
@@ -110,6 +109,10 @@ class OnGpu(PackedWeight):
 
     _tiles: torch.Tensor | None = None
     _scales: torch.Tensor
+
+    @property
+    def group(self) -> int:
+        return math.gcd(self.stored.group, MOST_GROUP)
 
     @property
     def _times(self) -> int:

@@ -31,10 +31,10 @@ def renamed(old: str, new: str) -> Editor:
     [
         (
             renamed(UP, UP.replace("up_", "upper_")),
-            r"lacks .*up_proj.*has \S*upper_proj",
+            r"lacks \S*up_proj.*has \S*upper_proj",
         ),
         (renamed("model.norm.weight", "model.last.weight"), r"model\.last\.weight"),
-        (lambda weights: {**weights, UP + "_scale_inv": mx.ones(1)}, r"up_proj\.weight_scale_inv"),
+        (lambda weights: {**weights, UP + "_scale_inv": mx.ones(1)}, r"no use for .*_scale_inv"),
         (lambda weights: {**weights, "lm_head.bias": mx.ones(288)}, r"lm_head\.bias"),
         pytest.param(
             lambda weights: {**weights, UP: weights[UP].T},
@@ -47,6 +47,10 @@ def test_what_a_model_has_no_use_for_is_refused(
     kind: str, model: Path, tmp_path: Path, edit: Editor, message: str
 ) -> None:
     path = edited_copy(model, tmp_path / "edited", edit)
+    if kind == "sglang":  # It joins projections, and stumbles over their unknown parts itself.
+        message = message.replace("lacks", "lacks all or parts of").replace(
+            "no use for", "KeyError:"
+        )
     with pytest.raises(ExecutorError, match=message):
         load(kind, path)
 

@@ -132,7 +132,7 @@ def load_kind(array: Any, place: int, kind: int, like: Any) -> Any:
     if kind == FLOAT16:
         # Not all processors can convert float16. Its exponent counts from 15 instead of 127.
         found = times(_load_short(array, place, 13, ~0x7000_0000, like), 2.0**112)
-        return times(times(found, 2.0**112), 2.0**-112)  # overflows where float16 has
+        return times(times(found, 2.0**112), 2.0**-112)  # restores infinity
     return load(array, place, like)
 
 

@@ -35,8 +35,9 @@ def divide(
 ) -> Apart:
     """See `Grouped.apart`. `overall` is another scale, for all of a weight."""
     codes = packed.contiguous().view(torch.uint8)
-    table = torch.arange(256).byte().view(torch.float8_e4m3fn).float()
-    if form.bits == 4:
+    if form.bits == 8:
+        table = torch.arange(256).byte().view(torch.float8_e4m3fn).float()
+    else:
         codes = torch.stack([codes & 15, codes >> 4], dim=-1).flatten(-2)
         table = torch.tensor(_NUMBERS)
     if form.powers:
