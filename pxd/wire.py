@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 
 _PREFIX = struct.Struct(">II")
 PREFIX_SIZE = _PREFIX.size
@@ -47,7 +47,7 @@ class WireError(Exception):
 class Limits(msgspec.Struct, frozen=True):
     """The most bytes that a peer can make us allocate with one frame."""
 
-    header: int = 1 << 21
+    header: int = 8 << 20
     body: int = 256 << 20
 
 
@@ -103,8 +103,8 @@ LEAST_LOGPROB = -9999.0
 MAX_BIASES = 1024
 MAX_ENDS = 256
 MAX_GRAMMAR = 1 << 17
-MAX_ANSWER = 1 << 16
-"""The most tokens of a constrained answer, so that its `Opening` fits in a header."""
+MAX_CONTEXT = 1 << 20
+"""The max tokens of a request, so that its `History` fits in a header."""
 MAX_GIVEN = 1 << 16
 """The most tokens of a prompt with log probabilities, for the same reason."""
 MAX_VECTOR_BYTES = 1 << 16
@@ -124,6 +124,9 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     the log probabilities of that many likeliest tokens besides that of the drawn one; None asks for
     none. An answer with a `grammar` fits it; `pxd.models.grammars` writes it for llguidance.
 
+    With a `penalty_window`, all penalties count that many last tokens of prompt and answer, as in
+    llama.cpp. With 0, they count as in vLLM.
+
     The tokens at positions 1, 2, … are `given`, not drawn, so that a prompt gets log probabilities
     like an answer. With `pooling`, the request gets a vector in place of its first token.
     """
@@ -136,6 +139,7 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     repetition_penalty: Annotated[float, msgspec.Meta(ge=0.01, le=100)] = 1.0
     presence_penalty: Penalty = 0.0
     frequency_penalty: Penalty = 0.0
+    penalty_window: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTEXT)] = 0
     logit_bias: Annotated[tuple[LogitBias, ...], msgspec.Meta(max_length=MAX_BIASES)] = ()
     min_length: Count = 0
     barred: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)] = ()
@@ -154,19 +158,12 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.has_penalties or bool(self.grammar)
 
 
-MAX_HISTORY = 1 << 19
-"""The most tokens of a request with penalties, so that its `History` fits in a header."""
-
-
 class History(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The earlier tokens for a request's penalties. The last stage adds later ones itself.
+    """A request's tokens so far, in order, for its penalties and its grammar. The last stage adds
+    later ones itself. `prompt` leaves out what no penalty counts."""
 
-    Both fields are ascending. Each token is its distance from the previous one (from 0 for the
-    first), mostly one byte. `prompt` has every token once, `answer` as often as it was drawn.
-    """
-
-    prompt: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_HISTORY)] = ()
-    answer: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_HISTORY)] = ()
+    prompt: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
+    answer: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
 
 
 MAX_GUESSES = 16
@@ -207,9 +204,8 @@ class Opening(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The positions before `cached` come from the blocks `hits`, in order. Blocks that are at the same
     place in the request's own table stay where they are. The others are copied before anything else
-    in this step. Only requests with penalties have a `history`. Only those with a grammar have an
-    `answer`: its tokens so far, in order. A request that `drafts` guesses all of its tokens, so it
-    may take back any of them.
+    in this step. Only requests with penalties or a grammar have a `history`. A request that
+    `drafts` guesses all of its tokens, so it may take back any of them.
     """
 
     request: Count
@@ -217,7 +213,6 @@ class Opening(msgspec.Struct, frozen=True, omit_defaults=True):
     cached: Count = 0
     hits: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     history: History | None = None
-    answer: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ANSWER)] = ()
     drafts: bool = False
 
 

@@ -57,7 +57,7 @@ async def test_frames_follow_each_other() -> None:
     [
         (b"\0\0\0\1\0\0\0\0", True),
         (b"\0\0\0\0\0\0\0\0", False),
-        (b"\0\x20\0\1\0\0\0\0", False),
+        (b"\0\x80\0\1\0\0\0\0", False),
         (b"\0\0\0\1\x10\0\0\1", False),
         (b"\xff" * 8, False),
     ],
@@ -185,7 +185,7 @@ def test_what_nobody_asked_for_takes_no_bytes() -> None:
         "dtype": "f32",
         "shape": [1, 2],
     }
-    assert msgspec.msgpack.encode(wire.Sampling()) == b"\x80"
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(wire.Sampling())) == {}
     opening = wire.Opening(1, wire.Sampling(temperature=0))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(opening)) == {
         "request": 1,

@@ -30,6 +30,9 @@ Probability = Annotated[float, Meta(ge=0, le=1)]
 
 BodyT = TypeVar("BodyT")
 
+REPEAT_LAST_N = 64
+"""The default penalty window of llama.cpp and Ollama."""
+
 UNLESS_OFF = frozenset(
     (
         *("audio", "background", "conversation", "echo", "functions", "prompt", "suffix"),
@@ -61,7 +64,6 @@ UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
     "penalize_newline": (True,),
     "prompt_logprobs": (),
     "reasoning_format": ("auto", "deepseek"),
-    "repeat_last_n": (-1, 64),
     "separate_reasoning": (True,),
     "skip_special_tokens": (True,),
     "spaces_between_special_tokens": (True,),
@@ -150,6 +152,7 @@ class SamplingFields(msgspec.Struct, kw_only=True):
     min_p: Probability | None = None
     repetition_penalty: Repetition | None = None
     repeat_penalty: Repetition | None = None
+    repeat_last_n: TokenCount | None = None
     presence_penalty: Penalty | None = None
     frequency_penalty: Penalty | None = None
     logit_bias: Annotated[dict[str, Bias], Meta(max_length=MAX_BIASES)] | None = None
@@ -208,7 +211,9 @@ class SamplingFields(msgspec.Struct, kw_only=True):
             top_p=self.top_p,
             top_k=None if self.top_k is None else max(self.top_k, 0),
             min_p=self.min_p,
-            repetition_penalty=self.repetition_penalty or self.repeat_penalty or 1.0,
+            repetition_penalty=self.repetition_penalty or self.repeat_penalty,
+            penalty_window=self.repeat_last_n,
+            default_penalty_window=REPEAT_LAST_N if self.repeat_penalty else None,
             presence_penalty=self.presence_penalty or 0.0,
             frequency_penalty=self.frequency_penalty or 0.0,
             logit_bias=_logit_bias(self.logit_bias or {}),

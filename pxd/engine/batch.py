@@ -6,7 +6,7 @@ from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
 from pxd.engine.requests import Sequence
-from pxd.wire import MAX_VECTORS, Copy, Grant, Opening, Row, Step, Tensor
+from pxd.wire import MAX_VECTORS, Copy, Grant, History, Opening, Row, Step, Tensor
 
 MAX_OPENING_COST = 1 << 17
 """Once a step's openings take this many bytes, no more are added. The largest opening on top of
@@ -58,14 +58,8 @@ class PlannedStep:
         if not sequence.opened:
             sequence.opened = True
             sampling = sequence.request.sampling
-            opening = Opening(
-                sequence.number,
-                sampling,
-                sequence.sent,
-                sequence.hits,
-                sequence.history(),
-                sequence.answer(),
-            )
+            history = sequence.history()
+            opening = Opening(sequence.number, sampling, sequence.sent, sequence.hits, history)
             self.openings.append(opening)
             self.opening_cost += _opening_cost(opening)
         if sequence.granted < len(sequence.blocks):
@@ -109,9 +103,7 @@ class PlannedStep:
 
 
 def _opening_cost(opening: Opening) -> int:
-    """Estimate an opening's bytes beyond its fixed part. Most history gaps take one byte."""
-    sampling, history = opening.sampling, opening.history
-    numbers = 5 * (len(opening.hits) + len(opening.answer))
-    numbers += 5 * (len(sampling.barred) + len(sampling.given))
-    numbers += 15 * len(sampling.logit_bias) + len(sampling.grammar)
-    return numbers + (len(history.prompt) + len(history.answer) if history else 0)
+    """An opening's max bytes beyond its fixed part."""
+    sampling, history = opening.sampling, opening.history or History()
+    lists = (opening.hits, sampling.barred, sampling.given, history.prompt, history.answer)
+    return 5 * sum(map(len, lists)) + 15 * len(sampling.logit_bias) + len(sampling.grammar)

@@ -1,19 +1,14 @@
 """Defines a request as the step scheduler sees it."""
 
 import math
-from collections.abc import Iterable
 from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
 import msgspec
-import numpy as np
 
 from pxd.engine.blocks import BlockHashes
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.wire import Finish, History, Logprobs, Sampling
-
-MAX_VOCABULARY = 1 << 20
-"""No model has larger token ids. Gaps between smaller ids keep a `History` small."""
 
 
 class NewRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,12 +91,8 @@ class Sequence:
         self.guesses, self.blocks, self.hits, self.pinned = [], [], (), []
 
     def history(self) -> History | None:
-        """The tokens so far, packed for the last stage; None if it does not need them."""
+        """The tokens so far, for the last stage; None if it does not need them."""
         return history_of(self.request.sampling, [*self.tokens, *self.given], self._prompt)
-
-    def answer(self) -> tuple[int, ...]:
-        """The answer so far, in order, if the last stage needs it for a grammar."""
-        return tuple(self.tokens[self._prompt :]) if self.request.sampling.grammar else ()
 
     @property
     def _prompt(self) -> int:
@@ -132,13 +123,11 @@ class Sequence:
 
 
 def history_of(sampling: Sampling, tokens: list[int], prompt: int) -> History | None:
-    """Pack `tokens` for the last stage; the first `prompt` of them are the prompt."""
-    if not sampling.has_penalties:
+    """What the last stage needs of `tokens`, of which the first `prompt` are the prompt."""
+    if not sampling.needs_answer:
         return None
-    seen = tokens[:prompt] if sampling.repetition_penalty != 1 else ()
-    return History(prompt=_gaps(set(seen)), answer=_gaps(tokens[prompt:]))
-
-
-def _gaps(tokens: Iterable[int]) -> tuple[int, ...]:
-    ascending = np.sort(np.fromiter(tokens, np.int64))
-    return tuple(np.diff(ascending[ascending < MAX_VOCABULARY], prepend=0).tolist())
+    if sampling.penalty_window:
+        first = max(len(tokens) - sampling.penalty_window, 0)
+    else:
+        first = 0 if sampling.repetition_penalty != 1 else prompt
+    return History(prompt=tuple(tokens[first:prompt]), answer=tuple(tokens[prompt:]))

@@ -7,13 +7,16 @@ token from the same logits.
 Logits are changed in vLLM's order: tokens that a `Mask` forbids; barred tokens; logit bias;
 repetition penalty (positive logits are divided by it, others multiplied, as in CTRL, Keskar et al.
 2019, and Hugging Face's transformers; prompt and answer); presence and frequency penalty
-(subtracted, as OpenAI defines them; answer only). Temperature 0 takes the greatest logit, the first
-of equals. Otherwise the logits are divided by the temperature, and three filters follow: tokens
-need at least `min_p` times the greatest probability; the `top_k` likeliest stay, with any ties for
-the last place; then the fewest stay that have `top_p` of the remaining probability.
+(subtracted, as OpenAI defines them; answer only). With a penalty window, all three count the last
+tokens of prompt and answer instead, as in llama.cpp.
+
+Temperature 0 takes the greatest logit, the first of equals. Otherwise the logits are divided by the
+temperature, and three filters follow: tokens need at least `min_p` times the greatest probability;
+the `top_k` likeliest stay, with any ties for the last place; then the fewest stay that have `top_p`
+of the remaining probability.
 """
 
-from itertools import accumulate
+from collections import deque
 from typing import Any, Protocol
 
 import numpy as np
@@ -32,19 +35,19 @@ STUCK = "constraint"
 
 
 class TokenCounts:
-    """Distinct `tokens` of prompt and answer, and `counts` of each in the answer alone.
+    """Distinct `tokens` of prompt and answer, and `counts` of each in the answer alone. With a
+    `window`, both are of that many last tokens, wherever the answer begins.
 
     Ids beyond the vocabulary can never be drawn, so they are left out.
     """
 
-    __slots__ = ("counts", "tokens")
+    __slots__ = ("_recent", "counts", "tokens")
 
-    def __init__(self, history: History, vocabulary: int) -> None:
-        prompt, answer = (
-            np.fromiter(accumulate(gaps), np.int64) for gaps in (history.prompt, history.answer)
-        )
-        tokens, places = np.unique(np.concatenate([prompt, answer]), return_inverse=True)
-        counts = np.bincount(places[prompt.size :], minlength=tokens.size)
+    def __init__(self, history: History, vocabulary: int, window: int = 0) -> None:
+        self._recent = deque(history.prompt + history.answer, window) if window else None
+        seen = history.prompt + history.answer if self._recent is None else self._recent
+        tokens, indices = np.unique(np.array(seen, np.int64), return_inverse=True)
+        counts = np.bincount(indices[0 if window else len(history.prompt) :], minlength=tokens.size)
         known = tokens < vocabulary
         self.tokens: Tokens = tokens[known]
         self.counts: Tokens = counts[known]
@@ -57,6 +60,14 @@ class TokenCounts:
         else:
             self.tokens = np.append(self.tokens, token)
             self.counts = np.append(self.counts, 1)
+        if self._recent is not None:
+            if len(self._recent) == self._recent.maxlen:
+                self.counts[self.tokens == self._recent[0]] -= 1
+                self.tokens, self.counts = (
+                    self.tokens[self.counts > 0],
+                    self.counts[self.counts > 0],
+                )
+            self._recent.append(token)
 
 
 class Stuck(Exception):
@@ -129,7 +140,9 @@ class Sampler:
         self.bias: Floats = np.array([bias for _, bias in known], np.float64)
         barred = [token for token in sampling.barred if token < vocabulary]
         self.barred: Tokens = np.array(barred, np.int64)
-        self.counts = None if history is None else TokenCounts(history, vocabulary)
+        self.counts = None
+        if history is not None and sampling.has_penalties:
+            self.counts = TokenCounts(history, vocabulary, sampling.penalty_window)
         self.mask = mask
         self.pool = None if sampling.pooling is None else Pool(sampling.pooling)
 

@@ -40,7 +40,8 @@ class GrammarMask:
     """Implements `pxd.engine.sampling.Mask` for the request of `opening`."""
 
     def __init__(self, opening: Opening, table: "Future[LLTokenizer]", vocabulary: int) -> None:
-        self._grammar, self._tokens = opening.sampling.grammar, list(opening.answer)
+        self._grammar = opening.sampling.grammar
+        self._tokens = list(opening.history.answer) if opening.history else []
         self._table, self._vocabulary = table, vocabulary
         self._matcher: LLMatcher | None = None
 

@@ -113,7 +113,8 @@ class ChatTokenizer:
         eos = dict.fromkeys([*config.eos, *([own] if isinstance(own, int) else [])])
         render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
         embedding = read_embedding(path)
-        ours = cls(tokenizer, tuple(eos), *config.sampling, embedding, render=render)
+        defaults = (*config.sampling, *config.penalties)
+        ours = cls(tokenizer, tuple(eos), *defaults, embedding, render=render)
         if ours._is_plain:
             log.warning(
                 "%s has no chat template: chats are written as plain dialogues; if it is a chat "

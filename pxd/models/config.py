@@ -155,6 +155,16 @@ class ModelConfig:
             self._wish("min_p", 1.0, 0.0),
         )
 
+    @property
+    def penalties(self) -> tuple[float, int | None]:
+        """(repetition penalty, penalty window) for requests that set none. The window is
+        llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none; None if it is not set."""
+        window = self._generation.get("repeat_last_n")
+        return (
+            max(self._wish("repetition_penalty", 100.0, 1.0) or 1.0, 0.01),
+            window if isinstance(window, int) and -1 <= window < 1 << 31 else None,
+        )
+
     def _wish(self, key: str, limit: float, default: float) -> float:
         value = self._generation.get(key)
         if isinstance(value, int | float) and 0 <= value <= limit:

@@ -36,6 +36,8 @@ class Vocabulary(msgspec.Struct, frozen=True):
     top_p: float = 1.0
     top_k: int = 0
     min_p: float = 0.0
+    repetition_penalty: float = 1.0
+    penalty_window: int | None = None
     embedding: Embedding = Embedding()
 
     def knows(self, token: int) -> bool:

@@ -1,21 +1,15 @@
 """What the last stage is told of a request's tokens when it opens."""
 
 from collections import Counter
-from itertools import accumulate
 
 from pxd import wire
 from pxd.engine.batch import MAX_OPENING_COST, PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import Generated, NewRequest
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
-from pxd.wire import MAX_HISTORY, History, Logprobs, SampledToken, Sampling
+from pxd.wire import MAX_CONTEXT, History, Logprobs, SampledToken, Sampling
 
 NEEDS_ANSWER = Sampling(temperature=0, repetition_penalty=1.2, grammar=b"{}")
-
-
-def told(history: History | None) -> tuple[set[int], Counter[int]]:
-    assert history is not None
-    return set(accumulate(history.prompt)), Counter(accumulate(history.answer))
 
 
 def frame(step: PlannedStep) -> wire.Step:
@@ -51,9 +45,8 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
     while (step := scheduler.next_step()) is not None:
         for opening in step.openings:
             openings[opening.request] += 1
-            prompt = {0: {1, 2}, 1: {5, 6}}[opening.request]
-            assert told(opening.history) == (prompt, Counter(answers[opening.request]))
-            assert list(opening.answer) == answers[opening.request]
+            prompt = {0: (1, 1, 2), 1: (5, 6)}[opening.request]
+            assert opening.history == History(prompt, tuple(answers[opening.request]))
         drawn = [SampledToken(r.request, r.position + 1, r.position) for r in step.rows if r.draws]
         for result in scheduler.step_done(step.number, drawn):
             answers[result.request] += result.tokens
@@ -87,16 +80,16 @@ def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
 
 
 def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None:
-    half = MAX_HISTORY // 2
+    half = (1 << 30,) * (MAX_CONTEXT // 2)
     sampling = Sampling(
         logit_bias=tuple((token, 0.5) for token in range(1 << 30, (1 << 30) + wire.MAX_BIASES)),
         barred=tuple(range(1 << 30, (1 << 30) + wire.MAX_ENDS)),
         grammar=bytes(wire.MAX_GRAMMAR),
+        given=half[: wire.MAX_GIVEN],
     )
-    answer = (1 << 30,) * wire.MAX_ANSWER
     openings = [
         wire.Opening(1, sampling, 0, (), History(prompt=(127,) * MAX_OPENING_COST)),
-        wire.Opening(2, sampling, 0, (1 << 40,) * 8192, History((2,) * half, (2,) * half), answer),
+        wire.Opening(2, sampling, 0, (1 << 40,) * 16384, History(half, half)),
     ]
     rows = [wire.Row(request, 100_000, 1, 1) for request in range(256)]
     step = PlannedStep(1, rows, [1] * 256, openings)

@@ -27,6 +27,7 @@ samplings = st.builds(
     repetition_penalty=st.integers(4, 16).map(lambda n: n / 8),
     presence_penalty=st.integers(-16, 16).map(lambda n: n / 8),
     frequency_penalty=st.integers(-16, 16).map(lambda n: n / 8),
+    penalty_window=st.one_of(st.just(0), st.integers(1, 30)),
     logit_bias=st.dictionaries(tokens, st.integers(-400, 400), max_size=4).map(
         lambda biases: tuple((token, bias / 4) for token, bias in biases.items())
     ),
@@ -96,6 +97,9 @@ def adjusted(case: Case) -> list[float]:
         if token < len(scores):
             scores[token] += bias
     counts, seen = Counter(case.answer), {*case.prompt, *case.answer}
+    if sampling.penalty_window:
+        counts = Counter((case.prompt + case.answer)[-sampling.penalty_window :])
+        seen = set(counts)
     for token in range(len(scores)):
         if token in seen:
             factor = sampling.repetition_penalty
@@ -179,10 +183,13 @@ def test_only_penalties_need_a_history() -> None:
     assert history_of(Sampling(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1) is None
     found = history_of(Sampling(frequency_penalty=1), [900, 3, 7, 5, 7], 2)
     assert found is not None
-    assert (found.prompt, found.answer) == ((), (5, 2, 0))
+    assert (found.prompt, found.answer) == ((), (7, 5, 7))
     found = history_of(Sampling(repetition_penalty=1.1), [900, 3, 3, 1 << 30, 7], 4)
     assert found is not None
-    assert (found.prompt, found.answer) == ((3, 897), (7,))
+    assert (found.prompt, found.answer) == ((900, 3, 3, 1 << 30), (7,))
+    found = history_of(Sampling(presence_penalty=1, penalty_window=3), [900, 3, 4, 5, 7], 4)
+    assert found is not None
+    assert (found.prompt, found.answer) == ((4, 5), (7,))
 
 
 @settings(deadline=None)

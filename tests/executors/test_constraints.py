@@ -16,7 +16,7 @@ from pxd.engine.sampling import Sampler
 from pxd.executors.constraints import GrammarMask, table_of
 from pxd.models.conversation import Constraint
 from pxd.models.grammars import write_grammar
-from pxd.wire import Opening, Sampling
+from pxd.wire import History, Opening, Sampling
 from tests.executors.contract.test_constraints import Schema, schemas
 from tests.serving.requests.http_harness import SIZE, demo
 
@@ -25,7 +25,7 @@ MOST = 200
 
 def go_on(grammar: bytes, table: Any, seed: int, answer: tuple[int, ...] = ()) -> tuple[int, ...]:
     """Open a request with part of its answer, and return the whole, with its end if it has one."""
-    opening = Opening(1, Sampling(grammar=grammar, seed=seed), answer=answer)
+    opening = Opening(1, Sampling(grammar=grammar, seed=seed), history=History(answer=answer))
     sampler = Sampler(opening.sampling, SIZE, None, GrammarMask(opening, table, SIZE))
     while len(answer) < MOST and not set(answer[-1:]) & set(demo().vocabulary.eos):
         logits = np.random.default_rng(len(answer)).normal(size=SIZE)

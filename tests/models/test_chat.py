@@ -170,3 +170,10 @@ def test_a_model_may_wish_how_it_is_sampled(
     (path / "generation_config.json").write_text(json.dumps(wishes))
     wishing = ChatTokenizer.load(path).vocabulary
     assert (wishing.temperature, wishing.top_p, wishing.top_k, wishing.min_p) == expected
+
+
+def test_a_models_repetition_penalty_holds_also_for_greedy_decoding(tmp_path: Path) -> None:
+    path = write_model(tmp_path / "model")
+    save_tokenizer(path)
+    (path / "generation_config.json").write_text('{"do_sample": false, "repetition_penalty": 1.05}')
+    assert ChatTokenizer.load(path).vocabulary.repetition_penalty == 1.05

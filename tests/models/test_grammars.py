@@ -18,7 +18,7 @@ from pxd.models.grammars import Calls, GrammarRefused, write_grammar
 from pxd.models.thinking import KNOWN
 from pxd.models.tool_formats import FORMATS, PLAIN
 from pxd.serving.requests.output_text import AnswerText
-from pxd.wire import MAX_GRAMMAR, Opening, Sampling
+from pxd.wire import MAX_GRAMMAR, History, Opening, Sampling
 
 END = "<|return|>"
 CONTROL = [END, "<|channel|>", "<|message|>", "<|end|>", "<|start|>"]
@@ -252,7 +252,7 @@ def test_an_answer_that_cannot_go_on_is_stuck() -> None:
     ready.set_result(table_of(vocabulary()))
     grammar = write_grammar(vocabulary(), YES, None, thinks=False)
     for opening in (
-        Opening(1, Sampling(grammar=grammar), answer=tuple(b"maybe")),
+        Opening(1, Sampling(grammar=grammar), history=History(answer=tuple(b"maybe"))),
         Opening(1, Sampling(grammar=b"\xff")),
     ):
         with pytest.raises(Stuck, match="constraint: "):

@@ -82,6 +82,8 @@ class FakeTokenizer:
     top_p = 1.0
     top_k = 0
     min_p = 0.0
+    repetition_penalty = 1.0
+    penalty_window = None
     stops = ()
     tool_format = PLAIN
 

@@ -13,12 +13,14 @@ from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
     ANY_OBJECT,
+    REPEAT_LAST_N,
     Count,
     FunctionTool,
     Penalty,
     Probability,
     Repetition,
     StopString,
+    TokenCount,
     decode_body,
     json_schema,
     offered,
@@ -40,6 +42,7 @@ class Options(msgspec.Struct, kw_only=True):
     top_k: Count | None = None
     min_p: Probability | None = None
     repeat_penalty: Repetition | None = None
+    repeat_last_n: TokenCount | None = None
     presence_penalty: Penalty | None = None
     frequency_penalty: Penalty | None = None
     num_predict: int | None = None
@@ -80,6 +83,7 @@ class Common(msgspec.Struct, kw_only=True):
         given = decode_body(msgspec.json.encode(self.options or {}), Options, "options.")
         form = self.format
         limit = given.num_predict
+        penalises = given.repeat_penalty or given.presence_penalty or given.frequency_penalty
         generation = Generation(
             # -1 means no limit, and -2 as much as the context has room for.
             max_tokens=limit if limit is not None and limit > 0 else None,
@@ -87,7 +91,9 @@ class Common(msgspec.Struct, kw_only=True):
             top_p=given.top_p,
             top_k=given.top_k,
             min_p=given.min_p,
-            repetition_penalty=given.repeat_penalty or 1.0,
+            repetition_penalty=given.repeat_penalty,
+            penalty_window=given.repeat_last_n,
+            default_penalty_window=REPEAT_LAST_N if penalises else None,
             presence_penalty=given.presence_penalty or 0.0,
             frequency_penalty=given.frequency_penalty or 0.0,
             seed=None if given.seed is None or given.seed < 0 else given.seed % (1 << 63),

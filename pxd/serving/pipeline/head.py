@@ -30,10 +30,9 @@ from pxd.serving.pipeline.stage import HeadReport, StageHost
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.serving.plan.readiness import Members, Readiness, readiness, stage_report
 from pxd.wire import (
-    MAX_ANSWER,
+    MAX_CONTEXT,
     MAX_ENDS,
     MAX_GUESSES,
-    MAX_HISTORY,
     MAX_TIMEOUT_S,
     Buffer,
     Cancel,
@@ -86,7 +85,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
 
     pipeline: Identifier
     request: Identifier
-    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=1_000_000)]
+    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT - 1)]
     generated: Count
     """How many of the last `tokens` already belong to the answer."""
     max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
@@ -337,17 +336,6 @@ class Head:
         prompt = len(submission.tokens)
         if prompt + submission.max_new <= len(submission.sampling.given):
             raise CallFailed("never-fits", "more tokens are given than the request may have")
-        if submission.sampling.has_penalties and prompt + submission.max_new > MAX_HISTORY:
-            raise CallFailed(
-                "never-fits",
-                f"with penalties, prompt and answer may take {MAX_HISTORY} tokens, "
-                f"not {prompt + submission.max_new}",
-            )
-        answer = submission.generated + submission.max_new
-        if submission.sampling.grammar and answer > MAX_ANSWER:
-            raise CallFailed(
-                "never-fits", f"a constrained answer may take {MAX_ANSWER} tokens, not {answer}"
-            )
         number, now = self._next_request, trio.current_time()
         client = _Client(ingress, submission, now)
         if not self._quota.take(ingress, client.tokens):
@@ -355,7 +343,7 @@ class Head:
         request = NewRequest(
             number=number,
             tokens=submission.tokens,
-            max_new=submission.max_new,
+            max_new=min(submission.max_new, MAX_CONTEXT - prompt),
             sampling=submission.sampling,
             generated=submission.generated,
             eos=frozenset(submission.eos),

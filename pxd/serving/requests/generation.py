@@ -53,10 +53,10 @@ Prompt = tuple[Message, ...] | str | tuple[int, ...]
 
 
 class Generation(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings for an answer. `max_tokens` None means up to the context, within the server's cap.
+    """Settings for an answer. `max_tokens` None means up to the context.
 
-    `temperature`, `top_p`, `top_k` and `min_p` None mean the values of the model's own
-    generation_config.json, else 1, 1, 0 (off) and 0 (off). `seed` None lets the ingress draw one.
+    `temperature`, `top_p`, `top_k`, `min_p` and `repetition_penalty` None mean the values of the
+    model's own generation_config.json, else off. `seed` None lets the ingress draw one.
     `stop` strings and `stop_token_ids` end the answer and are not part of it. Before `min_tokens`
     tokens, no end-of-sequence token and none of `stop_token_ids` can be drawn, but a stop string
     still ends the answer. Requests with a lower `priority` go first. The answer must be complete
@@ -72,7 +72,12 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     top_p: float | None = None
     top_k: int | None = None
     min_p: float | None = None
-    repetition_penalty: float = 1.0
+    repetition_penalty: float | None = None
+    penalty_window: int | None = None
+    """How many last tokens the penalties count, as llama.cpp's `repeat_last_n`: -1 for all, 0 for
+    none. None means the model's own window."""
+    default_penalty_window: int | None = None
+    """The window if neither the request nor the model has one; None counts as in vLLM."""
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     logit_bias: tuple[tuple[int, float], ...] = ()

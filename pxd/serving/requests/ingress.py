@@ -4,7 +4,7 @@ import logging
 import math
 import secrets
 from collections.abc import Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import trio
 
@@ -31,7 +31,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.recovery import PATIENCE_S, ChatAnswer, Terms
 from pxd.settings import DEFAULT_REQUEST_TIMEOUT_S
-from pxd.wire import MAX_GIVEN, Sampling
+from pxd.wire import MAX_CONTEXT, MAX_GIVEN, Sampling
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -282,9 +282,7 @@ def _sampling(
         top_k=_or(generation.top_k, vocabulary.top_k),
         min_p=_or(generation.min_p, vocabulary.min_p),
         seed=seed & ((1 << 63) - 1),
-        repetition_penalty=generation.repetition_penalty,
-        presence_penalty=generation.presence_penalty,
-        frequency_penalty=generation.frequency_penalty,
+        **_penalties(generation, vocabulary),
         logit_bias=generation.logit_bias,
         min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
         barred=eos if generation.min_tokens else (),
@@ -293,6 +291,24 @@ def _sampling(
         given=tuple(prompt[1:]) if generation.score_prompt else (),
         pooling=vocabulary.embedding.pooling if generation.embeds else None,
     )
+
+
+def _penalties(generation: Generation, vocabulary: Vocabulary) -> dict[str, Any]:
+    """The fields of `Sampling` for penalties."""
+    windows = (
+        generation.penalty_window,
+        vocabulary.penalty_window,
+        generation.default_penalty_window,
+    )
+    window = next((each for each in windows if each is not None), None)
+    if window == 0:
+        return {}
+    return {
+        "repetition_penalty": _or(generation.repetition_penalty, vocabulary.repetition_penalty),
+        "presence_penalty": generation.presence_penalty,
+        "frequency_penalty": generation.frequency_penalty,
+        "penalty_window": MAX_CONTEXT if window == -1 else min(window or 0, MAX_CONTEXT),
+    }
 
 
 def _or(value: Number | None, default: Number) -> Number:

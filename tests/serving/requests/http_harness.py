@@ -141,6 +141,9 @@ class Client:
         body = {"messages": [{"role": "user", "content": "go"}], "stream": stream, **fields}
         return await self._http.post("/v1/chat/completions", json=body)
 
+    async def post(self, path: str, **fields: Any) -> httpx.Response:
+        return await self._http.post(path, json=fields)
+
     async def complete(self, **fields: Any) -> httpx.Response:
         return await self._http.post("/v1/completions", json=fields)
 

@@ -1,12 +1,12 @@
 """What a client is told of its answer: characters, stop strings, log probabilities, parameters."""
 
-from itertools import accumulate
 from typing import Any
 
 import msgspec
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.wire import MAX_CONTEXT
 from tests.serving.requests.http_harness import BOTH, demo, encode, serving
 
 
@@ -145,7 +145,7 @@ async def test_an_answer_that_goes_on_elsewhere_says_what_it_has_already(stream:
     assert first.history is not None
     assert again.history is not None
     assert (first.history.answer, again.history.prompt) == ((), first.history.prompt)
-    assert list(accumulate(again.history.answer)) == sorted(encode(text)[:6])
+    assert list(again.history.answer) == encode(text)[:6]
 
 
 async def test_every_parameter_reaches_the_last_stage() -> None:
@@ -177,6 +177,7 @@ async def test_every_parameter_reaches_the_last_stage() -> None:
         "min_length": prompt + 2,
         "barred": (*demo().vocabulary.eos, 7),
         "grammar": b"",
+        "penalty_window": 0,
         "given": (),
         "pooling": None,
     }
@@ -194,6 +195,33 @@ async def test_a_default_temperature_is_for_models_without_a_wish(
     async with serving("abc") as client:
         await client.ask(default_temperature=0.7, temperature=None)
     assert client.script.openings[0].sampling.temperature == expected
+
+
+@pytest.mark.parametrize(
+    ("own", "fields", "expected"),
+    [
+        ((1.05, None), {}, (1.05, 0)),
+        ((1.05, None), {"repetition_penalty": 1}, (1, 0)),
+        ((1, None), {"repeat_penalty": 1.5}, (1.5, 64)),
+        ((1.05, 256), {"repeat_penalty": 1.5}, (1.5, 256)),
+        ((1.05, 256), {"repeat_last_n": 8}, (1.05, 8)),
+        ((1.05, 256), {"repeat_last_n": 0}, (1, 0)),
+        ((1.05, 256), {"repeat_last_n": -1}, (1.05, MAX_CONTEXT)),
+    ],
+)
+async def test_penalties_are_the_requests_or_else_the_models(
+    own: tuple, fields: dict[str, Any], expected: tuple, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changes = {"repetition_penalty": own[0], "penalty_window": own[1]}
+    monkeypatch.setattr(demo(), "vocabulary", msgspec.structs.replace(demo().vocabulary, **changes))
+    async with serving("abc") as client:
+        await client.ask(**fields)
+        await client.post("/api/generate", model="sums", prompt="go", options=fields)
+    found = [
+        (o.sampling.repetition_penalty, o.sampling.penalty_window) for o in client.script.openings
+    ]
+    assert found[0] == expected
+    assert found[1] == expected or "repetition_penalty" in fields
 
 
 @pytest.mark.parametrize(
