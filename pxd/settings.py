@@ -19,7 +19,6 @@ DEFAULT_LISTEN = "*:8471"
 DEFAULT_MODEL = "demo"
 GGUF = ".gguf"
 """How the name of a file of llama.cpp ends."""
-DEFAULT_REQUEST_TIMEOUT_S = 3600.0
 DEFAULT_LEAVE_TIMEOUT_S = 20.0
 
 SERVICE_DATA_DIR = Path("/var/lib/pxd")
@@ -184,7 +183,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             least=0.001,
             most=MAX_TIMEOUT_S,
         ),
-    ] = DEFAULT_REQUEST_TIMEOUT_S
+    ] = MAX_TIMEOUT_S
     leave_timeout: Annotated[
         float,
         Option(

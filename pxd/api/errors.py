@@ -14,6 +14,7 @@ from pxd.cluster.model_choice import ChoiceError
 from pxd.serving.operations.drain import DrainError
 from pxd.serving.operations.keys_and_bans import DoorError
 from pxd.serving.requests.generation import (
+    ContextExceeded,
     DeadlineExceeded,
     GenerationFailed,
     InvalidRequest,
@@ -45,11 +46,14 @@ class ApiError(Exception):
         param: str | None = None,
         code: str | None = None,
         headers: Mapping[str, str] | None = None,
+        overflow: ContextExceeded | None = None,
     ) -> None:
         super().__init__(message)
         self.status, self.message = status, message
         self.type, self.param, self.code = type, param, code
         self.headers = dict(headers or {})
+        self.overflow = overflow
+        """For dialects that have words of their own for it."""
 
     def body(self) -> dict[str, Any]:
         shown = {"message": self.message, "type": self.type, "param": self.param, "code": self.code}
@@ -78,6 +82,8 @@ def from_request_error(error: RequestError) -> ApiError:
     if isinstance(error, NotReady):
         headers["retry-after"] = str(max(1, error.retry_after))
     match error:
+        case ContextExceeded():
+            return ApiError(400, message, param=error.param, code=error.code, overflow=error)
         case InvalidRequest():
             return ApiError(400, message, param=error.param, code=error.code)
         case UnknownModel():

@@ -24,7 +24,7 @@ from pxd.engine.kv_tier_moves import Part, Tier
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import Generated, NewRequest, Sequence
 from pxd.engine.waiting_queue import WaitingQueue
-from pxd.wire import MAX_GUESSES, MAX_SCORED, Copy, Finish, Pooling, Row, SampledToken
+from pxd.wire import MAX_CONTEXT, MAX_GUESSES, MAX_SCORED, Copy, Finish, Pooling, Row, SampledToken
 
 MAX_LOADING_BLOCKS = 256
 """The most blocks loaded at a time; a stage may hold each of them in memory twice."""
@@ -125,14 +125,10 @@ class Continuous:
         self._store = self.tier.store(blocks_for(self.config.step_tokens))
         self._short = False
 
-    def refusal(self, sequence: Sequence) -> str:
-        """Why a sequence could not run even alone; empty if it could."""
-        if blocks_for(sequence.limit) <= self.pool.capacity:
-            return ""
-        return (
-            f"prompt and answer may take {sequence.limit} tokens, "
-            f"but this pipeline's KV cache holds {self.config.kv_tokens}"
-        )
+    @property
+    def capacity(self) -> int:
+        """The max tokens of a sequence that runs alone."""
+        return min(self.pool.capacity * BLOCK_TOKENS, MAX_CONTEXT)
 
     def admit(self, sequence: Sequence, running: Mapping[int, Sequence]) -> bool:
         """Admit a sequence and allocate its blocks; returns False if it must wait."""
@@ -497,7 +493,7 @@ class Pressure:
 
 
 class NeverFits(Exception):
-    """The request needs more KV than the pipeline has, even when it runs alone."""
+    """The prompt leaves no KV capacity for an answer, even when it runs alone."""
 
 
 class Scheduler:
@@ -547,14 +543,14 @@ class Scheduler:
         self._greets = True
 
     def add(self, request: NewRequest) -> None:
-        """Queue a request. Raises `QueueFull`, and `NeverFits` for a request that could never
-        run."""
+        """Queue a request. It ends with "length" after `max_new` tokens, or when it fills the KV
+        cache. Raises `QueueFull` and `NeverFits`."""
         if not request.tokens or request.max_new < 1:
             raise ValueError("a request needs at least one token and room for one more")
-        sequence = Sequence(request, self.policy.hashes())
-        refusal = self.policy.refusal(sequence)
-        if refusal:
-            raise NeverFits(refusal)
+        sequence, capacity = Sequence(request, self.policy.hashes()), self.policy.capacity
+        if (known := len(sequence.tokens) + len(sequence.given)) >= capacity:
+            raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
+        sequence.limit = min(sequence.limit, capacity)
         self._queue.push(sequence)
         insort(self._deadlines, (request.deadline, request.number))
 

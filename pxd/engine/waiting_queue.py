@@ -19,6 +19,8 @@ from typing import NamedTuple
 from pxd.engine.requests import Sequence
 
 OLDEST_EVERY = 8
+CHARGED_TOKENS = 4096
+"""An answer counts for no more than this. Many clients set no limit, and few answers are longer."""
 _SLACK = 64
 
 
@@ -33,6 +35,10 @@ class _Key(NamedTuple):
     tag: float  # the client's start tag
     arrival: int
     number: int
+
+
+def _work(sequence: Sequence) -> int:
+    return min(sequence.limit, len(sequence.request.tokens) + CHARGED_TOKENS)
 
 
 class _Shares:
@@ -101,7 +107,7 @@ class WaitingQueue:
         request = sequence.request
         line = self._lines.setdefault(request.source, _Line(request.source))
         tag = line.clients.start(request.client)
-        line.clients.charge(request.client, sequence.limit)
+        line.clients.charge(request.client, _work(sequence))
         self._order += 1
         self._put(sequence, line, _Key(request.priority, tag, self._order, request.number))
 
@@ -135,7 +141,7 @@ class WaitingQueue:
         if line is not self._returned:
             line.clients.begun(key.tag)
             self._sources.begun(self._sources.start(line.source))
-            self._sources.charge(line.source, sequence.limit)
+            self._sources.charge(line.source, _work(sequence))
         self.remove(sequence.number)
 
     def remove(self, number: int) -> Sequence | None:

@@ -64,11 +64,11 @@ class OptionRefused(ModelError):
 
 
 class PromptTooLong(ModelError):
-    """The prompt has `tokens` tokens or, without `exact`, more than that."""
+    """The prompt has `tokens` tokens. Of one that is far too long, only a part is counted."""
 
-    def __init__(self, tokens: int, *, exact: bool) -> None:
-        super().__init__(f"the conversation is {'' if exact else 'over '}{tokens} tokens long")
-        self.tokens, self.exact = tokens, exact
+    def __init__(self, tokens: int) -> None:
+        super().__init__(f"the conversation has at least {tokens} tokens")
+        self.tokens = tokens
 
 
 class ChatTokenizer:
@@ -196,10 +196,10 @@ class ChatTokenizer:
                 break
             # Only tokens near the cut differ from those of the whole text.
             if len(ids) - AT_A_CUT > most:
-                raise PromptTooLong(most, exact=False)
+                raise PromptTooLong(len(ids) - AT_A_CUT)
             end *= 4
         if len(ids) > most:
-            raise PromptTooLong(len(ids), exact=True)
+            raise PromptTooLong(len(ids))
         return ids
 
     @cached_property

@@ -94,8 +94,8 @@ class ChatProcess:
         match await self._take_turn(frame):
             case Encoded(tokens):
                 return tokens
-            case TooLong(tokens, exact):
-                raise PromptTooLong(tokens, exact=exact)
+            case TooLong(tokens):
+                raise PromptTooLong(tokens)
             case reply:
                 raise AssertionError(f"no reply to a chat: {reply}")
 

@@ -85,7 +85,6 @@ class Probed(msgspec.Struct, frozen=True, tag="probed"):
 
 class TooLong(msgspec.Struct, frozen=True, tag="too-long"):
     tokens: int
-    exact: bool
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
@@ -109,7 +108,7 @@ class Worker:
         try:
             return self._carry_out(command)
         except PromptTooLong as error:
-            return TooLong(error.tokens, error.exact)
+            return TooLong(error.tokens)
         except ModelError as error:
             return Refused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
         except Exception as error:

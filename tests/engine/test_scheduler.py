@@ -166,11 +166,11 @@ def test_end_of_sequence_is_not_part_of_the_answer() -> None:
     assert drain(scheduler, Pipeline(ends={3: 4})) == {3: answer([1, 2], 2)}
 
 
-def test_a_request_that_never_fits_is_refused_at_once() -> None:
+def test_only_a_prompt_that_fills_the_cache_is_refused() -> None:
     scheduler = make(kv_tokens=BLOCK_TOKENS * 2)
-    with pytest.raises(NeverFits, match="129 tokens"):
-        scheduler.add(request(0, [1] * 100, 29))
-    scheduler.add(request(0, [1] * 100, 28))
+    with pytest.raises(NeverFits, match="128 tokens"):
+        scheduler.add(request(0, [1] * 128, 1))
+    scheduler.add(request(0, [1] * 100, 32_000))
     assert len(drain(scheduler, Pipeline())[0]) == 28
 
 

@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
+from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
 from pxd.engine.waiting_queue import QueueFull
 from pxd.wire import MAX_GUESSES, SampledToken, Sampling
@@ -85,7 +85,8 @@ class SchedulerMachine(RuleBasedStateMachine):
             deadline=float("inf") if patience is None else self.now + patience,
         )
         full = self.scheduler.waiting >= MAX_WAITING
-        never = blocks_for(len(tokens) + new) > self.policy.pool.capacity
+        new = min(new, self.policy.pool.capacity * BLOCK_TOKENS - len(tokens))
+        never = new <= 0
         try:
             self.scheduler.add(asked)
         except NeverFits:

@@ -72,7 +72,6 @@ class Pipeline:
         samplings: dict[int, Sampling] | None = None,
         releases: Sequence[int] = (),
         histories: dict[int, History | None] | None = None,
-        answers: dict[int, tuple[int, ...]] | None = None,
     ) -> tuple[Any, ...]:
         """Run rows of (request, position, tokens, draws); returns the drawn tokens."""
         tokens = np.array([token for row in rows for token in row[2]], "<i4")
@@ -85,12 +84,7 @@ class Pipeline:
             rows=tuple(Row(r, position, len(t), int(draws)) for r, position, t, draws in rows),
             tensor=Tensor("i32", tokens.shape),
             openings=tuple(
-                Opening(
-                    r,
-                    (samplings or {}).get(r, GREEDY),
-                    history=(histories or {}).get(r),
-                    answer=(answers or {}).get(r, ()),
-                )
+                Opening(r, (samplings or {}).get(r, GREEDY), history=(histories or {}).get(r))
                 for r in new
             ),
             grants=self._grants(rows),

@@ -47,7 +47,7 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
             assert all(chat.vocabulary.knows(token) for token in tokens)
             with pytest.raises(PromptTooLong) as caught:
                 await chat.encode((Message("user", "hi"),), {}, len(tokens) - 1)
-            assert (caught.value.tokens, caught.value.exact) == (len(tokens), True)
+            assert caught.value.tokens == len(tokens)
             for name, value in (("tokenize", True), ("size", 1 << 70)):
                 with pytest.raises(OptionRefused):
                     await chat.encode((Message("user", "hi"),), {name: value}, 100)

@@ -110,7 +110,7 @@ class FakeTokenizer:
     ) -> list[int]:
         tokens = [ord(c) % 90 for message in messages for c in message.content]
         if len(tokens) > most:
-            raise PromptTooLong(len(tokens), exact=True)
+            raise PromptTooLong(len(tokens))
         return tokens
 
     def detokenizer(self) -> "FakeTokenizer":

@@ -287,7 +287,7 @@ async def test_requests_that_cannot_be(clock: MockClock) -> None:
         await cluster.ready(cluster.publish("a"))
         with pytest.raises(UnknownModel, match="there is sums"):
             await node.ingress.answer("other", prompt("x"), Generation())
-        with pytest.raises(InvalidRequest, match="context of 512"):
+        with pytest.raises(InvalidRequest, match="context length is 512"):
             await ask(node, "x" * 512)
         text, finish = await ask(node, "x" * 510, 50)
         assert finish == "length"

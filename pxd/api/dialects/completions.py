@@ -37,11 +37,10 @@ def read(body: bytes) -> tuple[Call, Reply]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, CompletionRequest)
     echo = bool(request.echo)
-    # OpenAI's own default is 16; with an echo nothing need be generated at all.
-    given = request.n_predict if request.max_tokens is None else request.max_tokens
-    limit = 16 if given is None else given
+    # OpenAI's default of 16 would cut answers. With an echo nothing need be generated at all.
+    limit = request.n_predict if request.max_tokens is None else request.max_tokens
     generation = request.generation(
-        max_tokens=(limit or 1) if echo else limit,
+        max_tokens=1 if echo and limit == 0 else limit,
         logprobs=request.logprobs,
         score_prompt=echo and request.logprobs is not None,
     )

@@ -340,4 +340,9 @@ _KINDS = {
 
 def error_body(error: ApiError) -> dict[str, Any]:
     kind = _KINDS.get(error.status, "invalid_request_error" if error.status < 500 else "api_error")
-    return {"type": "error", "error": {"type": kind, "message": error.message}}
+    message = error.message
+    if over := error.overflow:
+        message = (
+            f"prompt is too long: {over.tokens} tokens > {over.context - 1} maximum.{over.advice}"
+        )
+    return {"type": "error", "error": {"type": kind, "message": message}}

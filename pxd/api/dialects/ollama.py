@@ -252,4 +252,7 @@ class OllamaReply(Reply):
 
 
 def error_body(error: ApiError) -> dict[str, Any]:
+    if over := error.overflow:
+        words = f"exceeded max context length by {over.tokens - over.context + 1} tokens"
+        return {"error": f"prompt too long; {words}.{over.advice}"}
     return {"error": error.message}

@@ -85,7 +85,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
 
     pipeline: Identifier
     request: Identifier
-    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT - 1)]
+    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT)]
     generated: Count
     """How many of the last `tokens` already belong to the answer."""
     max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
@@ -343,7 +343,7 @@ class Head:
         request = NewRequest(
             number=number,
             tokens=submission.tokens,
-            max_new=min(submission.max_new, MAX_CONTEXT - prompt),
+            max_new=submission.max_new,
             sampling=submission.sampling,
             generated=submission.generated,
             eos=frozenset(submission.eos),

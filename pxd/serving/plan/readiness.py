@@ -5,6 +5,8 @@ import msgspec
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.wire import MAX_CONTEXT
 
 
 class Readiness(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +84,28 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
         doubt="; ".join(report.doubt for report in reports if report.doubt) if ready else "",
     )
+
+
+def context_of(model: ModelPlan, members: Members) -> int:
+    """The max tokens of a request: the model's context, or less if no pipeline's KV cache holds
+    that many. A stage that is not loaded yet counts with what is planned for it."""
+    capacities = [
+        min(_kv_tokens(model, pipeline, stage, members) for stage in pipeline.stages)
+        for pipeline in model.all_pipelines
+        if "failed" not in readiness(pipeline, members).states
+    ]
+    blocks = max(capacities, default=MAX_CONTEXT) // BLOCK_TOKENS
+    return min(model.context, blocks * BLOCK_TOKENS, MAX_CONTEXT)
+
+
+def _kv_tokens(model: ModelPlan, pipeline: PipelinePlan, stage: StagePlan, members: Members) -> int:
+    member = members.get(stage.node)
+    report = stage_report(member.record, pipeline.id) if member else None
+    if report is not None and report.kv_tokens:
+        return report.kv_tokens
+    sizes = model.basis.inputs.model.kv_bytes_per_token if model.basis else ()
+    per_token = sum(sizes[stage.start : stage.end])
+    return stage.kv_bytes // per_token if per_token and stage.kv_bytes else MAX_CONTEXT
 
 
 def is_loaded(pipeline: PipelinePlan, members: Members) -> bool:

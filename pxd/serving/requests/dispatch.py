@@ -50,7 +50,7 @@ class Attempt:
         members: Members,
         unread: Quota,
     ) -> None:
-        """The request may take `tokens` positions. `unread` limits the bytes that all attempts of
+        """The request needs `tokens` positions now. `unread` limits the bytes that all attempts of
         this node hold for their clients."""
         self.name = name
         self.model = model
@@ -184,7 +184,7 @@ def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
 def pick_pipeline(
     router: Router, model: ModelPlan, members: Members, wish: Wish, *, tokens: int, now: float
 ) -> PipelinePlan:
-    """Choose a ready pipeline for a request that may take `tokens` positions. Raises `NotReady`.
+    """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`.
 
     `router` belongs to this model, and must be told when the request has ended.
     """
@@ -265,7 +265,7 @@ class Dispatch:
     def choose(
         self, name: str, model: ModelPlan, wish: Wish, tokens: int
     ) -> tuple[Attempt, PipelinePlan]:
-        """Open an attempt at the best pipeline for a request that may take `tokens` positions.
+        """Open an attempt at the best pipeline for a request that needs `tokens` positions.
         Raises `NotReady`."""
         members, now = self.cluster.members, trio.current_time()
         router = self.router(model.name)

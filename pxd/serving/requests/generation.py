@@ -24,6 +24,28 @@ class InvalidRequest(RequestError):
         self.param, self.code = param, code
 
 
+class ContextExceeded(InvalidRequest):
+    """A request of `tokens` tokens, or at least that many, leaves no space for an answer in the
+    `context` that the cluster has. The model itself allows `max_context`.
+
+    Agents shorten their history only if they know the error's words, so the message has OpenAI's.
+    """
+
+    def __init__(self, tokens: int, context: int, max_context: int, param: str | None) -> None:
+        self.tokens, self.context = tokens, context
+        self.advice = (
+            f" The model allows {max_context} tokens, but the cluster's KV cache holds no more:"
+            " add a machine, or offer more memory."
+        ) * (context < max_context)
+        """Empty, or sentences with a space before them."""
+        super().__init__(
+            f"This model's maximum context length is {context} tokens. However, your messages "
+            f"resulted in {tokens} tokens. Please reduce the length of the messages.{self.advice}",
+            param,
+            "context_length_exceeded",
+        )
+
+
 class UnknownModel(RequestError):
     """The cluster does not serve a model of that name."""
 

@@ -19,9 +19,10 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
-from pxd.serving.plan.readiness import Members, readiness
+from pxd.serving.plan.readiness import Members, context_of, readiness
 from pxd.serving.requests.dispatch import Dispatch, find_model, pipeline_states, refuse_stopped
 from pxd.serving.requests.generation import (
+    ContextExceeded,
     Generation,
     GenerationFailed,
     InvalidRequest,
@@ -30,8 +31,7 @@ from pxd.serving.requests.generation import (
     Prompt,
 )
 from pxd.serving.requests.recovery import PATIENCE_S, ChatAnswer, Terms
-from pxd.settings import DEFAULT_REQUEST_TIMEOUT_S
-from pxd.wire import MAX_CONTEXT, MAX_GIVEN, Sampling
+from pxd.wire import MAX_CONTEXT, MAX_GIVEN, MAX_TIMEOUT_S, Sampling
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -50,7 +50,7 @@ class ChatIngress:
         models: ModelSource,
         nursery: trio.Nursery,
         metrics: Metrics,
-        request_timeout: float = DEFAULT_REQUEST_TIMEOUT_S,
+        request_timeout: float = MAX_TIMEOUT_S,
     ) -> None:
         self.models = models
         self.cluster = cluster
@@ -113,7 +113,8 @@ class ChatIngress:
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)
         if generation.embeds:
             _check_embedding(planned.name, vocabulary.embedding, generation.dimensions)
-        tokens = await _encode(chat, planned, prompt, generation, planned.context - 1)
+        context = context_of(planned, self.cluster.members)
+        tokens = await _encode(chat, planned, prompt, generation, context)
         if generation.score_prompt and len(tokens) > MAX_GIVEN:
             raise InvalidRequest(
                 f"echo: {MAX_GIVEN} tokens at most can have log probabilities, not {len(tokens)}",
@@ -215,9 +216,10 @@ def _check_embedding(model: str, embedding: Embedding, dimensions: int | None) -
 
 
 async def _encode(
-    chat: ChatProcess, model: ModelPlan, prompt: Prompt, generation: Generation, most: int
+    chat: ChatProcess, model: ModelPlan, prompt: Prompt, generation: Generation, context: int
 ) -> list[int]:
-    """Return a prompt's tokens. Raises `InvalidRequest` for more than `most`, or for none."""
+    """Return a prompt's tokens. Raises `InvalidRequest` for none, or if they fill the `context`."""
+    most = context - 1
     field = "input" if generation.embeds else "prompt"
     try:
         if isinstance(prompt, str):
@@ -230,15 +232,11 @@ async def _encode(
             tokens = [part for part in prompt if isinstance(part, int)]
             _check_tokens(model.name, chat.vocabulary, field, tokens)
             if len(tokens) > most:
-                raise PromptTooLong(len(tokens), exact=True)
+                raise PromptTooLong(len(tokens))
     except OptionRefused as error:
         raise InvalidRequest(str(error), param="chat_template_kwargs") from error
     except PromptTooLong as error:
-        raise InvalidRequest(
-            f"{error}, but {model.name} has a context of {model.context} tokens",
-            param=field,
-            code="context_length_exceeded",
-        ) from error
+        raise ContextExceeded(error.tokens, context, model.context, field) from error
     except ChatStopped as error:
         raise GenerationFailed(str(error)) from error
     except ModelError as error:

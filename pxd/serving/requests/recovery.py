@@ -14,14 +14,14 @@ from collections.abc import AsyncIterator, Sequence
 
 import trio
 
-from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.engine.sampling import STUCK
 from pxd.models.detokenizer import Vocabulary
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.head import ONE_AT_A_TIME, Submission
-from pxd.serving.plan.readiness import readiness
+from pxd.serving.plan.readiness import context_of, readiness
 from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, Wish
 from pxd.serving.requests.dispatch import (
     SILENCE,
@@ -33,11 +33,11 @@ from pxd.serving.requests.dispatch import (
     size_of,
 )
 from pxd.serving.requests.generation import (
+    ContextExceeded,
     DeadlineExceeded,
     Delta,
     Generation,
     GenerationFailed,
-    InvalidRequest,
     NotReady,
     Overloaded,
     RequestError,
@@ -49,10 +49,10 @@ from pxd.wire import MAX_TIMEOUT_S, Finish, Logprobs, Output, Sampling
 
 log = logging.getLogger("pxd.serving.ingress")
 
-DEFAULT_MAX_TOKENS = 4096
 # Four heartbeats of the head.
 STALL_S = 20.0
 PATIENCE_S = 120.0
+"""How long a request waits for a pipeline. One that recovers does not count the time of loading."""
 HOPELESS_S = 30.0
 """How long a request without a token waits if all pipelines have lost nodes. A killed node that
 restarts may be back by then; in a part of the network that is cut off, waiting changes nothing."""
@@ -95,8 +95,9 @@ class Terms:
 class ChatAnswer:
     """An accepted request. Iterate to its end, or leave the context to cancel it everywhere.
 
-    Iteration raises `GenerationFailed`, `DeadlineExceeded`, or `NotReady` if nothing has been
-    generated yet.
+    The answer goes on wherever its tokens so far fit. It ends with "length" at `max_tokens`, or
+    when it fills the largest context that the cluster has. Iteration raises `GenerationFailed`,
+    `DeadlineExceeded`, and before the first token also `NotReady` and `ContextExceeded`.
     """
 
     def __init__(
@@ -134,14 +135,11 @@ class ChatAnswer:
         self._held = 0
         self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS)
         self._fingerprint = model.fingerprint
-        self._room = model.context - self._begin
         self._terms = terms
         self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), terms.began)
-        self._wanted = generation.max_tokens
-        if self._wanted is not None:
-            self._wanted += len(sampling.given)
+        self._limit = min(generation.max_tokens or model.context, model.context - len(prompt))
+        self._limit += len(sampling.given)
         self._dimensions = generation.dimensions
-        self._limit = 0
         self._eos = eos
         self._sampling = sampling
         self._vocabulary, self._prompt = vocabulary, text
@@ -223,6 +221,8 @@ class ChatAnswer:
                 tries += 1
                 if first and isinstance(error, Overloaded):
                     raise
+                if not first and self._is_loading():
+                    began = trio.current_time()
                 hope = math.inf if self._terms.patient else min(patience, self._hope())
                 if trio.current_time() >= began + hope:
                     raise
@@ -235,6 +235,11 @@ class ChatAnswer:
     def _planned(self) -> ModelPlan:
         """The model in the plan in force, and no other of a similar name. Raises `UnknownModel`."""
         return find_model(self._dispatch.cluster.plan, self.model, [(self.model, self.model)])
+
+    def _is_loading(self) -> bool:
+        members = self._dispatch.cluster.members
+        states = [set(readiness(each, members).states) for each in self._planned().all_pipelines]
+        return any("loading" in each and not each & {"dead", "left", "failed"} for each in states)
 
     def _ready_pipelines(self) -> set[str]:
         members = self._dispatch.cluster.members
@@ -249,29 +254,19 @@ class ChatAnswer:
         lines = model.all_pipelines if model else ()
         return HOPELESS_S if all(readiness(line, members).lost for line in lines) else math.inf
 
-    def _set_limit(self, pipeline: PipelinePlan) -> None:
-        """Set the limit at the first placement: replays must end where the first try would."""
-        if self._wanted is not None:
-            self._limit = min(self._wanted, self._room)
-            return
-        kv_tokens = readiness(pipeline, self._dispatch.cluster.members).kv_tokens
-        kv_room = kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS - self._begin
-        most = DEFAULT_MAX_TOKENS + len(self._sampling.given)
-        self._limit = min(most, self._room, max(kv_room, 1))
-
     def _open_attempt(self) -> Attempt:
         model = self._planned()
         if model.fingerprint != self._fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
         wish = Wish(session=self._terms.session, prefix=self._prefix, failures=self._failures)
-        most = self._begin + (self._limit or min(self._wanted or 1, self._room))
+        known = max(len(self._tokens), self.prompt_tokens)
+        if known >= (context := context_of(model, self._dispatch.cluster.members)):
+            raise ContextExceeded(known, context, model.context, None)
         self._attempts += 1
         name = f"{self.id}.{self._attempts}"
-        self._attempt, pipeline = self._dispatch.choose(name, model, wish, most)
+        self._attempt, pipeline = self._dispatch.choose(name, model, wish, known + 1)
         self._attempt.stays = self._moves >= MAX_MOVES
         self._pipeline = pipeline.id
-        if not self._limit:
-            self._set_limit(pipeline)
         return self._attempt
 
     async def _submit(self) -> None:
@@ -311,10 +306,9 @@ class ChatAnswer:
 
     def _refused(self, attempt: Attempt, error: CallFailed) -> RequestError:
         """Convert a head's refusal to the error for the client."""
-        if error.code == ONE_AT_A_TIME:
+        if error.code in (ONE_AT_A_TIME, "never-fits"):
+            # If it does not fit there, a larger pipeline is planned.
             return NotReady(str(error))
-        if error.code == "never-fits":
-            return InvalidRequest(str(error), param="max_tokens")
         if error.code == "overloaded":
             # The pipeline is healthy, only full.
             self._failures[attempt.pipeline] += 1
@@ -347,10 +341,18 @@ class ChatAnswer:
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s goes on after a failure (%s)", self.id, reason)
         await trio.sleep(pause)
+        await self._resume(reason)
+
+    async def _resume(self, reason: str) -> None:
+        """Go on after `reason`. Leaves no attempt if the answer has filled the context."""
         try:
             await self._place_again()
         except GenerationFailed:
             raise
+        except ContextExceeded:
+            if len(self._tokens) <= self.prompt_tokens:
+                raise
+            return
         except RequestError as error:
             if isinstance(error, NotReady) and not self._generated:
                 raise
@@ -396,21 +398,25 @@ class ChatAnswer:
             if attempt is None:
                 raise GenerationFailed("the answer was already closed")
             output = await self._next_output(attempt)
-            if output.failure is not None or output.index > self._generated:
-                if self._generated >= self._limit:
-                    # All tokens are here; only the message that the last one was the end got lost.
-                    self._drop_attempt(cancel=True)
-                    yield self._add((), (), "length", attempt.arrived)
+            if output.failure is None and output.index <= self._generated:
+                delta = self._take(attempt, output)
+                if delta.finish is not None:
+                    self._drop_attempt(cancel=output.finish is None)
+                    yield delta
                     return
+                if delta.tokens:
+                    yield delta
+                if output.finish is not None:
+                    self._drop_attempt(cancel=False)
+                    await self._resume("the KV cache of its pipeline is full")
+            elif self._generated < self._limit:
                 await self._recover(attempt, output.failure or "tokens were lost on the way")
-                continue
-            delta = self._take(attempt, output)
-            if delta.finish is not None:
-                self._drop_attempt(cancel=output.finish is None)
-                yield delta
+            else:
+                # All tokens are here; only the message that the last one was the end got lost.
+                self._drop_attempt(cancel=True)
+            if self._attempt is None:
+                yield self._add((), (), "length", attempt.arrived)
                 return
-            if delta.tokens:
-                yield delta
 
     def _take(self, attempt: Attempt, output: Output) -> Delta:
         """Continue with the new tokens in `output`; those already here came twice."""
@@ -434,7 +440,11 @@ class ChatAnswer:
                     log.info("request %s has its next token", self.id)
                 self._router.succeeded(attempt.pipeline, attempt.began)
                 self._router.remember(self._prefix, attempt.pipeline)
-        return self._add(fresh[given:], logprobs[given:], output.finish, attempt.arrived)
+        # A head also says "length" when its KV cache is full. Another pipeline may hold more.
+        finish = (
+            None if output.finish == "length" and self._generated < self._limit else output.finish
+        )
+        return self._add(fresh[given:], logprobs[given:], finish, attempt.arrived)
 
     def _add(
         self,

@@ -11,7 +11,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.result import PlanInputs
 from pxd.serving.plan.inputs import inputs_of
-from pxd.serving.plan.readiness import Members, readiness, stage_report
+from pxd.serving.plan.readiness import Members, context_of, readiness, stage_report
 from pxd.serving.status.forecast import forecast
 from pxd.serving.status.types import (
     KvView,
@@ -129,7 +129,7 @@ def model_views(
                 state=state,
                 reason=reason,
                 layers=model.layers,
-                context=model.context,
+                context=context_of(model, members),
                 source=model.source,
                 size=_size(model),
                 capabilities=["completion", "tools", *["thinking"] * (model.name in thinkers)],

@@ -79,7 +79,7 @@ async def test_priority_and_client_reach_the_head(submissions: list[Submission])
     assert len({anna, ben, nobody}) == 3
     assert not any("anna" in client for client in (anna, ben, nobody))
     assert all(0 < submission.timeout <= 30 for submission in submissions[:3])
-    assert 30 < submissions[3].timeout <= 3600
+    assert 30 < submissions[3].timeout <= 86400
 
 
 async def test_waiting_for_its_turn(clock: MockClock) -> None:

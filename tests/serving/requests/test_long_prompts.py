@@ -151,7 +151,7 @@ async def test_beyond_the_context_it_is_refused(
             assert response.status_code == 400
             error = response.json()["error"]
             assert (error["param"], error["code"]) == ("messages", "context_length_exceeded")
-            assert "context of 100000 tokens" in error["message"]
+            assert "maximum context length is 100000 tokens" in error["message"]
     assert seen.rows == []
 
 
@@ -167,4 +167,4 @@ async def test_beyond_the_cache_it_is_refused(
         await cluster.ready(cluster.publish("a"))
         response = await http.post("/v1/chat/completions", json=body(PROMPT, 4))
     assert response.status_code == 400
-    assert "KV cache holds 4096" in response.json()["error"]["message"]
+    assert f"allows {CONTEXT} tokens, but the cluster's KV" in response.json()["error"]["message"]

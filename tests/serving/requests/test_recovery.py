@@ -138,12 +138,8 @@ async def test_a_long_prefill_is_not_taken_for_a_stall(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", 40_000)
-    monkeypatch.setattr(
-        head,
-        "ContinuousConfig",
-        lambda **options: ContinuousConfig(**{**options, "kv_tokens": 64_000}),
-    )
     async with ServingCluster("a", "b").running() as cluster:
+        cluster.nodes["b"].kv_tokens = 64_000
         await cluster.ready(cluster.publish("b"))
         executor = cluster.nodes["b"].executors[0]
         run = executor.step
