@@ -52,16 +52,15 @@ def create_app(daemon: Daemon) -> Starlette:
     cors = Middleware(
         CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"]
     )
+    asks = daemon.settings.asks_for_key
     app = Starlette(
         routes=routes,
         middleware=[
             Middleware(Boundary),
             Middleware(AnyBase, below_v1=below_v1),
-            Middleware(KnownHosts, names=known_names(daemon.settings)),
             *([cors] if origins else []),
-            Middleware(
-                AskForKey, daemon=daemon, sign_in=sign_in, asks=daemon.settings.asks_for_key
-            ),
+            Middleware(AskForKey, daemon=daemon, sign_in=sign_in, asks=asks),
+            *([] if asks else [Middleware(KnownHosts, names=known_names(daemon.settings))]),
             Middleware(BodyRoom),
         ],
         exception_handlers=HANDLERS,

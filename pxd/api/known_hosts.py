@@ -1,7 +1,8 @@
 """Refuses requests whose Host header names neither an address nor this node.
 
 A web page can point its own name at this node (DNS rebinding), and the browser then takes the node
-for a part of that page's site. It cannot do that to an address.
+for a part of that page's site. It cannot do that to an address or to a name that nobody can
+register, and it has no API key. So only requests that get in without a key are checked.
 """
 
 import ipaddress
@@ -12,6 +13,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pxd.api.errors import forbidden
 from pxd.settings import DEFAULT_HTTP, Settings, parse_endpoint
+
+PRIVATE_DOMAINS = (".internal", ".localhost", ".home.arpa")
+"""Public DNS has no names below these. Containers call their host `host.docker.internal`."""
 
 
 def known_names(settings: Settings) -> frozenset[str]:
@@ -25,7 +29,7 @@ def known_names(settings: Settings) -> frozenset[str]:
 
 
 class KnownHosts:
-    """Middleware."""
+    """Middleware behind `AskForKey`, for nodes that ask for no key."""
 
     def __init__(self, app: ASGIApp, names: frozenset[str]) -> None:
         self._app, self._names = app, names
@@ -35,14 +39,17 @@ class KnownHosts:
             request = Request(scope)
             name = host_name(request)
             # Every browser sends one.
-            if name and name not in self._names and host_address(name) is None:
+            if name and request.state.api_key is None and not self._knows(name):
                 error = forbidden(
                     f"this node does not know that it is called {name!r}; if it is, start it with "
-                    f"`pxd start --known-hosts NAME`"
+                    "`pxd start --known-hosts NAME`, or send an API key"
                 )
                 await error.response(request)(scope, receive, send)
                 return
         await self._app(scope, receive, send)
+
+    def _knows(self, name: str) -> bool:
+        return name in self._names or name.endswith(PRIVATE_DOMAINS) or bool(host_address(name))
 
 
 def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -4,6 +4,7 @@ import httpx
 import pytest
 
 from .fakes import FakeDaemon, live_server
+from .test_api_keys import make
 
 
 @pytest.mark.parametrize(
@@ -13,12 +14,21 @@ from .fakes import FakeDaemon, live_server
         *(("localhost:8470", 200), ("Anna.local.:8470", 200), ("chat.example", 200)),
         *(("rebound.example:8470", 403), ("anna.evil.example", 403), ("127.0.0.1.evil", 403)),
         *(("[::1", 200), ("", 200), ("localhost.evil:8470", 403)),
+        *(("host.docker.internal:8470", 200), ("internal.evil", 403), ("evilinternal", 403)),
     ],
 )
 def test_hosts(host: str, status: int) -> None:
     with live_server(FakeDaemon(known_hosts="pxd, chat.example")) as server:
         answer = httpx.get(f"{server.url}/v1/models", headers={"host": host})
         assert answer.status_code == status, answer.text
+
+
+@pytest.mark.parametrize(("http", "refused"), [("0.0.0.0:0", 401), ("127.0.0.1:0", 403)])
+def test_a_client_with_a_key_may_use_any_name(http: str, refused: int) -> None:
+    with live_server(FakeDaemon(http=http)) as server:
+        for key, status in ((make(server, "laura"), 200), ("wrong", refused)):
+            headers = {"host": "anna.tail1234.ts.net", "x-api-key": key}
+            assert httpx.get(f"{server.url}/v1/models", headers=headers).status_code == status
 
 
 def test_pages_of_other_sites() -> None:
