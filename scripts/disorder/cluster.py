@@ -2,7 +2,7 @@
 
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -158,7 +158,8 @@ async def until(
 
 
 class Cluster:
-    """`capacities` are the most eighths of the model that each node holds.
+    """`capacities` are the most eighths of the model that each node holds. The nodes at the
+    indices `tight` offer hardly more memory than they need.
 
     `fallen` says which daemons ended though nobody had ended them.
     """
@@ -170,15 +171,17 @@ class Cluster:
         capacities: Sequence[int],
         options: Sequence[str] = (),
         served: Served | None = None,
+        tight: Container[int] = (),
     ) -> None:
         self.root = root
         self.served = served or Served()
         # The same on all nodes, or answers might differ in near ties.
         options = ["--executor", self.served.executor, *options]
-        self.nodes = [
-            Node(name, root, spot, ["--max-layers", str(self.served.part(eighths)), *options])
-            for name, spot, eighths in zip(NAMES, spots, capacities, strict=False)
-        ]
+        self.nodes: list[Node] = []
+        for index, (name, spot, eighths) in enumerate(zip(NAMES, spots, capacities, strict=False)):
+            own = ["--max-layers", str(self.served.part(eighths))]
+            own += ["--memory", str(self.served.min_memory_gib)] if index in tight else []
+            self.nodes.append(Node(name, root, spot, [*own, *options]))
         self.fallen: list[str] = []
 
     async def start(self) -> None:

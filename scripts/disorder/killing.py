@@ -51,7 +51,7 @@ async def kill_all(
 ) -> Killed:
     """Raises `BenchError` if there is no cluster, or nobody to be killed."""
     root = ground.spots[0].data_dir.parent
-    cluster = Cluster(root, ground.spots, layout.capacities, served=served)
+    cluster = Cluster(root, ground.spots, layout.capacities, served=served, tight=layout.tight)
     try:
         return await _kill_all(cluster, kinds, times, seed, clients)
     finally:
@@ -105,6 +105,8 @@ class Killing:
     async def run(self, times: int, seed: int, number: int, right: dict[Question, Answer]) -> Toll:
         if self._kind == "restart":
             right = _in_a_hurry(right)
+        if self._kind == "largest":
+            right = _unlimited(right)
         began = trio.current_time()
         clients = Clients(self._cluster, right, seed, began, self._stories.append)
         async with trio.open_nursery() as nursery:
@@ -180,6 +182,12 @@ class Killing:
             suspected = told.suspected.get(act.node.id, [])
             detectable = min((t for t in suspected if act.at < t < act.over), default=act.over)
         return Death(node=act.node.name, at=act.at, detectable=detectable, over=act.over)
+
+
+def _unlimited(right: dict[Question, Answer]) -> dict[Question, Answer]:
+    """Answers that end by themselves get a `max_tokens` beyond every KV cache, as agents send."""
+    ending = {question: answer for question, answer in right.items() if answer.finish == "stop"}
+    return right | {msgspec.structs.replace(each, tokens=32_000): ending[each] for each in ending}
 
 
 def _in_a_hurry(right: dict[Question, Answer]) -> dict[Question, Answer]:

@@ -8,6 +8,9 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from pxd.models.describe import describe_checkpoint
+from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.read_cost import read_cost
+from pxd.serving.plan.inputs import PLAN_SETTINGS
 from scripts.benchmarks.float32 import copy_in_float32
 
 BUNDLED = "demo"
@@ -19,6 +22,14 @@ class Served(msgspec.Struct, frozen=True):
     name: str = BUNDLED
     layers: int = 8
     executor: str = "mlx"
+
+    @property
+    def min_memory_gib(self) -> float:
+        """Just enough for one node to serve it."""
+        cost = read_cost(DEMO_DIRECTORY if self.name == BUNDLED else Path(self.name))
+        weights = cost.total_bytes / PLAN_SETTINGS.weight_share
+        kv = sum(cost.kv_bytes_per_token) * PLAN_SETTINGS.min_kv_tokens / PLAN_SETTINGS.kv_share
+        return 1.1 * max(weights, kv) / (1 << 30)
 
     def part(self, eighths: int) -> int:
         """So many eighths of the layers, rounded up."""

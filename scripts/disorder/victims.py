@@ -8,7 +8,9 @@ import msgspec
 
 from scripts.disorder.cluster import Status
 
-Kind = Literal["node", "executor", "leader", "head", "middle", "tail", "freeze", "restart"]
+Kind = Literal[
+    "node", "executor", "leader", "head", "middle", "tail", "freeze", "largest", "restart"
+]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 WORDS: dict[Kind, str] = {
@@ -19,23 +21,28 @@ WORDS: dict[Kind, str] = {
     "middle": "kill -9 of a middle stage",
     "tail": "kill -9 of a tail",
     "freeze": "SIGSTOP of a node",
+    "largest": "kill -9, and less KV cache left",
     "restart": "kill -9, and no other pipeline",
 }
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A cluster for some kinds: the most eighths of the model that each node holds."""
+    """A cluster for some kinds: the most eighths of the model that each node holds. The nodes in
+    `tight` offer hardly more memory than they need."""
 
     capacities: tuple[int, ...]
     kinds: tuple[Kind, ...]
+    tight: tuple[int, ...] = ()
 
 
 LAYOUTS = (
     Layout((8, 4, 4), ("node", "executor", "leader", "head", "tail", "freeze")),
     Layout((3, 3, 3, 8), ("middle",)),
+    Layout((8, 8), ("largest",), tight=(1,)),
     Layout((3, 3, 3), ("restart",)),
 )
-"""A whole model and two halves; three stages and a whole model; three stages and nothing else."""
+"""A whole model and two halves; three stages and a whole model; two whole models, one with a small
+KV cache; three stages and nothing else."""
 
 
 def victims(kind: Kind, status: Status) -> set[str]:
@@ -50,7 +57,20 @@ def victims(kind: Kind, status: Status) -> set[str]:
     found = _of_kind(kind, status["leader"], lines)
     if kind == "restart":
         return found
+    if kind == "largest":
+        found &= _with_more_kv(status)
     return {node for node in found if any(node not in line for line in lines)}
+
+
+def _with_more_kv(status: Status) -> set[str]:
+    """The nodes of pipelines with a larger KV cache than another one."""
+    return {
+        stage["node"]
+        for model in status["models"]
+        for line, kv in zip(model["pipelines"], model["kv"], strict=True)
+        if any(0 < other["total"] < kv["total"] for other in model["kv"])
+        for stage in line
+    }
 
 
 def _of_kind(kind: Kind, leader: str | None, lines: Sequence[Sequence[str]]) -> set[str]:

@@ -126,7 +126,8 @@ def status(*pipelines: str, leader: str = "a", loads: str = "") -> dict[str, obj
         [{"node": node, "state": "loading" if node == loads else "ready"} for node in line]
         for line in pipelines
     ]
-    return {"leader": leader, "models": [{"pipelines": lines}]}
+    kv = [{"total": 100 * len(line)} for line in lines]
+    return {"leader": leader, "models": [{"pipelines": lines, "kv": kv}]}
 
 
 @pytest.mark.parametrize(
@@ -135,6 +136,7 @@ def status(*pipelines: str, leader: str = "a", loads: str = "") -> dict[str, obj
         ("node", "abcd"),
         ("executor", "abcd"),
         ("freeze", "abcd"),
+        ("largest", "bcd"),
         ("leader", "a"),
         ("head", "b"),
         ("middle", "c"),

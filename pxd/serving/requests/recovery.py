@@ -441,9 +441,8 @@ class ChatAnswer:
                 self._router.succeeded(attempt.pipeline, attempt.began)
                 self._router.remember(self._prefix, attempt.pipeline)
         # A head also says "length" when its KV cache is full. Another pipeline may hold more.
-        finish = (
-            None if output.finish == "length" and self._generated < self._limit else output.finish
-        )
+        full = output.finish == "length" and self._generated < self._limit
+        finish = None if full else output.finish
         return self._add(fresh[given:], logprobs[given:], finish, attempt.arrived)
 
     def _add(

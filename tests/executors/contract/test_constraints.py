@@ -14,7 +14,7 @@ from pxd.models.chat import ChatTokenizer
 from pxd.models.conversation import Constraint
 from pxd.models.detokenizer import Vocabulary
 from pxd.models.grammars import write_grammar
-from pxd.wire import Sampling
+from pxd.wire import History, Sampling
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model
 
@@ -113,7 +113,8 @@ def go_on(
     pipeline: Pipeline, sampling: Sampling, ends: Sequence[int], answer: Sequence[int] = ()
 ) -> list[int]:
     """Open a request with part of its answer, and return the whole, with its end if it has one."""
-    text, options = [*PROMPT, *answer], {"samplings": {1: sampling}, "answers": {1: tuple(answer)}}
+    text = [*PROMPT, *answer]
+    options = {"samplings": {1: sampling}, "histories": {1: History(answer=tuple(answer))}}
     pipeline.prefill(1, text, **options)
     while len(text) < len(PROMPT) + MOST and text[-1] not in ends:
         text += pipeline.step([(1, len(text) - 1, text[-1:], 1)], **options)

@@ -6,9 +6,8 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.engine.scheduler import ContinuousConfig
 from pxd.executors.protocol import ExecutorError
-from pxd.serving.pipeline import head, outbox
+from pxd.serving.pipeline import outbox
 from pxd.serving.pipeline.head import SUBMIT, Submission
 from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady, RequestError
 from pxd.serving.requests.recovery import HOPELESS_S, PATIENCE_S
