@@ -28,6 +28,7 @@ from pxd.models.chat_worker import (
     Refused,
     Reply,
     TooLong,
+    Validate,
     WriteGrammar,
     Written,
     reply_decoder,
@@ -120,6 +121,10 @@ class ChatProcess:
         reply = await self._take_turn(encode(command, 0, LIMITS))
         assert isinstance(reply, Written)
         return reply.grammar
+
+    async def validate(self, schema: str, text: str) -> None:
+        """Raises `ModelError` if the JSON `text` violates the schema, or cannot be checked."""
+        await self._take_turn(encode(Validate(schema, text), 0, LIMITS))
 
     async def probes(self) -> Probes:
         """See `ChatTokenizer.probes`."""

@@ -21,6 +21,7 @@ from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
 from pxd.models.grammars import Calls, write_grammar
 from pxd.models.probes import Probes
+from pxd.models.schemas import violation
 from pxd.wire import Limits
 
 log = logging.getLogger("pxd.models.chat_worker")
@@ -63,6 +64,13 @@ class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
     chat: bool
 
 
+class Validate(msgspec.Struct, frozen=True, tag="validate"):
+    """See `pxd.models.schemas.violation`."""
+
+    schema: str
+    text: str
+
+
 class ReadProbes(msgspec.Struct, frozen=True, tag="read-probes"):
     pass
 
@@ -79,6 +87,10 @@ class Written(msgspec.Struct, frozen=True, tag="written"):
     grammar: bytes
 
 
+class Valid(msgspec.Struct, frozen=True, tag="valid"):
+    pass
+
+
 class Probed(msgspec.Struct, frozen=True, tag="probed"):
     probes: Probes
 
@@ -92,8 +104,8 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     options: bool = False
 
 
-Command = LoadTokenizer | Encode | WriteGrammar | ReadProbes
-Reply = Loaded | Encoded | Written | Probed | TooLong | Refused
+Command = LoadTokenizer | Encode | WriteGrammar | Validate | ReadProbes
+Reply = Loaded | Encoded | Written | Valid | Probed | TooLong | Refused
 
 command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
@@ -125,6 +137,10 @@ class Worker:
         if isinstance(command, ReadProbes):
             limit_time(CHAT_S)
             return Probed(self._tokenizer.probes())
+        if isinstance(command, Validate):
+            limit_time(CHAT_S)
+            wrong = violation(command.schema, command.text)
+            return Refused(wrong[:REASON_CHARACTERS]) if wrong else Valid()
         if isinstance(command, WriteGrammar):
             limit_time(CHAT_S)
             vocabulary = self._tokenizer.vocabulary

@@ -20,6 +20,8 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     calls: tuple[ToolCall, ...] = ()
     answers: str = ""
     """The id of the call whose result a tool's message has."""
+    name: str = ""
+    """Who speaks: the tool, or one of several participants."""
 
 
 class Tool(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from pxd.models.pooling import Embedding
-from pxd.models.thinking import Markers, Thoughts
+from pxd.models.thinking import THINK, Markers, Thoughts
 from pxd.models.tool_formats import PLAIN
 
 _LAST_TOKENS = 16
@@ -63,6 +63,13 @@ class Vocabulary(msgspec.Struct, frozen=True):
     def detokenizer(self) -> "Detokenizer":
         """A fresh one for one answer."""
         return Detokenizer(self)
+
+    def with_think_tags(self) -> "Vocabulary":
+        """The same, but an answer may begin with `<think>` even if the model's files never say so.
+
+        Grammars do not allow for that: any model could leave its schema that way.
+        """
+        return msgspec.structs.replace(self, markers=self.markers or THINK)
 
     def without_chat(self) -> "Vocabulary":
         """The same for answers that continue a text: every character of them counts."""

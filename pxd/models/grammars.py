@@ -15,6 +15,7 @@ from llguidance import LLMatcher, LLParserLimits, grammar_from, regex_to_lark
 from pxd.models.conversation import Constraint, Tool
 from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
+from pxd.models.schemas import PARTS_BY_NAME, for_grammar
 from pxd.models.tool_formats import FORMATS, PLAIN, Form
 from pxd.wire import MAX_GRAMMAR
 
@@ -31,14 +32,6 @@ _WHITESPACE = r" |\n[ \t]{0,16}"
 
 _DEPTH = 16
 """How deep errors are looked for."""
-
-_PARTS_BY_NAME = frozenset({"$defs", "definitions", "patternProperties", "properties"})
-
-_VALUES = frozenset({"const", "default", "enum", "examples"})
-_FORMATS = frozenset(
-    ["date", "date-time", "duration", "email", "hostname", "ipv4", "ipv6", "time", "uri", "uuid"],
-)
-"""Those that llguidance enforces. By JSON schema's rules, all others only describe."""
 
 Part = dict[str, Any]
 """A grammar in llguidance's notation that others can refer to by its `name`."""
@@ -204,38 +197,19 @@ def _function(place: int, function: Tool) -> Part:
 
 def _json(name: str, text: str, *, lenient: bool) -> Part:
     try:
-        schema = _inner(json.loads(text))
+        given = json.loads(text)
+        schema = for_grammar(given, given)
     except (ValueError, RecursionError) as error:
         raise GrammarRefused(f"the schema is not valid JSON: {error}") from error
     if schema is True:
         schema = {}
     if not isinstance(schema, dict):
         raise GrammarRefused("the schema is not an object")
-    options = {"whitespace_pattern": _WHITESPACE, "lenient": lenient}
+    options = {"whitespace_pattern": _WHITESPACE, "lenient": lenient, "coerce_one_of": True}
     part = {"name": name, "json_schema": {**schema, "x-guidance": options}}
     if wrong := _error_in(part):
         raise GrammarRefused(f"{_place(schema, wrong)}{wrong}")
     return part
-
-
-def _that_count(schema: dict[str, Any]) -> dict[str, Any]:
-    """The schema without keywords that allow everything, but that llguidance does not know."""
-    kept = {}
-    for keyword, value in schema.items():
-        if keyword == "uniqueItems" and value is False:
-            continue
-        if keyword == "format" and isinstance(value, str) and value not in _FORMATS:
-            continue
-        if keyword in _PARTS_BY_NAME and isinstance(value, dict):
-            value = {name: _inner(part) for name, part in value.items()}
-        elif keyword not in _VALUES:
-            value = [_inner(part) for part in value] if isinstance(value, list) else _inner(value)
-        kept[keyword] = value
-    return kept
-
-
-def _inner(part: Any) -> Any:
-    return _that_count(part) if isinstance(part, dict) else part
 
 
 def _place(schema: dict[str, Any], error: str) -> str:
@@ -256,7 +230,7 @@ def _place(schema: dict[str, Any], error: str) -> str:
 def _parts(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     found: list[tuple[str, Any]] = []
     for keyword, value in schema.items():
-        if keyword in _PARTS_BY_NAME and isinstance(value, dict):
+        if keyword in PARTS_BY_NAME and isinstance(value, dict):
             found += ((f"{keyword}.{name}", part) for name, part in value.items())
         elif isinstance(value, list):
             found += ((f"{keyword}[{place}]", part) for place, part in enumerate(value))

@@ -17,6 +17,7 @@ from pxd.models.chat_forms import (
     as_function,
     calls_apart,
     calls_told,
+    canonical,
     taking_turns,
     with_tools,
 )
@@ -93,7 +94,7 @@ class ChatTemplate:
         `ModelError` if all lack what a message says, and whatever `render` raises.
         """
         refusal: Exception | None = None
-        for chat, left in self._offers(list(messages), tools):
+        for chat, left in self._offers(canonical(messages), tools):
             for form in self._forms(chat):
                 try:
                     return self._write_all(form, options, left)
@@ -169,7 +170,7 @@ class ChatTemplate:
             form["tool_calls"] = [self._call(call) for call in message.calls]
         if message.role == "tool":
             form["tool_call_id"] = self._id(message.answers)
-            form["name"] = names.get(message.answers, "")
+            form["name"] = names.get(message.answers, message.name)
         return form
 
     def _call(self, call: ToolCall) -> dict[str, Any]:

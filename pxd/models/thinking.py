@@ -19,8 +19,10 @@ class Markers(NamedTuple):
     after: str = ""
 
 
+THINK = Markers("<think>", "</think>")
 KNOWN = (
-    Markers("<think>", "</think>"),
+    THINK,
+    Markers("<seed:think>", "</seed:think>"),
     Markers("<longcat_think>", "</longcat_think>"),
     Markers("<|think:start|>", "<|think:end|>"),
     # Gemma 4.
@@ -44,16 +46,25 @@ KNOWN = (
         "<|open|>response<|sep|>",
     ),
 )
+_SPELLED = (
+    *(markers for markers in KNOWN if not markers.after),
+    # EXAONE Deep and Kimi-VL.
+    Markers("<thought>", "</thought>"),
+    Markers("◁think▷", "◁/think▷"),
+)
+"""Those that a model may write with ordinary tokens."""
 _TOKEN = re.compile(r"<[^<>]+>|\[[^\[\]]+\]")
 
 
 def markers_of(tokenizer: Any) -> Markers | None:
-    """The markers whose tokens a transformers tokenizer has; None if it has none."""
+    """The markers whose tokens a transformers tokenizer has, or else those that its chat
+    template spells out; None if there are none."""
     vocabulary = tokenizer.get_vocab()
     for markers in KNOWN:
         if all(token in vocabulary for token in _TOKEN.findall("".join(markers))):
             return markers
-    return None
+    template = str(tokenizer.chat_template or "")
+    return next((each for each in _SPELLED if each.begin in template or each.end in template), None)
 
 
 class Thoughts:

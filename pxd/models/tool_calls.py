@@ -8,7 +8,8 @@ import msgspec
 import regex
 
 from pxd.models.conversation import Tool
-from pxd.models.tool_formats import FORMATS, NEVER, PLAIN, Unfinished
+from pxd.models.python_calls import Unfinished
+from pxd.models.tool_formats import FORMATS, NEVER, PLAIN
 
 LONGEST = 1 << 20
 MOST_ENDS = 64

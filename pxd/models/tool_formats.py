@@ -12,12 +12,9 @@ from typing import Any, NamedTuple
 
 import regex
 
+from pxd.models.argument_types import typed_arguments
 from pxd.models.conversation import ToolCall
-
-
-class Unfinished(ValueError):
-    """The text ends within an argument, so an end marker there is part of that argument."""
-
+from pxd.models.python_calls import PythonReader, Unfinished
 
 Schemas = Mapping[str, dict[str, Any]]
 """The JSON schema of each tool's parameters."""
@@ -129,55 +126,27 @@ def _read_tags(call: str, key: str, value_end: str, call_end: str) -> Read:
         end = 0
         while begun := calls.match(text, end):
             end = begun.end()
-            properties = schemas.get(begun["name"], {}).get("properties")
-            arguments = {}
+            texts, declared = {}, {}
             while found := keys.match(text, end):
                 closed = value_ends.search(text, found.end())
                 if closed is None:
                     raise Unfinished
                 name = found["key"].replace("&quot;", '"').replace("&amp;", "&")
-                schema = properties.get(name) if isinstance(properties, dict) else None
+                texts[name] = text[found.end() : closed.start()]
                 if kind := found.groupdict().get("type"):
-                    schema = {"type": {"true": "string", "false": None}.get(kind, kind)}
-                arguments[name] = _typed(text[found.end() : closed.start()], _types(schema))
+                    declared[name] = {"type": {"true": "string", "false": None}.get(kind, kind)}
                 end = closed.end()
             finished = call_ends.match(text, end)
             if finished is None:
                 raise ValueError("not a call")
             end = finished.end()
+            arguments = typed_arguments(texts, schemas.get(begun["name"], {}))
+            arguments |= typed_arguments(
+                {name: texts[name] for name in declared}, {"properties": declared}
+            )
             yield _call(begun["name"], arguments), end
 
     return read
-
-
-def _types(schema: Any) -> set[str]:
-    """The JSON types that a schema allows; none if it does not say."""
-    if not isinstance(schema, dict):
-        return set()
-    types = {each for each in _listed(schema.get("type")) if isinstance(each, str)}
-    return types.union(
-        *(_types(each) for part in ("anyOf", "oneOf") for each in _listed(schema.get(part, [])))
-    )
-
-
-_KINDS = {bool: "boolean", int: "integer", float: "number", dict: "object", list: "array"}
-_WORDS = {"True": "true", "False": "false", "None": "null"}
-
-
-def _typed(text: str, types: set[str]) -> Any:
-    """Convert an argument to one of `types`, or to any if there are none; else keep the text."""
-    if types == {"string"}:
-        return text
-    word = text.strip()
-    try:
-        value = _JSON.decode(_WORDS.get(word, word))
-    except (ValueError, RecursionError):
-        return text
-    kind = _KINDS.get(type(value), "null" if value is None else "string")
-    if kind == "number" and "integer" in types and value.is_integer():
-        return int(value)
-    fits = not types or kind in types or (kind == "integer" and "number" in types)
-    return value if fits and kind != "string" else text
 
 
 _OBJECT = '\n{"name": "{name}", "arguments": {arguments}}\n'
@@ -221,44 +190,17 @@ def _read_unquoted(quote: str) -> Read:
     return read
 
 
-_PYTHON = regex.compile(
-    r"""'((?:[^'\\]|\\.)*+)'|"((?:[^"\\]|\\.)*+)"|([\w.]++)(\(|\s*+=)?|\)(\s++(?=\w))?""",
-    regex.DOTALL,
-)
-_QUOTES = {"\\'": "'", '"': '\\"'}
-
-
-def _from_python(found: regex.Match[str]) -> str:
-    single, double, word, after, gap = found.groups()
-    string = double if single is None else single
-    if string is not None:
-        inner = regex.sub(r'\\.|"', lambda mark: _QUOTES.get(mark[0], mark[0]), string)
-        return f'"{inner}"'
-    if word is None:
-        return "}]," if gap else "}]"
-    if after == "(":
-        return f'["{word}",{{'
-    return f'"{word}":' if after else str(_WORDS.get(word, word))
-
-
 _TAG = r"\s*+(?:<[^<>]*>)?\s*+"
 
 
 def _read_python(text: str, _: Schemas) -> Iterator[tuple[ToolCall, int]]:
-    """Reads `name(key=value)`, several of them in lines or in a list.
-
-    Replacing some characters turns them into JSON.
-    """
-    begin = regex.match(_TAG, text).end()
-    end = text.rfind("]" if text.startswith("[", begin) else ")") + 1
-    if not regex.fullmatch(_TAG, text, pos=end):
-        raise Unfinished
-    calls = _PYTHON.sub(_from_python, text[begin:end])
-    value = _JSON.decode(calls if text.startswith("[", begin) else f"[{calls}]")
-    if not all(isinstance(each, list) and len(each) == 2 for each in value):
+    """Reads `name(key=value)`, several of them in lines or in a list."""
+    reader = PythonReader(text, regex.match(_TAG, text).end())
+    calls = [_call(*each) for each in reader.calls()]
+    if not regex.fullmatch(_TAG, text, pos=reader.position):
         raise ValueError("not a call")
-    for call in [_call(*each) for each in value]:
-        yield call, end
+    for call in calls:
+        yield call, reader.position
 
 
 _llama_json = _read_json(r"(?:<\|python_\w+\|>|;)?")
@@ -267,7 +209,8 @@ _llama_json = _read_json(r"(?:<\|python_\w+\|>|;)?")
 def _read_llama(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
     """Reads JSON (Llama 3) or Python (Llama 4)."""
     bare = text.lstrip()[0] in "[{"
-    read = _read_python if regex.match(r"(?:<\|python_\w+\|>)?\s*+\[", text) else _llama_json
+    python = regex.match(r"(?:<\|python_\w+\|>)?\s*+\[|<\|python_start\|>\s*+\w", text)
+    read = _read_python if python else _llama_json
     for call, end in read(text, schemas):
         if bare and call.name not in schemas:
             # Only the name tells such a call from an answer in JSON.

@@ -1,5 +1,6 @@
 """A stranger's template in its process: what goes beyond the limits costs one chat and no node."""
 
+import json
 import os
 import signal
 import subprocess
@@ -57,6 +58,12 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
             )
             with pytest.raises(ModelError, match="unclosed group"):
                 await chat.write_grammar(Constraint("regex", "("), None, tokens, is_chat=True)
+
+            await chat.validate('{"uniqueItems": true}', "[1, 2]")
+            with pytest.raises(ModelError, match="uniqueItems"):
+                await chat.validate('{"uniqueItems": true}', "[1, 1]")
+            with pytest.raises(ModelError, match="Unresolvable"):
+                await chat.validate(json.dumps({"$ref": (directory / "config.json").as_uri()}), "1")
 
             async def hog() -> None:
                 with pytest.raises(ChatStopped, match=r"greedy took more than .* of memory"):

@@ -30,7 +30,7 @@ YES = Constraint("regex", "yes|no")
 WEATHER = Tool(
     "weather", "", {"type": "object", "properties": {"in": {"enum": ["Rome"]}}}, strict=True
 )
-TIME = Tool("time", "", {"type": "object", "properties": {"at": {"not": {}}}})
+TIME = Tool("time", "", {"type": "object", "properties": {"at": {"not": {"const": 0}}}})
 
 
 def vocabulary(markers: Any = None) -> Vocabulary:
@@ -209,9 +209,9 @@ def nested(schema: object, depth: int) -> object:
         (
             Constraint(
                 "json_schema",
-                '{"properties": {"a": {"anyOf": [{}, {"items": {"uniqueItems": true}}]}}}',
+                '{"properties": {"a": {"anyOf": [{}, {"items": {"contains": {}}}]}}}',
             ),
-            r"^properties\.a\.anyOf\[1\]\.items: .*uniqueItems",
+            r"^properties\.a\.anyOf\[1\]\.items: .*contains",
         ),
         (Constraint("regex", "("), "unclosed group"),
         (Constraint("lark", "start: a"), 'unknown name: "a"'),
@@ -225,7 +225,7 @@ def test_refusals_say_why(constraint: Constraint, reason: str) -> None:
 
 
 def test_only_strict_functions_are_refused() -> None:
-    odd = Tool("odd", parameters={"properties": {"a": {"type": "string", "pattern": "(?=a)b"}}})
+    odd = Tool("odd", parameters={"properties": {"a": {"type": "string", "pattern": r"(a)\1"}}})
     grammar = write_grammar(vocabulary(), None, Calls((odd,), needed=True), thinks=False)
     assert fits(grammar, call("odd", '{"a": "c"}'))
     strict = replace(TIME, strict=True)

@@ -141,3 +141,22 @@ def test_a_template_without_tools_gets_them_as_text(source: str) -> None:
     call = '<tool_call>\n{"name": "weather", "arguments": {"city": "Rome"}}\n</tool_call>;'
     assert call in text
     assert "user:<tool_response>\n18\n</tool_response>" in text
+
+
+def test_a_result_names_its_call_where_its_place_does_not() -> None:
+    asked, called, paris, rome = CALLED
+    late = (asked, called, rome, Message("assistant", "Wait."), paris)
+    assert template(CALLS).write(late, {}).split(";")[2:5] == [
+        'Result of call 2, weather({"city": "Rome"}):\n25',
+        "Wait.",
+        'Result of call 1, weather({"city": "Paris"}):\n18',
+    ]
+    apart = [Message("assistant", "", calls=(call,)) for call in called.calls]
+    assert template(CALLS).write((asked, *apart, rome, paris), {}).endswith(";18;25;")
+
+
+def test_participants_keep_their_names() -> None:
+    chat = [Message("user", "a", name="Ann"), Message("assistant", "b", name="Bot")]
+    assert template(ANY).write(chat, {}) == "user:Ann: a;assistant:b;"
+    chat.append(Message("assistant", "c", name="Critic"))
+    assert template(ANY).write(chat, {}).endswith("assistant:Bot: b;assistant:Critic: c;")

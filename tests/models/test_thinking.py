@@ -101,13 +101,17 @@ def test_without_markers_all_is_said_at_once(first: str, second: str) -> None:
     assert thoughts.finish() == ("", "")
 
 
-def test_a_model_thinks_if_its_tokenizer_has_the_markers() -> None:
-    assert markers_of(tokenizer_with()) is None
-    assert markers_of(tokenizer_with("<think>")) is None
-    assert markers_of(tokenizer_with("<think>", "</think>")) == PLAIN_THINK
+def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
+    def found(*tokens: str, template: str = "{{ messages }}") -> Markers | None:
+        return markers_of(tokenizer_with(*tokens, template=template))
+
+    assert found() is None
+    assert found("<think>") is None
+    assert found("<think>", "</think>") == PLAIN_THINK
     harmony = ("<|channel|>", "<|message|>", "<|end|>", "<|start|>")
-    assert markers_of(tokenizer_with(*harmony)) == HARMONY
-    assert markers_of(tokenizer_with(*harmony[:3])) is None
+    assert found(*harmony) == HARMONY
+    assert found(*harmony[:3], template="<|end|>") is None
+    assert found(template="{{ m.split('</think>')[-1] }}") == PLAIN_THINK
 
 
 def answer(tokenizer: ChatTokenizer, text: str, **options: object) -> tuple[str, str]:
@@ -117,8 +121,9 @@ def answer(tokenizer: ChatTokenizer, text: str, **options: object) -> tuple[str,
     return thought + rest[0], said + rest[1]
 
 
-def test_only_the_end_of_the_prompt_can_begin_thoughts() -> None:
-    tokenizer = ChatTokenizer(tokenizer_with("<think>", "</think>"))
+@pytest.mark.parametrize("tokens", [("<think>", "</think>"), ()])
+def test_only_the_end_of_the_prompt_can_begin_thoughts(tokens: tuple[str, ...]) -> None:
+    tokenizer = ChatTokenizer(tokenizer_with(*tokens))
     assert answer(tokenizer, "go", forced=1) == ("so", "it is")
     assert answer(tokenizer, "go") == ("", "so</think>it is")
     assert answer(tokenizer, "go <think>") == ("", "so</think>it is")

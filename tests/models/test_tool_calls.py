@@ -81,9 +81,10 @@ RECORDED = [
         "｜DSML｜",
         '\n\n<｜DSML｜ calls>\n<｜DSML｜ invoke name="get_weather">\n'
         '<｜DSML｜ parameter name="city" string="true">Paris</｜DSML｜ parameter>\n'
+        '<｜DSML｜ parameter name="n" string="false">2.50</｜DSML｜ parameter>\n'
         "</｜DSML｜ invoke>\n</｜DSML｜ calls>",
         "",
-        [PARIS],
+        [("get_weather", {"city": "Paris", "n": 2.5})],
     ),
     (
         "[TOOL_CALLS]",

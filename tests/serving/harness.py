@@ -25,8 +25,10 @@ from pxd.executors.protocol import (
     StepResult,
 )
 from pxd.models.chat import ChatTokenizer, PromptTooLong
+from pxd.models.errors import ModelError
 from pxd.models.grammars import Calls, write_grammar
 from pxd.models.pooling import Embedding
+from pxd.models.schemas import violation
 from pxd.models.thinking import Thoughts
 from pxd.models.tool_formats import PLAIN
 from pxd.serving.pipeline.data_plane import DataPlane
@@ -91,6 +93,9 @@ class FakeTokenizer:
 
     @property
     def vocabulary(self) -> "FakeTokenizer":
+        return self
+
+    def with_think_tags(self) -> "FakeTokenizer":
         return self
 
     def without_chat(self) -> "FakeTokenizer":
@@ -162,6 +167,10 @@ class InThisProcess:
     ) -> bytes:
         vocabulary = self.vocabulary if is_chat else self.vocabulary.without_chat()
         return write_grammar(vocabulary, constraint, calls, thinks=vocabulary.thinks(prompt))
+
+    async def validate(self, schema: str, text: str) -> None:
+        if wrong := violation(schema, text):
+            raise ModelError(wrong)
 
 
 class FakeModels:

@@ -31,6 +31,7 @@ from pxd.serving.requests.generation import (
     Prompt,
 )
 from pxd.serving.requests.recovery import PATIENCE_S, ChatAnswer, Terms
+from pxd.serving.requests.validation import Validation
 from pxd.wire import MAX_CONTEXT, MAX_GIVEN, MAX_TIMEOUT_S, Sampling
 
 log = logging.getLogger("pxd.serving.ingress")
@@ -108,6 +109,8 @@ class ChatIngress:
         chat = await self._tokenizer(planned)
         is_chat = any(isinstance(part, Message) for part in prompt[:1])
         vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
+        if is_chat and generation.constraint is None:
+            vocabulary = vocabulary.with_think_tags()
         _check_tokens(planned.name, vocabulary, "stop_token_ids", generation.stop_token_ids)
         biased = [token for token, _ in generation.logit_bias]
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)
@@ -131,6 +134,8 @@ class ChatIngress:
         answer = ChatAnswer(
             self.dispatch, planned, vocabulary, tokens, generation, sampling, eos, terms, text
         )
+        if grammar:
+            answer.check = Validation(chat, generation).check
         try:
             await answer.place(PATIENCE_S if self._worth_waiting(planned) else 0.0, first=True)
         except BaseException as error:

@@ -10,7 +10,7 @@ import logging
 import math
 import secrets
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import trio
 
@@ -124,6 +124,8 @@ class ChatAnswer:
         self.embedding: Sequence[float] = ()
         self.recoveries = 0
         """How often the request was submitted again after a failure."""
+        self.check: Callable[[Delta], Awaitable[None]] | None = None
+        """Sees each delta before the client does, and may raise `GenerationFailed`."""
         self._dispatch = dispatch
         self._router = dispatch.router(model.name)
         # Where the answer begins for the head: after what it is not given as part of an answer.
@@ -400,6 +402,8 @@ class ChatAnswer:
             output = await self._next_output(attempt)
             if output.failure is None and output.index <= self._generated:
                 delta = self._take(attempt, output)
+                if self.check is not None:
+                    await self.check(delta)
                 if delta.finish is not None:
                     self._drop_attempt(cancel=output.finish is None)
                     yield delta

@@ -92,8 +92,8 @@ async def test_the_answer_ends_after_one_call_if_it_may_have_only_one() -> None:
 @pytest.mark.parametrize(
     ("fields", "param"),
     [
-        ({"response_format": {**FORM, "json_schema": {"schema": {"items": {"not": {}}}}}}, "items"),
-        ({"tools": [{"function": {"name": "f", "strict": True, "parameters": {"not": {}}}}]}, "f"),
+        ({"response_format": {**FORM, "json_schema": {"schema": {"items": {"if": {}}}}}}, "items"),
+        ({"tools": [{"function": {"name": "f", "strict": True, "parameters": {"if": {}}}}]}, "f"),
         ({"guided_regex": "("}, "unclosed"),
     ],
 )
@@ -102,3 +102,14 @@ async def test_what_cannot_be_enforced_is_refused(fields: dict[str, Any], param:
         response = await client.ask(**fields)
     assert response.status_code == 400
     assert param in response.json()["error"]["message"]
+
+
+async def test_a_model_may_think_although_its_files_do_not_say_so() -> None:
+    text = "<think>Hm.</think>Yes."
+    async with serving(text) as client:
+        message = (await client.ask()).json()["choices"][0]["message"]
+        assert (message["reasoning_content"], message["content"]) == ("Hm.", "Yes.")
+    async with serving(text) as client:
+        assert (await client.complete(prompt="go", max_tokens=50)).json()["choices"][0][
+            "text"
+        ] == text

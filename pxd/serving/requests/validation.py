@@ -1,0 +1,42 @@
+"""Fails answers that violate a JSON schema in ways that their grammar cannot prevent."""
+
+import json
+
+from pxd.models.chat_process import ChatProcess
+from pxd.models.errors import ModelError
+from pxd.models.schemas import needs_validation
+from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
+
+
+class Validation:
+    """Checks the structured output and the calls of strict tools in one answer."""
+
+    def __init__(self, chat: ChatProcess, generation: Generation) -> None:
+        self._chat = chat
+        tools = {tool.name: json.dumps(tool.parameters) for tool in generation.tools if tool.strict}
+        self._tools = {name: schema for name, schema in tools.items() if needs_validation(schema)}
+        wanted = generation.constraint
+        schema = wanted.text if wanted and wanted.kind == "json_schema" else ""
+        self._schema = schema if needs_validation(schema) else ""
+        self._text: list[str] = []
+
+    async def check(self, delta: Delta) -> None:
+        """Call before a client gets `delta`. Raises `GenerationFailed`."""
+        for call in delta.calls:
+            self._schema = ""
+            if call.name in self._tools:
+                await self._validate(self._tools[call.name], call.arguments, f"call of {call.name}")
+        if self._schema:
+            self._text.append(delta.text)
+            # An answer that the client's own limits cut short says so, and is no JSON.
+            if delta.finish == "stop" and not delta.stopped_by:
+                await self._validate(self._schema, "".join(self._text), "answer")
+
+    async def _validate(self, schema: str, text: str, what: str) -> None:
+        try:
+            await self._chat.validate(schema, text)
+        except ModelError as error:
+            raise GenerationFailed(
+                f"the model's {what} does not fit its schema ({error}); ask again, or state this "
+                "rule in the prompt"
+            ) from error
