@@ -6,6 +6,7 @@ last event. A client that disconnects leaves its answers, which cancels them on 
 """
 
 import hashlib
+import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
@@ -69,10 +70,21 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """Who the client says is asking."""
 
 
+class _Queued:
+    """Stands for an answer that no pipeline has accepted yet."""
+
+    prompt = ""
+    prompt_logprobs = embedding = ()
+    prompt_tokens = cached_tokens = recoveries = 0
+
+    def __init__(self, model: str) -> None:
+        self.id, self.model = secrets.token_hex(12), model
+
+
 class Answer:
     """One answer as far as it is known."""
 
-    def __init__(self, started: ChatAnswer, index: int) -> None:
+    def __init__(self, started: ChatAnswer | _Queued, index: int) -> None:
         self.index = index
         self.id, self.model = started.id, started.model
         self.prompt_tokens = started.prompt_tokens
@@ -131,8 +143,6 @@ class Reply(ABC):
     """Puts the answers to one request into a dialect."""
 
     media_type = "text/event-stream; charset=utf-8"
-    sign_of_life = b": keep-alive\n\n"
-    """Sent when a stream has been silent for long; empty where the dialect has none."""
 
     @abstractmethod
     def whole(self, answers: Sequence[Answer]) -> Any:
@@ -144,6 +154,13 @@ class Reply(ABC):
 
     def piece(self, answer: Answer, delta: Delta, /) -> bytes:  # noqa: ARG002
         """The next piece of an answer, which has it already."""
+        return b""
+
+    def keep_alive(self, answer: Answer, /) -> bytes:  # noqa: ARG002
+        """An event that adds nothing to an unfinished answer, for a stream that has been silent.
+
+        A comment would not do: libraries drop it before their callers' idle timers see it.
+        """
         return b""
 
     def end(self, answers: Sequence[Answer]) -> bytes:  # noqa: ARG002
@@ -174,13 +191,6 @@ def event(content: object, name: str = "") -> bytes:
     """A server-sent event."""
     head = f"event: {name}\n".encode() if name else b""
     return head + b"data: " + msgspec.json.encode(content) + b"\n\n"
-
-
-def respond(
-    reply: Reply, begin: Sequence[Begin], clients: Clients, spend: Spend, *, stream: bool
-) -> Response:
-    """A response with the answers that `begin` starts."""
-    return (_Stream if stream else _Whole)(reply, begin, clients, spend)
 
 
 async def _collect(
@@ -301,16 +311,16 @@ class _Stream(Response):
     """Answers piece by piece."""
 
     def __init__(
-        self, reply: Reply, begin: Sequence[Begin], clients: Clients, spend: Spend
+        self, reply: Reply, begin: Sequence[Begin], clients: Clients, spend: Spend, model: str
     ) -> None:
         super().__init__()
+        self._answers = [Answer(_Queued(model), 0)]
+        self._opened = False
         self._reply, self._begin, self._clients, self._spend = reply, begin, clients, spend
 
     async def __call__(self, _: Scope, receive: Receive, send: Send) -> None:
         body = _Body(send, self._reply.media_type)
-        work = partial(self._relay, body)
-        if self._reply.sign_of_life:
-            work = partial(body.keep_alive, self._reply.sign_of_life, work)
+        work = partial(body.keep_alive, self._keep_alive, partial(self._relay, body))
         try:
             if not await _while_connected(self._clients, receive, work, body.turn):
                 return
@@ -320,19 +330,26 @@ class _Stream(Response):
             await body.write(self._reply.failure(from_request_error(error)))
         await body.end()
 
-    async def _relay(self, body: "_Body") -> None:
-        new: list[Answer] = []
+    def _opening(self) -> bytes:
+        """What comes first, unless it was sent. It waits for a piece or a keep-alive event: until
+        then a failure can be an HTTP error, and nobody knows how much of the prompt was cached."""
+        opened, self._opened = self._opened, True
+        return b"" if opened else self._reply.begin(self._answers)
 
+    def _keep_alive(self) -> bytes:
+        answer = next((answer for answer in self._answers if not answer.finish), None)
+        return self._opening() + self._reply.keep_alive(answer) if answer else b""
+
+    async def _relay(self, body: "_Body") -> None:
         async def began(answers: list[Answer]) -> None:
             body.headers[REQUEST_ID] = answers[0].id
-            new.extend(answers)
+            if self._opened:
+                # The client knows the response by this id already.
+                answers[0].id = self._answers[0].id
+            self._answers = answers
 
         async def take(answer: Answer, delta: Delta) -> None:
-            # Before there is a first piece, a failure can still be an HTTP error, and nobody knows
-            # how much of the prompt was cached.
-            first = self._reply.begin(new) if new else b""
-            new.clear()
-            await body.write(first + self._reply.piece(answer, delta))
+            await body.write(self._opening() + self._reply.piece(answer, delta))
 
         answers = await _collect(self._begin, began, take, self._spend)
         await body.write(self._reply.end(answers))
@@ -371,8 +388,10 @@ class _Body:
         finally:
             self.turn.release()
 
-    async def keep_alive(self, sign: bytes, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work`; whenever it has been silent for long, write `sign`."""
+    async def keep_alive(
+        self, sign: Callable[[], bytes], work: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Run `work`; whenever it has been silent for long, write what `sign` returns."""
         failure: RequestError | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._break_silence, sign)
@@ -386,11 +405,12 @@ class _Body:
         if failure is not None:
             raise failure
 
-    async def _break_silence(self, sign: bytes) -> None:
+    async def _break_silence(self, sign: Callable[[], bytes]) -> None:
         while True:
             due = self._last + (KEEP_ALIVE_S if self.began else BEGIN_S)
             if trio.current_time() >= due:
-                await self.write(sign)
+                self._last = trio.current_time()
+                await self.write(sign())
             else:
                 await trio.sleep_until(min(due, trio.current_time() + KEEP_ALIVE_S))
 
@@ -433,7 +453,9 @@ class Answering:
             for prompt in call.prompts
             for choice in range(call.choices)
         ]
-        return respond(reply, begin, self._daemon.clients, spend, stream=call.stream)
+        if call.stream:
+            return _Stream(reply, begin, self._daemon.clients, spend, model or "")
+        return _Whole(reply, begin, self._daemon.clients, spend)
 
     def _client(self, request: Request, user: str) -> str:
         """A name for whoever takes turns with others; other nodes learn nothing else from it."""

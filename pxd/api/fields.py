@@ -5,7 +5,7 @@ change nothing here, and fields that nobody knows, are ignored. Null means the s
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -36,7 +36,7 @@ REPEAT_LAST_N = 64
 UNLESS_OFF = frozenset(
     (
         *("audio", "background", "conversation", "echo", "functions", "prompt", "suffix"),
-        *("response_format", "tools"),
+        *("mcp_servers", "response_format", "tools"),
         # vLLM's
         *("add_special_tokens", "allowed_token_ids", "bad_words", "chat_template", "documents"),
         *("include_stop_str_in_output", "logits_processors"),
@@ -255,12 +255,43 @@ def stop_strings(stop: str | list[str] | None) -> tuple[str, ...]:
     return tuple(text for text in ([stop] if isinstance(stop, str) else stop or ()) if text)
 
 
+_ENVELOPE = {"description", "name", "schema", "strict"}
+"""The keys of OpenAI's `json_schema`."""
+
+
 def json_schema(schema: str | dict[str, Any]) -> Constraint:
+    """Clients mix up a schema and OpenAI's envelope around one, so this takes both."""
+    if isinstance(schema, dict) and isinstance(schema.get("schema"), dict):
+        schema = schema["schema"]
+    elif isinstance(schema, dict) and schema.get("schema") is not None:
+        raise InvalidRequest("json_schema.schema: it must be an object", param="json_schema.schema")
     text = schema if isinstance(schema, str) else msgspec.json.encode(schema).decode()
     return Constraint("json_schema", text)
 
 
 ANY_OBJECT = json_schema({"type": "object"})
+
+
+class ResponseFormat(msgspec.Struct):
+    """Chat Completions has the schema in `json_schema`; Responses and llama.cpp in `schema`."""
+
+    type: Literal["text", "json_object", "json_schema"]
+    json_schema: dict[str, Any] | None = None
+    schema: dict[str, Any] | None = None
+    name: str = "answer"
+
+    def constraint(self, place: str) -> Constraint | None:
+        """Raises `InvalidRequest`, which names `place`."""
+        if self.type == "text":
+            return None
+        given = self.json_schema or {}
+        if given.get("schema") is not None or given.keys() - _ENVELOPE:
+            return json_schema(given)
+        if self.schema is not None:
+            return json_schema(self.schema)
+        if self.type == "json_schema" and self.json_schema is None:
+            raise InvalidRequest(f"{place}: the type is json_schema, but no schema is given", place)
+        return ANY_OBJECT
 
 
 def _one_of(texts: list[str]) -> Constraint:
@@ -303,7 +334,10 @@ def offered(
     """
     if choice == "none":
         return (), False
-    known = {tool.name: tool for tool in tools}
+    known: dict[str, Tool] = {}
+    for tool in tools:
+        if known.setdefault(tool.name, tool) != tool:
+            raise InvalidRequest(f"tools: two are named {tool.name[:64]!r}; rename one", "tools")
     names = tuple(known if only is None else only)
     for name in names:
         if name not in known:
@@ -343,7 +377,22 @@ class FunctionTool(msgspec.Struct):
         )
 
 
-def content_text(content: Content, place: str) -> str:
+Arguments = str | dict[str, Any] | None
+"""Those of a call in the history."""
+
+
+def arguments_text(arguments: Arguments) -> str:
+    return (
+        arguments if isinstance(arguments, str) else msgspec.json.encode(arguments or {}).decode()
+    )
+
+
+def joined(parts: Iterable[str]) -> str:
+    """The text of a message in parts. As in llama.cpp and vLLM, each begins a line."""
+    return "\n".join(filter(None, parts))
+
+
+def content_text(content: str | Sequence[ContentPart] | None, place: str) -> str:
     """What a string or a list of parts says. Raises `InvalidRequest` for parts that are no text."""
     if content is None or isinstance(content, str):
         return content or ""
@@ -356,7 +405,7 @@ def content_text(content: Content, place: str) -> str:
             where = f"{place}[{number}].text"
             raise InvalidRequest(f"{where}: this part has no text", param=where)
         said.append(text)
-    return "".join(said)
+    return joined(said)
 
 
 _TEXTS = ("text", "refusal", "input_text", "output_text", "reasoning_text", "summary_text")

@@ -1,18 +1,28 @@
 """The bytes of a streamed answer, and what keeps its connection alive."""
 
 import json
-from typing import Any
+import re
+from collections.abc import AsyncIterator
+from itertools import pairwise
+from typing import Any, Literal
 
 import httpx
+import ollama
+import pytest
 import trio
 import trio.testing
+from anthropic.types import RawMessageStreamEvent
+from openai.types.chat import ChatCompletionChunk
+from openai.types.responses import ResponseStreamEvent
+from pydantic import TypeAdapter
 
-from pxd.api.answers import BEGIN_S
+from pxd.api.answers import BEGIN_S, KEEP_ALIVE_S
 from pxd.api.app import create_app
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
 
-from .fakes import DEADLINE_S, FakeDaemon, LiveServer, Step
+from .fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step
 
+CHAT = "/v1/chat/completions"
 BODY = {"messages": [{"role": "user", "content": "hi"}], "stream": True}
 
 
@@ -82,16 +92,19 @@ def test_text_of_any_script_survives(server: LiveServer) -> None:
 class Asgi:
     """One streamed request straight into the app, so that time can be a mock clock's."""
 
-    def __init__(self, daemon: FakeDaemon) -> None:
+    def __init__(self, daemon: FakeDaemon, path: str = CHAT) -> None:
+        self._path = path
         self._app = create_app(daemon)
         self.received: list[tuple[float, dict[str, Any]]] = []
 
     async def run(self) -> None:
-        body = json.dumps(BODY).encode()
+        prompt = {"prompt": "hi"} if self._path in ("/v1/completions", "/api/generate") else {}
+        more = {"model": "demo", "input": "hi", "max_tokens": 9, **prompt}
+        body = json.dumps(BODY | more).encode()
         scope = {
             "type": "http",
             "method": "POST",
-            "path": "/v1/chat/completions",
+            "path": self._path,
             "query_string": b"",
             "headers": [(b"content-type", b"application/json")],
         }
@@ -136,13 +149,11 @@ async def run_with_pauses(
     return request
 
 
-async def test_silence_is_filled_with_comments(autojump_clock: trio.testing.MockClock) -> None:
+async def test_silence_is_filled_with_empty_chunks(autojump_clock: trio.testing.MockClock) -> None:
     request = await run_with_pauses(
         autojump_clock, [(65, Delta("a", 1)), (71, Delta("b", 1)), (82, Delta("", 0, "stop"))]
     )
-    comment = b": keep-alive\n\n"
-    assert [at for at, piece in request.pieces if piece == comment] == [40, 50, 60, 81]
-    assert request.pieces[0] == (BEGIN_S, comment)
+    assert [at for at, _ in request.pieces] == [BEGIN_S, 50, 60, 65, 71, 81, 82, 82]
     assert request.pieces[-1] == (82, b"data: [DONE]\n\n")
 
 
@@ -152,10 +163,51 @@ async def test_tokens_without_text_do_not_count_as_speech(
     pauses = [(float(at), Delta("", 1)) for at in range(0, 24, 3)]
     request = await run_with_pauses(autojump_clock, [*pauses, (25, Delta("a", 0, "stop"))])
     # The first token begins the answer.
-    assert [at for at, piece in request.pieces if piece.startswith(b":")] == [10, 20]
+    assert [at for at, piece in request.pieces if b'{"content":""}' in piece] == [10, 20]
 
 
-async def test_a_failure_after_a_comment_is_an_event(
+@pytest.mark.parametrize(
+    ("path", "kind", "first"),
+    [
+        (CHAT, ChatCompletionChunk, b'"role"'),
+        ("/v1/completions", dict, b"text_completion"),
+        ("/v1/responses", ResponseStreamEvent, b"response.created"),
+        ("/v1/messages", RawMessageStreamEvent | dict[str, Literal["ping"]], b"message_start"),
+        ("/api/chat", ollama.ChatResponse, b'"done":false'),
+        ("/api/generate", ollama.GenerateResponse, b'"done":false'),
+    ],
+)
+async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
+    autojump_clock: trio.testing.MockClock, path: str, kind: Any, first: bytes
+) -> None:
+    daemon = FakeDaemon()
+
+    class Slow(FakeAnswer):
+        async def __aiter__(self) -> AsyncIterator[Delta]:
+            for delta in (Delta("a", 1), Delta("", 1), Delta("", 1, "stop")):
+                await trio.sleep(25)
+                yield delta
+
+    async def late(*_: Any) -> FakeAnswer:
+        await trio.sleep(BEGIN_S + 25)
+        return Slow(0, "demo", 1, [])
+
+    daemon.ingress.answer = late
+    request = Asgi(daemon, path)
+    await request.run()
+    assert first in request.pieces[0][1].split(b"\n\n")[0]
+    assert max(b - a for (a, _), (b, _) in pairwise(request.pieces)) == KEEP_ALIVE_S
+    event_type, ids = TypeAdapter(kind), set()
+    for _, piece in request.pieces:
+        lines = re.findall(rb"^(?:data: )?({.*)", piece, re.MULTILINE)
+        assert lines or b"[DONE]" in piece
+        for line in lines:
+            event_type.validate_json(line)
+        ids.update(re.findall(rb'"id":"(?:resp_|\w*cmpl-)(\w+)', piece))
+    assert len(ids) <= 1
+
+
+async def test_a_failure_after_an_empty_chunk_is_an_event(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     request = await run_with_pauses(autojump_clock, [(45, NotReady("the head went away"))])
@@ -168,7 +220,7 @@ async def test_a_failure_after_a_comment_is_an_event(
     }
 
 
-async def test_a_failure_before_the_first_comment_is_an_ordinary_error(
+async def test_a_failure_before_the_first_chunk_is_an_ordinary_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     request = await run_with_pauses(autojump_clock, [(35, NotReady("all are gone"))])

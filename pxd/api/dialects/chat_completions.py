@@ -4,29 +4,33 @@
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
 from pxd.api.answers import Answer, Call, Dialect, Reply, event
+from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
 from pxd.api.fields import (
-    ANY_OBJECT,
+    Arguments,
     Content,
     Function,
     FunctionTool,
+    ResponseFormat,
     SamplingFields,
     TokenCount,
+    arguments_text,
     content_text,
     decode_body,
-    json_schema,
+    joined,
     offered,
     refused,
+    text_only,
     thinking_options,
 )
 from pxd.serving.requests.generation import (
-    Constraint,
+    CallDelta,
     Delta,
     InvalidRequest,
     Message,
@@ -40,54 +44,78 @@ from pxd.wire import MAX_LOGPROBS, Name
 
 class FunctionCall(msgspec.Struct):
     name: str
-    arguments: str = "{}"
+    arguments: Arguments = None
 
 
-class CallOfFunction(msgspec.Struct):
-    function: FunctionCall
+class CustomCall(msgspec.Struct):
+    name: str
+    input: str = ""
+
+
+class ChatCall(msgspec.Struct):
+    function: FunctionCall | None = None
+    custom: CustomCall | None = None
     id: str | None = None
+
+    def call(self, number: int, place: str) -> ToolCall:
+        id = self.id or f"call_{number}"
+        if self.custom:
+            return ToolCall(id, self.custom.name, custom_arguments(self.custom.input))
+        if self.function is None:
+            raise _missing(f"{place}.tool_calls[{number}].function")
+        return ToolCall(id, self.function.name, arguments_text(self.function.arguments))
+
+
+class Custom(msgspec.Struct):
+    name: Annotated[str, Meta(min_length=1, max_length=256)]
+    description: str | None = None
+    format: CustomFormat | None = None
+
+
+class ChatTool(msgspec.Struct):
+    type: Literal["function", "custom"] = "function"
+    function: Function | None = None
+    custom: Custom | None = None
+
+    def tool(self, place: str) -> Tool:
+        if self.type == "function" and self.function:
+            return FunctionTool(self.function).tool()
+        if self.type == "custom" and self.custom:
+            return custom_tool(self.custom.name, self.custom.description or "", self.custom.format)
+        raise _missing(f"{place}.{self.type}")
+
+
+def _missing(place: str) -> InvalidRequest:
+    return InvalidRequest(f"{place}: this field is required", param=place)
 
 
 class ChatMessage(msgspec.Struct):
     role: Literal["system", "developer", "user", "assistant", "tool"]
     content: Content = None
     refusal: str | None = None
-    tool_calls: list[CallOfFunction] | None = None
+    tool_calls: list[ChatCall] | None = None
     tool_call_id: str | None = None
     reasoning_content: str | None = None
     reasoning: str | None = None
+    name: str | None = None
     function_call: Any = None
+    audio: Any = None
+    images: Any = None
 
 
 class StreamOptions(msgspec.Struct):
     include_usage: bool | None = None
 
 
-class JsonSchema(msgspec.Struct):
-    schema: dict[str, Any] | None = None
-
-
-class ResponseFormat(msgspec.Struct):
-    type: Literal["text", "json_object", "json_schema"]
-    json_schema: JsonSchema | None = None
-    schema: dict[str, Any] | None = None
-    """Where llama.cpp's clients write it."""
-
-    def constraint(self) -> Constraint | None:
-        if self.type == "text":
-            return None
-        schema = self.json_schema.schema if self.json_schema else self.schema
-        return ANY_OBJECT if schema is None else json_schema(schema)
-
-
 class AllowedTools(msgspec.Struct):
     mode: Literal["auto", "required"]
-    tools: list[FunctionTool]
+    tools: list[ChatTool]
 
 
 class ToolChoice(msgspec.Struct):
-    type: Literal["function", "allowed_tools"]
+    type: Literal["function", "custom", "allowed_tools"]
     function: Function | None = None
+    custom: Custom | None = None
     allowed_tools: AllowedTools | None = None
 
 
@@ -113,7 +141,7 @@ class ChatRequest(SamplingFields, kw_only=True):
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     stream: bool | None = None
     stream_options: StreamOptions | None = None
-    tools: Annotated[list[FunctionTool], Meta(max_length=1024)] | None = None
+    tools: Annotated[list[ChatTool], Meta(max_length=1024)] | None = None
     tool_choice: Literal["auto", "none", "required"] | ToolChoice | None = None
     parallel_tool_calls: bool | None = None
     response_format: ResponseFormat | None = None
@@ -139,10 +167,12 @@ def read(body: bytes) -> tuple[Call, "ChatReply"]:
     goes_on = request.messages[-1].role == "assistant"
     if (request.continue_final_message or request.add_generation_prompt is False) and not goes_on:
         raise refused("continue_final_message", "only the assistant's message can go on")
+    if (request.continue_final_message is False or request.add_generation_prompt) and goes_on:
+        raise refused("continue_final_message", "the assistant's last message always goes on")
     form, options = request.response_format, request.stream_options
     generation = request.generation(
         max_tokens=request.max_completion_tokens,
-        constraint=form.constraint() if form else None,
+        constraint=form.constraint("response_format") if form else None,
         options=thinking_options(_thinking_wish(request)),
         logprobs=_logprobs_wanted(request),
         tools=tools,
@@ -161,16 +191,20 @@ def read(body: bytes) -> tuple[Call, "ChatReply"]:
         user=request.user or "",
         session=request.session_id or request.prompt_cache_key or "",
     )
-    return call, ChatReply(include_usage=bool(options and options.include_usage))
+    custom = {tool.custom.name for tool in request.tools or () if tool.custom}
+    return call, ChatReply(custom, include_usage=bool(options and options.include_usage))
 
 
-def _offered(tools: Sequence[FunctionTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
-    known = [tool.tool() for tool in tools]
+def _offered(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
+    known = [tool.tool(f"tools[{number}]") for number, tool in enumerate(tools)]
     if not isinstance(choice, ToolChoice):
         return offered(known, choice)
     if allowed := choice.allowed_tools:
-        return offered(known, allowed.mode, [tool.function.name for tool in allowed.tools])
-    return offered(known, "required", [choice.function.name] if choice.function else [])
+        return offered(
+            known, allowed.mode, [tool.tool("tool_choice").name for tool in allowed.tools]
+        )
+    chosen = choice.function or choice.custom
+    return offered(known, "required", [chosen.name] if chosen else [])
 
 
 def _thinking_wish(request: ChatRequest) -> str | bool | None:
@@ -198,15 +232,16 @@ def _logprobs_wanted(request: ChatRequest) -> int | None:
 def _message(message: ChatMessage, place: str) -> Message:
     if message.function_call is not None:
         raise refused(f"{place}.function_call", "it is out of date; use `tool_calls`")
+    for kind in ("audio", "images"):
+        if getattr(message, kind):
+            raise text_only(kind, f"{place}.{kind}")
     return Message(
         message.role,
-        content_text(message.content, f"{place}.content") or message.refusal or "",
+        joined((content_text(message.content, f"{place}.content"), message.refusal or "")),
         message.reasoning_content or message.reasoning or "",
-        tuple(
-            ToolCall(call.id or f"call_{number}", call.function.name, call.function.arguments)
-            for number, call in enumerate(message.tool_calls or ())
-        ),
+        tuple(call.call(number, place) for number, call in enumerate(message.tool_calls or ())),
         message.tool_call_id or "",
+        message.name or "",
     )
 
 
@@ -228,7 +263,9 @@ def usage(answers: Sequence[Answer], choices: int) -> dict[str, Any]:
 
 
 class ChatReply(Reply):
-    def __init__(self, *, include_usage: bool) -> None:
+    def __init__(self, custom: Container[str], *, include_usage: bool) -> None:
+        """`custom` has the names of the tools that take free text."""
+        self._custom = custom
         self._include_usage = include_usage
         self._began: set[int] = set()
         self._head: dict[str, Any] = {}
@@ -244,7 +281,7 @@ class ChatReply(Reply):
     def whole(self, answers: Sequence[Answer]) -> Any:
         return {
             **self._head_of(answers, "chat.completion"),
-            "choices": [_choice(index, answer) for index, answer in enumerate(answers)],
+            "choices": [_choice(answer, self._custom) for answer in answers],
             "usage": usage(answers, len(answers)),
         }
 
@@ -255,29 +292,29 @@ class ChatReply(Reply):
     def piece(self, answer: Answer, delta: Delta, /) -> bytes:
         # A comment, which clients skip. pxd's own page shows it.
         data = b": recovered\n\n" if answer.recovered else b""
-        if answer.index not in self._began:
-            self._began.add(answer.index)
-            data += self._chunk(answer.index, {"role": "assistant", "content": ""})
+        data += self._role(answer)
         piece: dict[str, Any] = {"reasoning_content": delta.thought} if delta.thought else {}
         if delta.text or (delta.logprobs and not piece):
             piece["content"] = delta.text
         if delta.calls:
             piece["tool_calls"] = [
-                {
-                    "index": call.index,
-                    **({"id": call.id, "type": "function"} if call.id else {}),
-                    "function": {
-                        **({"name": call.name} if call.name else {}),
-                        "arguments": call.arguments,
-                    },
-                }
-                for call in delta.calls
+                {"index": call.index, **_call(call, self._custom)} for call in delta.calls
             ]
         if piece:
             data += self._chunk(answer.index, piece, logprobs=delta.logprobs)
         if answer.finish:
             data += self._chunk(answer.index, {}, finish=answer.finish)
         return data
+
+    def keep_alive(self, answer: Answer) -> bytes:
+        return self._role(answer) or self._chunk(answer.index, {"content": ""})
+
+    def _role(self, answer: Answer) -> bytes:
+        """An answer's first chunk, unless it was sent."""
+        if answer.index in self._began:
+            return b""
+        self._began.add(answer.index)
+        return self._chunk(answer.index, {"role": "assistant", "content": ""})
 
     def _chunk(
         self,
@@ -304,22 +341,25 @@ class ChatReply(Reply):
         return data
 
 
-def _choice(index: int, answer: Answer) -> dict[str, Any]:
+def _call(call: ToolCall | CallDelta, custom: Container[str]) -> dict[str, Any]:
+    if call.name in custom:
+        called = {"name": call.name, "input": custom_input(call.arguments)}
+        return {"id": call.id, "type": "custom", "custom": called}
+    return {
+        **({"id": call.id, "type": "function"} if call.id else {}),
+        "function": {**({"name": call.name} if call.name else {}), "arguments": call.arguments},
+    }
+
+
+def _choice(answer: Answer, custom: Container[str]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": answer.text, "refusal": None}
     if answer.thought:
         message["reasoning_content"] = answer.thought
     if answer.calls:
         message["content"] = answer.text or None
-        message["tool_calls"] = [
-            {
-                "id": call.id,
-                "type": "function",
-                "function": {"name": call.name, "arguments": call.arguments},
-            }
-            for call in answer.calls
-        ]
+        message["tool_calls"] = [_call(call, custom) for call in answer.calls]
     return {
-        "index": index,
+        "index": answer.index,
         "message": message,
         "logprobs": logprobs_object(answer.logprobs) if answer.logprobs else None,
         "finish_reason": answer.finish,

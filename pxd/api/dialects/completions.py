@@ -129,6 +129,9 @@ class CompletionReply(Reply):
         choice = _choice(answer.index, text, scored, answer.finish or None, begin)
         return event({**self._head, "choices": [choice]})
 
+    def keep_alive(self, answer: Answer) -> bytes:
+        return event({**self._head, "choices": [_choice(answer.index, "", (), None)]})
+
     def end(self, answers: Sequence[Answer]) -> bytes:
         data = b"data: [DONE]\n\n"
         if self._include_usage:

@@ -8,18 +8,28 @@ import msgspec
 from msgspec import Meta
 
 from pxd.api.answers import Answer, Call, Dialect, Read, Reply, event
+from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
     Count,
     Probability,
+    arguments_text,
     decode_body,
+    joined,
     json_schema,
     offered,
     stop_strings,
     text_only,
     thinking_options,
 )
-from pxd.serving.requests.generation import Delta, Generation, Message, Tool, ToolCall
+from pxd.serving.requests.generation import (
+    Delta,
+    Generation,
+    InvalidRequest,
+    Message,
+    Tool,
+    ToolCall,
+)
 from pxd.wire import Name
 
 CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
@@ -47,6 +57,8 @@ class Block(msgspec.Struct):
     content: "str | list[Block] | None" = None
     is_error: bool | None = None
     source: Source | str | None = None
+    title: str | None = None
+    context: str | None = None
 
 
 Blocks = str | Annotated[list[Block], Meta(max_length=4096)]
@@ -59,10 +71,28 @@ class Turn(msgspec.Struct):
 
 
 class ToolOffer(msgspec.Struct):
-    name: str
+    type: str | None = None
+    name: str = ""
     description: str | None = None
     input_schema: dict[str, Any] | None = None
+    input_examples: list[Any] | None = None
     strict: bool | None = None
+
+    def tool(self) -> Tool | None:
+        """None for a tool that does not run at the client. Raises `InvalidRequest`."""
+        kind = self.type or "custom"
+        known = [each for begin, each in ANTHROPIC_TOOLS.items() if kind.startswith(begin)]
+        if kind == "custom" or self.input_schema is not None:
+            tool = Tool(self.name, self.description or "", self.input_schema or {})
+        elif known:
+            tool = predefined_tool(self.name, known[0])
+        else:
+            return None
+        if not self.name:
+            raise InvalidRequest(f"tools: one of type {kind[:64]!r} has no `name`", param="tools")
+        examples = (f"Example: {arguments_text(each)}" for each in self.input_examples or ())
+        description = joined((tool.description, *examples))
+        return Tool(tool.name, description, tool.parameters, bool(self.strict))
 
 
 class Choice(msgspec.Struct):
@@ -152,12 +182,9 @@ def _options(request: CountRequest) -> dict[str, Any]:
 
 
 def _tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
-    # Tools with a schema run at the client; the others are a server's own, which pxd has none of.
-    tools = [
-        Tool(tool.name, tool.description or "", tool.input_schema, bool(tool.strict))
-        for tool in request.tools or ()
-        if tool.input_schema is not None
-    ]
+    offers = [(offer.type or "", offer.tool()) for offer in request.tools or ()]
+    tools = [tool for _, tool in offers if tool]
+    skip_server_tools([kind for kind, tool in offers if not tool], alone=not tools)
     match request.tool_choice:
         case None:
             return offered(tools, None)
@@ -171,8 +198,8 @@ def _tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
 
 def _chat(request: CountRequest) -> tuple[Message, ...]:
     blocks = [Block("text", request.system)] if isinstance(request.system, str) else request.system
-    texts = (CHANGING_LINE.sub("", block.text) for block in blocks or ())
-    told = "\n\n".join(filter(None, texts))
+    texts = (_text([block], "system", number) for number, block in enumerate(blocks or ()))
+    told = joined(CHANGING_LINE.sub("", text) for text in texts)
     chat = [Message("system", told)] if told else []
     for number, turn in enumerate(request.messages):
         chat += _turn(turn, f"messages[{number}].content")
@@ -183,23 +210,23 @@ def _turn(turn: Turn, place: str) -> list[Message]:
     role: Any = {"ctx": "user", "msg": "user"}.get(turn.role, turn.role)
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
-    text, thought, calls, results = "", "", [], []
+    texts, thoughts, calls, results = [], [], [], []
     for number, block in enumerate(turn.content):
         match block.type:
             case "thinking":
-                thought += block.thinking
+                thoughts.append(block.thinking)
             case "redacted_thinking":
                 # Another maker's server wrote it, and nobody else can read it.
                 pass
             case "tool_use":
-                written = msgspec.json.encode(block.input or {}).decode()
-                calls.append(ToolCall(block.id, block.name, written))
+                calls.append(ToolCall(block.id, block.name, arguments_text(block.input)))
             case "tool_result":
                 result = _text(block.content, f"{place}[{number}].content")
                 result = f"Error: {result}" if block.is_error else result
                 results.append(Message("tool", result, answers=block.tool_use_id))
             case _:
-                text += _text([block], place, number)
+                texts.append(_text([block], place, number))
+    text, thought = joined(texts), joined(thoughts)
     said = text or thought or calls or not results
     own = [Message(role, text, thought, tuple(calls))] if said else []
     return [*results, *own]
@@ -211,6 +238,8 @@ def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
     texts = []
     for number, block in enumerate(content, first):
         where, source = f"{place}[{number}]", block.source
+        # Of documents and search results.
+        texts += [block.title or "", source if isinstance(source, str) else "", block.context or ""]
         match block.type:
             case "text":
                 texts.append(block.text)
@@ -222,12 +251,10 @@ def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
                 texts.append(source.data or _text(source.content, f"{where}.source.content"))
             case other:
                 raise text_only(other, where)
-    return "".join(texts)
+    return joined(texts)
 
 
 class MessagesReply(Reply):
-    sign_of_life = event({"type": "ping"}, "ping")
-
     def __init__(self, stops: Sequence[str]) -> None:
         self._stops = stops
         self._blocks = 0
@@ -278,6 +305,13 @@ class MessagesReply(Reply):
                 data += self._turn_to(call.id, _tool_use(ToolCall(call.id, call.name, "{}")))
             if call.arguments:
                 data += self._grow({"type": "input_json_delta", "partial_json": call.arguments})
+        return data
+
+    def keep_alive(self, _: Answer, /) -> bytes:
+        # Anthropic's libraries drop pings, so the timers of programs above them need a delta.
+        data, kind = self._event("ping"), self._open
+        if kind in ("text", "thinking"):
+            data += self._grow({"type": f"{kind}_delta", kind: ""})
         return data
 
     def _turn_to(self, name: str, block: dict[str, Any]) -> bytes:

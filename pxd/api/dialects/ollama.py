@@ -14,6 +14,7 @@ from pxd.api.errors import ApiError
 from pxd.api.fields import (
     ANY_OBJECT,
     REPEAT_LAST_N,
+    Arguments,
     Count,
     FunctionTool,
     Penalty,
@@ -21,9 +22,11 @@ from pxd.api.fields import (
     Repetition,
     StopString,
     TokenCount,
+    arguments_text,
     decode_body,
     json_schema,
     offered,
+    refused,
     stop_strings,
     text_only,
     thinking_options,
@@ -33,7 +36,6 @@ from pxd.wire import MAX_LOGPROBS, Name
 
 VERSION = "0.13.5"
 """The release of Ollama whose API this is; clients ask for it."""
-MOST_UNANSWERED = 256
 
 
 class Options(msgspec.Struct, kw_only=True):
@@ -52,7 +54,7 @@ class Options(msgspec.Struct, kw_only=True):
 
 class OllamaFunctionCall(msgspec.Struct):
     name: str
-    arguments: dict[str, Any] | None = None
+    arguments: Arguments = None
 
 
 class OllamaCall(msgspec.Struct):
@@ -68,6 +70,7 @@ class OllamaMessage(msgspec.Struct):
     tool_calls: list[OllamaCall] | None = None
     tool_call_id: str | None = None
     tool_name: str | None = None
+    name: str | None = None
 
 
 class Common(msgspec.Struct, kw_only=True):
@@ -130,7 +133,7 @@ def dialect() -> Dialect:
 def read_chat(body: bytes) -> tuple[Call, Any]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, ChatRequest)
-    chat, unanswered = [], list[ToolCall]()
+    chat = []
     for number, message in enumerate(request.messages or ()):
         if message.images:
             raise text_only("image", f"messages[{number}].images")
@@ -138,20 +141,13 @@ def read_chat(body: bytes) -> tuple[Call, Any]:
             ToolCall(
                 call.id or f"call_{number}_{at}",
                 call.function.name,
-                msgspec.json.encode(call.function.arguments or {}).decode(),
+                arguments_text(call.function.arguments),
             )
             for at, call in enumerate(message.tool_calls or ())
         )
-        unanswered += calls
-        answers = message.tool_call_id or ""
-        if message.role == "tool" and not answers:
-            # Ollama's results come in the order of the calls, mostly without their ids.
-            named = [call for call in unanswered if call.name == message.tool_name] or unanswered
-            answers = named[0].id if named else ""
-        # Results belong to the latest calls; a longer list would take for ever.
-        unanswered = [call for call in unanswered if call.id != answers][-MOST_UNANSWERED:]
         text, thought = message.content or "", message.thinking or ""
-        chat.append(Message(message.role, text, thought, calls, answers))
+        answers, name = message.tool_call_id or "", message.tool_name or message.name or ""
+        chat.append(Message(message.role, text, thought, calls, answers, name))
     if not chat:
         return _load(request, _chat_part)
     tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
@@ -163,6 +159,8 @@ def read_generate(body: bytes) -> tuple[Call, Any]:
     request = decode_body(body, GenerateRequest)
     if not request.prompt:
         return _load(request, _text_part)
+    if request.raw and request.system:
+        raise refused("system", "a raw prompt has no template to put it into; write it there")
     told = (Message("system", request.system),) if request.system else ()
     chat = (*told, Message("user", request.prompt))
     return request.call(request.prompt if request.raw else chat), OllamaReply(_text_part)
@@ -189,7 +187,10 @@ def _chat_part(text: str, thought: str, calls: Sequence[ToolCall]) -> dict[str, 
         message["thinking"] = thought
     if calls:
         message["tool_calls"] = [
-            {"function": {"name": call.name, "arguments": msgspec.Raw(call.arguments.encode())}}
+            {
+                "id": call.id,
+                "function": {"name": call.name, "arguments": msgspec.Raw(call.arguments.encode())},
+            }
             for call in calls
         ]
     return {"message": message}
@@ -201,7 +202,6 @@ def _text_part(text: str, thought: str, _: Sequence[ToolCall]) -> dict[str, Any]
 
 class OllamaReply(Reply):
     media_type = "application/x-ndjson"
-    sign_of_life = b""
 
     def __init__(self, part: Any) -> None:
         self._part = part
@@ -240,6 +240,9 @@ class OllamaReply(Reply):
         if answer.finish or not (delta.text or delta.thought):
             return b""
         return msgspec.json.encode(self._line(answer, delta)) + b"\n"
+
+    def keep_alive(self, answer: Answer) -> bytes:
+        return msgspec.json.encode(self._line(answer, Delta("", 0))) + b"\n"
 
     def end(self, answers: Sequence[Answer]) -> bytes:
         [answer] = answers

@@ -3,7 +3,6 @@
 This node remembers the latest conversations, for `previous_response_id` and `item_reference`.
 """
 
-import logging
 import re
 import time
 from collections import OrderedDict
@@ -14,31 +13,37 @@ import msgspec
 from msgspec import Meta
 
 from pxd.api.answers import Answer, Call, Dialect, Reply, event
+from pxd.api.client_tools import custom_arguments
 from pxd.api.dialects.chat_completions import logprobs_object
+from pxd.api.dialects.responses_tools import (
+    ClientTools,
+    FlatChoice,
+    FlatTool,
+    function_name,
+    names_of,
+)
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
-    ANY_OBJECT,
-    Content,
+    Arguments,
+    ContentPart,
+    ResponseFormat,
     SamplingFields,
     TokenCount,
+    arguments_text,
     content_text,
     decode_body,
-    json_schema,
-    offered,
+    joined,
+    refused,
     thinking_options,
 )
 from pxd.serving.requests.generation import (
     CallDelta,
-    Constraint,
     Delta,
     InvalidRequest,
     Message,
-    Tool,
     ToolCall,
 )
 from pxd.wire import MAX_LOGPROBS, Name
-
-log = logging.getLogger("pxd.api")
 
 MOST_REMEMBERED = 256
 MOST_BYTES_REMEMBERED = 32 << 20
@@ -50,54 +55,49 @@ SEAL = "pxd:"
 """Begins thoughts that clients send back unread. With them, the prompt goes on as it was cached."""
 
 
+class Part(ContentPart, omit_defaults=True):
+    """A part of a message or a tool's result. A shell has one without a type for each command."""
+
+    encrypted_content: str = ""
+    stdout: str = ""
+    stderr: str = ""
+    outcome: dict[str, Any] | None = None
+
+
+Parts = str | Annotated[list[Part], Meta(max_length=4096)] | None
+
+
 class Item(msgspec.Struct, omit_defaults=True):
-    """A message, a function call, its output, or the model's thoughts."""
+    """A message, a tool call, its output, or the model's thoughts."""
 
     type: str = "message"
     id: str | None = None
     role: Literal["system", "developer", "user", "assistant"] | None = None
-    content: Content = None
-    summary: Content = None
+    content: Parts = None
+    summary: Parts = None
     encrypted_content: str | None = None
     call_id: str | None = None
     name: str | None = None
-    arguments: str | None = None
+    namespace: str | None = None
+    arguments: Arguments = None
     input: str | None = None
-    output: Content = None
+    action: Arguments = None
+    operation: dict[str, Any] | None = None
+    output: Parts = None
+    status: str | None = None
+    execution: str | None = None
+    tools: Annotated[list[FlatTool], Meta(max_length=1024)] | None = None
+    """Those that a tool search has found, or that are added here."""
 
-
-class FlatTool(msgspec.Struct):
-    type: str
-    name: str | None = None
-    description: str | None = None
-    parameters: dict[str, Any] | None = None
-    strict: bool | None = None
-
-
-class FlatChoice(msgspec.Struct):
-    type: str
-    name: str | None = None
-    mode: Literal["auto", "required"] = "required"
-    tools: list[FlatTool] | None = None
-
-
-class TextFormat(msgspec.Struct):
-    type: Literal["text", "json_object", "json_schema"]
-    schema: dict[str, Any] | None = None
-    name: str = "answer"
-
-    def constraint(self) -> Constraint | None:
-        if self.type == "text":
-            return None
-        return ANY_OBJECT if self.schema is None else json_schema(self.schema)
-
-    def shown(self) -> dict[str, Any]:
-        more = {"name": self.name, "schema": self.schema or {}}
-        return {"type": self.type, **(more if self.type == "json_schema" else {})}
+    @property
+    def is_reference(self) -> bool:
+        """References need no type."""
+        bare = self.type == "message" and self.id and not self.role and self.content is None
+        return self.type == "item_reference" or bool(bare)
 
 
 class TextOptions(msgspec.Struct):
-    format: TextFormat | None = None
+    format: ResponseFormat | None = None
 
 
 class Reasoning(msgspec.Struct):
@@ -183,9 +183,7 @@ class Responses:
         chat = [
             *(self._memory.chat(before) if before else ()),
             *(
-                self._memory.item(item.id or "", f"input[{number}]")
-                if item.type == "item_reference"
-                else item
+                self._memory.item(item.id or "", f"input[{number}]") if item.is_reference else item
                 for number, item in enumerate(new)
             ),
         ]
@@ -194,10 +192,12 @@ class Responses:
             raise InvalidRequest("input: there is nothing to answer", param="input")
         told = (Message("system", request.instructions),) if request.instructions else ()
         form = request.text.format if request.text else None
-        tools, must_call = _offered(request.tools or (), request.tool_choice)
+        added = (tool for item in chat for tool in item.tools or ())
+        client_tools = ClientTools([*(request.tools or ()), *added])
+        tools, must_call = client_tools.offered(request.tool_choice)
         generation = request.generation(
             max_tokens=request.max_output_tokens,
-            constraint=form.constraint() if form else None,
+            constraint=form.constraint("text.format") if form else None,
             options=thinking_options(request.reasoning.effort if request.reasoning else None),
             logprobs=request.top_logprobs or 0 if LOGPROBS in (request.include or ()) else None,
             tools=tools,
@@ -213,59 +213,78 @@ class Responses:
             session=request.prompt_cache_key or "",
         )
         memory = None if request.store is False else self._memory
-        return call, ResponsesReply(request, chat, memory)
-
-
-def _offered(tools: Sequence[FlatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
-    """The tools that run at the client. Others are a server's own, which pxd has none of."""
-    if others := sorted({tool.type[:64] for tool in tools} - {"function"}):
-        log.info("a client offers tools that pxd does not know: %s", ", ".join(others))
-    known = [
-        Tool(tool.name, tool.description or "", tool.parameters or {}, bool(tool.strict))
-        for tool in tools
-        if tool.type == "function" and tool.name
-    ]
-    if not isinstance(choice, FlatChoice):
-        return offered(known, choice)
-    chosen = [FlatTool(choice.type, choice.name)] if choice.tools is None else choice.tools
-    return offered(known, choice.mode, [tool.name or tool.type for tool in chosen])
+        return call, ResponsesReply(request, chat, memory, client_tools)
 
 
 def _messages(chat: Sequence[Item], before: int) -> list[Message]:
     """The first `before` items were not in this request."""
     turns: list[list[Message]] = []
-    called = False
+    said = False
     for number, item in enumerate(chat, -before):
-        place = f"input[{number}]"
-        match item.type:
-            case "message":
-                text = content_text(item.content, f"{place}.content")
-                message = Message(item.role or "user", text)
-            case "reasoning":
-                sealed = item.encrypted_content or ""
-                text = content_text(item.content or item.summary, f"{place}.content")
-                own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else text
-                message = Message("assistant", "", own)
-            case "function_call" | "custom_tool_call":
-                written = msgspec.json.encode({"input": item.input}).decode()
-                arguments = item.arguments or ("{}" if item.input is None else written)
-                call = ToolCall(item.call_id or "", item.name or "", arguments)
-                message = Message("assistant", "", calls=(call,))
-            case "function_call_output" | "custom_tool_call_output":
-                text = content_text(item.output, f"{place}.output")
-                message = Message("tool", text, answers=item.call_id or "")
-            case other:
-                # What a server's own tools did at another provider.
-                log.info("leaving out %s of type %r", place, other[:64])
-                continue
+        message = _message(item, f"input[{number}]")
+        if message is None:
+            continue
+        # A turn of the assistant is reasoning, then one text, then calls.
         goes_on = bool(turns) and turns[-1][0].role == message.role == "assistant"
-        if goes_on and not (called and message.content):
+        if goes_on and not (said and (message.content or message.thought)):
             turns[-1].append(message)
         else:
             turns.append([message])
-            called = False
-        called = called or bool(message.calls)
+            said = False
+        said = said or bool(message.content or message.calls)
     return [_joined(turn) for turn in turns]
+
+
+def _message(item: Item, place: str) -> Message | None:
+    """None for an item that has nothing for the model to read. Raises `InvalidRequest`."""
+    match item.type:
+        case "message":
+            return Message(item.role or "user", content_text(item.content, f"{place}.content"))
+        case "agent_message":
+            # Between Codex's agents. It takes a call's argument for encrypted, but pxd's are not.
+            parts = item.content if isinstance(item.content, list) else ()
+            texts = [Part(text=p.encrypted_content) if p.encrypted_content else p for p in parts]
+            return Message("user", content_text(texts or item.content, f"{place}.content"))
+        case "reasoning":
+            sealed = item.encrypted_content or ""
+            text = content_text(item.content or item.summary, f"{place}.content")
+            own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else text
+            return Message("assistant", "", own)
+        case "additional_tools" | "web_search_call":
+            # Another provider's search comes without its results; the answer after it has them.
+            return None
+        case "tool_search_call" | "tool_search_output" if not item.call_id:
+            # A server's own search. The tools that it found are offered.
+            return None
+        case kind if kind in _CALLS:
+            name = function_name(item.namespace, item.name or kind.removesuffix("_call"))
+            call = ToolCall(item.call_id or item.id or "", name, _arguments(item))
+            return Message("assistant", "", calls=(call,))
+        case kind if kind == "tool_search_output" or kind.removesuffix("_output") in _CALLS:
+            name = function_name(item.namespace, item.name) if item.name else ""
+            answers = item.call_id or item.id or ""
+            return Message("tool", _output(item, place), answers=answers, name=name)
+    raise refused(f"{place}.type", f"pxd cannot read items of type {item.type[:64]!r}")
+
+
+def _arguments(call: Item) -> str:
+    if call.type == "custom_tool_call":
+        return custom_arguments(call.input or "")
+    if isinstance(call.action, dict):
+        # Without what pxd or the client has added to the model's call.
+        given = call.action.items()
+        return arguments_text({k: v for k, v in given if k != "type" and v not in (None, {})})
+    return arguments_text(call.arguments or call.operation)
+
+
+def _output(item: Item, place: str) -> str:
+    if item.type == "tool_search_output":
+        return f"Tools found: {', '.join(names_of(item.tools or ())) or 'none'}"
+    if item.type == "shell_call_output" and isinstance(item.output, list):
+        return msgspec.json.encode(item.output).decode()
+    text = content_text(item.output, f"{place}.output")
+    # A patch may have nothing but its status.
+    return joined((item.status or "", text)) if item.type == "apply_patch_call_output" else text
 
 
 def _joined(turn: list[Message]) -> Message:
@@ -274,8 +293,8 @@ def _joined(turn: list[Message]) -> Message:
         return turn[0]
     return Message(
         "assistant",
-        "".join(each.content for each in turn),
-        "".join(each.thought for each in turn),
+        joined(each.content for each in turn),
+        joined(each.thought for each in turn),
         tuple(call for each in turn for call in each.calls),
     )
 
@@ -283,7 +302,10 @@ def _joined(turn: list[Message]) -> Message:
 class ResponsesReply(Reply):
     """Builds the items of a response as they grow. The last one is open while it may."""
 
-    def __init__(self, request: ResponsesRequest, chat: list[Item], memory: Memory | None) -> None:
+    def __init__(
+        self, request: ResponsesRequest, chat: list[Item], memory: Memory | None, tools: ClientTools
+    ) -> None:
+        self._tools = tools
         self._request, self._chat, self._memory = request, chat, memory
         self._created = int(time.time())
         self._number = 0
@@ -303,7 +325,7 @@ class ResponsesReply(Reply):
 
     def _response(self, answer: Answer) -> dict[str, Any]:
         status = {"": "in_progress", "length": "incomplete"}.get(answer.finish, "completed")
-        request, form = self._request, self._request.text and self._request.text.format
+        request = self._request
         usage = {
             "input_tokens": answer.prompt_tokens,
             "input_tokens_details": {
@@ -332,7 +354,7 @@ class ResponsesReply(Reply):
             "reasoning": {"effort": None, "summary": None},
             "store": self._memory is not None,
             "temperature": request.temperature,
-            "text": {"format": form.shown() if form else {"type": "text"}},
+            "text": {"format": _shown(request.text.format if request.text else None)},
             "tool_choice": request.tool_choice or "auto",
             "tools": [tool for tool in request.tools or () if tool.type == "function"],
             "top_p": request.top_p,
@@ -371,13 +393,23 @@ class ResponsesReply(Reply):
             more = {"delta": delta.text, "logprobs": scored}
             data += self._of_item("output_text.delta", content_index=0, **more)
         for call in delta.calls:
+            grown = call.arguments
             if call.id:
-                named = {"call_id": call.id, "name": call.name, "arguments": ""}
-                data += self._close() + self._open("function_call", answer, named)
-            if call.arguments:
-                self._items[-1]["arguments"] += call.arguments
-                data += self._of_item("function_call_arguments.delta", delta=call.arguments)
+                item = self._tools.item(call.name, call.arguments)
+                field, _ = _STREAMED.get(item["type"], ("", ""))
+                if field:
+                    grown, item[field] = item[field], ""
+                data += self._close() + self._open(
+                    item["type"], answer, item | {"call_id": call.id}
+                )
+            if grown and self._items[-1]["type"] in _STREAMED:
+                field, events = _STREAMED[self._items[-1]["type"]]
+                self._items[-1][field] += grown
+                data += self._of_item(f"{events}.delta", delta=grown)
         return data
+
+    def keep_alive(self, answer: Answer) -> bytes:
+        return self._event("response.in_progress", response=self._response(answer))
 
     def _turn_to(self, kind: str, answer: Answer) -> bytes:
         """Have an item of this kind be the one that grows."""
@@ -406,11 +438,13 @@ class ResponsesReply(Reply):
         if not self._items:
             return b""
         item = self._items[-1]
-        item["status"] = status
-        if item["type"] == "function_call":
-            named = {"name": item["name"], "arguments": item["arguments"]}
-            data = self._of_item("function_call_arguments.done", **named)
-        else:
+        # Calls are whole, even if the answer was cut behind them.
+        item["status"] = "completed" if item["type"] in _CALLS else status
+        data = b""
+        if item["type"] in _STREAMED:
+            field, events = _STREAMED[item["type"]]
+            data = self._of_item(f"{events}.done", name=item["name"], **{field: item[field]})
+        elif "content" in item:
             [part] = item["content"]
             kind = part["type"]
             if kind == "reasoning_text" and SEALED in (self._request.include or ()):
@@ -437,7 +471,27 @@ class ResponsesReply(Reply):
         return self._event("error", **told)
 
 
-_PREFIXES = {"message": "msg", "reasoning": "rs", "function_call": "fc"}
+_CALLS = {
+    "function_call": "fc",
+    "custom_tool_call": "ctc",
+    "local_shell_call": "lsh",
+    "shell_call": "sh",
+    "apply_patch_call": "apc",
+    "tool_search_call": "tsc",
+}
+_PREFIXES = {"message": "msg", "reasoning": "rs", **_CALLS}
+"""How the ids of items begin."""
+_STREAMED = {
+    "function_call": ("arguments", "function_call_arguments"),
+    "custom_tool_call": ("input", "custom_tool_call_input"),
+}
+"""The field of a call that comes in deltas, and the name of their events."""
+
+
+def _shown(form: ResponseFormat | None) -> dict[str, Any]:
+    if form is not None and form.type == "json_schema":
+        return {"type": form.type, "name": form.name, "schema": form.schema or {}}
+    return {"type": form.type if form else "text"}
 
 
 def error_body(error: ApiError) -> dict[str, Any]:

@@ -180,7 +180,6 @@ def test_ollama(server: LiveServer, stream: bool) -> None:
     [(_, prompt, _)] = server.daemon.ingress.calls
     [call] = prompt[1].calls
     assert json.loads(call.arguments) == {"city": "Paris"}
-    assert prompt[2].answers == call.id
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_every_parameter_arrives(server: LiveServer, client: openai.OpenAI) -> N
                 Message("system", "s"),
                 Message("developer", "d"),
                 Message("assistant", "a"),
-                Message("user", "one two"),
+                Message("user", "one \ntwo"),
             ),
             Generation(
                 max_tokens=7,

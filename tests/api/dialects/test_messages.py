@@ -36,18 +36,21 @@ def test_the_line_may_begin_a_longer_text(server: LiveServer, claude: anthropic.
 
 
 def test_blocks(server: LiveServer, claude: anthropic.Anthropic) -> None:
-    paper = {"type": "text", "media_type": "text/plain", "data": "A paper. "}
+    paper = {"type": "text", "media_type": "text/plain", "data": "A paper."}
     failed = {"type": "tool_result", "tool_use_id": "a", "is_error": True, "content": "no file"}
     turns = [
         {"role": "assistant", "content": [{"type": "redacted_thinking", "data": "x"}]},
-        {"role": "user", "content": [failed, {"type": "document", "source": paper}, *TEXT]},
+        {
+            "role": "user",
+            "content": [failed, {"type": "document", "source": paper, "title": "T"}, *TEXT],
+        },
         {"role": "ctx", "content": "It is late."},
     ]
     claude.messages.create(model="demo", max_tokens=5, messages=turns)
     assert server.daemon.ingress.calls[0][1] == (
         Message("assistant", ""),
         Message("tool", "Error: no file", answers="a"),
-        Message("user", "A paper. What is it?"),
+        Message("user", "T\nA paper.\nWhat is it?"),
         Message("user", "It is late."),
     )
 

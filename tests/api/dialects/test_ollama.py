@@ -44,15 +44,6 @@ def test_nothing_to_say_loads_the_model(server: LiveServer) -> None:
         client.generate("other")
 
 
-def test_results_find_their_calls(server: LiveServer) -> None:
-    calls = [{"function": {"name": name, "arguments": {}}} for name in ("time", "weather")]
-    results = [{"role": "tool", "content": name, "tool_name": name} for name in ("weather", "time")]
-    messages = [{"role": "assistant", "tool_calls": calls}, *results]
-    ollama.Client(server.url).chat("demo", messages=messages)
-    asked, weather, time = server.daemon.ingress.calls[0][1]
-    assert [call.id for call in asked.calls] == [time.answers, weather.answers]
-
-
 def test_the_last_piece_has_text(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("a", 1), Delta("b", 1, "length")])
     messages = [{"role": "user", "content": "one"}]

@@ -1,0 +1,175 @@
+"""Translates the tools of the Responses API to functions, and calls of these back to its items."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from pxd.api.client_tools import (
+    ApplyPatch,
+    CustomFormat,
+    LocalShell,
+    Shell,
+    custom_input,
+    custom_tool,
+    predefined_tool,
+    skip_server_tools,
+)
+from pxd.api.fields import offered, refused
+from pxd.serving.requests.generation import InvalidRequest, Tool
+
+_MAX_TOOLS = 1024
+_PREDEFINED: dict[str, type[msgspec.Struct]] = {
+    "local_shell": LocalShell,
+    "shell": Shell,
+    "apply_patch": ApplyPatch,
+}
+
+
+class Environment(msgspec.Struct):
+    type: str
+    skills: list[Any] | None = None
+
+
+class FlatTool(msgspec.Struct, omit_defaults=True):
+    type: str
+    name: Annotated[str, Meta(max_length=256)] | None = None
+    description: str | None = None
+    parameters: dict[str, Any] | None = None
+    strict: bool | None = None
+    format: CustomFormat | None = None
+    execution: str | None = None
+    environment: Environment | None = None
+    tools: "list[FlatTool] | None" = None
+    """Those of a namespace."""
+
+
+class FlatChoice(msgspec.Struct, omit_defaults=True):
+    type: str
+    name: str | None = None
+    namespace: str | None = None
+    mode: Literal["auto", "required"] | None = None
+    tools: "Annotated[list[FlatChoice], Meta(max_length=_MAX_TOOLS)] | None" = None
+
+
+def function_name(namespace: str | None, name: str) -> str:
+    """The name by which the model knows a tool. `functions` is the default namespace."""
+    if not namespace or namespace == "functions":
+        return name
+    return f"{namespace.removesuffix('__')}__{name}"
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """How the client knows a tool."""
+
+    type: str
+    name: str
+    namespace: str | None = None
+
+
+class ClientTools:
+    """The tools of one request."""
+
+    def __init__(self, tools: Iterable[FlatTool]) -> None:
+        """Raises `InvalidRequest`."""
+        self._functions: dict[str, Tool] = {}
+        self._origins: dict[str, Origin] = {}
+        others = []
+        for namespace, tool in _flattened(tools):
+            origin = Origin(tool.type, tool.name or tool.type, namespace)
+            name = function_name(namespace, origin.name)
+            function = _function(name, tool)
+            if function is None:
+                others.append(tool.type)
+            elif self._origins.setdefault(name, origin) == origin:
+                self._functions[name] = function
+            else:
+                raise refused("tools", f"the model would know two of them as {name!r}; rename one")
+            if len(self._functions) > _MAX_TOOLS:
+                raise InvalidRequest(
+                    f"tools: send {_MAX_TOOLS} at most, in all namespaces", "tools"
+                )
+        skip_server_tools(others, alone=not self._functions)
+
+    def offered(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
+        """See `pxd.api.fields.offered`."""
+        if not isinstance(choice, FlatChoice):
+            return offered(self._functions.values(), choice)
+        chosen = [choice] if choice.tools is None else choice.tools
+        names = dict.fromkeys(name for each in chosen for name in self._names(each))
+        return offered(self._functions.values(), choice.mode or "required", names)
+
+    def _names(self, choice: FlatChoice) -> list[str]:
+        """The functions that a choice means. Models and clients may leave out the namespace."""
+        name = function_name(choice.namespace, choice.name or choice.type)
+        if name in self._origins and choice.type != "namespace":
+            return [name]
+        part = "namespace" if choice.type == "namespace" else "name"
+        return [key for key, each in self._origins.items() if getattr(each, part) == name] or [name]
+
+    def item(self, function: str, arguments: str) -> dict[str, Any]:
+        """The output item for a call, without ids and status."""
+        name, *ambiguous = self._names(FlatChoice("function", function))
+        unknown = Origin("function", function)
+        origin = unknown if ambiguous else self._origins.get(name, unknown)
+        named = {"name": origin.name} | (
+            {"namespace": origin.namespace} if origin.namespace else {}
+        )
+        if origin.type == "custom":
+            return {"type": "custom_tool_call", **named, "input": custom_input(arguments)}
+        if origin.type == "tool_search":
+            searched = msgspec.json.decode(arguments)
+            return {"type": "tool_search_call", "execution": "client", "arguments": searched}
+        if origin.type in _PREDEFINED:
+            # Wrong arguments make a function call, which agents report to the model as an error.
+            with suppress(msgspec.ValidationError):
+                action = msgspec.json.decode(arguments, type=_PREDEFINED[origin.type])
+                return {"type": f"{origin.type}_call", **_fields(action)}
+        return {"type": "function_call", **named, "arguments": arguments}
+
+
+def _fields(action: msgspec.Struct) -> dict[str, Any]:
+    fields = msgspec.to_builtins(action)
+    if isinstance(action, LocalShell):
+        return {"action": {"type": "exec", "env": {}, **fields}}
+    if isinstance(action, Shell):
+        return {"action": fields, "environment": {"type": "local"}}
+    if fields["type"] == "delete_file":
+        del fields["diff"]
+    return {"operation": fields}
+
+
+def _flattened(tools: Iterable[FlatTool]) -> Iterator[tuple[str | None, FlatTool]]:
+    """Each tool with its namespace. The first tool of a namespace has that one's description."""
+    for tool in tools:
+        if tool.type in ("function", "custom", "namespace") and not tool.name:
+            raise InvalidRequest(f"tools: one of type {tool.type!r} has no `name`", param="tools")
+        if tool.type != "namespace":
+            yield None, tool
+            continue
+        about = tool.description and f"All {function_name(tool.name, '*')}: {tool.description}"
+        for inner in tool.tools or ():
+            description = "\n\n".join(filter(None, (inner.description, about)))
+            yield tool.name, msgspec.structs.replace(inner, description=description)
+            about = None
+
+
+def _function(name: str, tool: FlatTool) -> Tool | None:
+    """None for a tool that does not run at the client."""
+    description, place = tool.description or "", tool.environment or Environment("local")
+    if tool.type == "custom":
+        return custom_tool(name, description, tool.format)
+    if tool.type in _PREDEFINED and place.type == "local":
+        function = predefined_tool(name, _PREDEFINED[tool.type])
+        skills = f" Skills: {msgspec.json.encode(place.skills).decode()}" if place.skills else ""
+        return msgspec.structs.replace(function, description=function.description + skills)
+    if tool.type == "function" or (tool.type, tool.execution) == ("tool_search", "client"):
+        return Tool(name, description, tool.parameters or {}, bool(tool.strict))
+    return None
+
+
+def names_of(tools: Iterable[FlatTool]) -> list[str]:
+    """The names by which the model knows these tools."""
+    return [function_name(space, tool.name or tool.type) for space, tool in _flattened(tools)]

@@ -1,0 +1,182 @@
+"""Tools of all types: offered to the model, called in the client's form, and read from history."""
+
+import json
+from typing import Any
+
+import anthropic
+import jsonschema
+import openai
+import pytest
+from openai.types.chat import ChatCompletion
+from openai.types.responses import Response, ResponseStreamEvent
+from pydantic import TypeAdapter
+
+from pxd.api.dialects import chat_completions, messages, responses
+from pxd.serving.requests.generation import CallDelta, Delta, InvalidRequest, Message
+from tests.api.fakes import LiveServer
+
+ASKED = {"role": "user", "content": "Go."}
+GRAMMAR = {"syntax": "lark", "definition": 'start: "*** Begin Patch"'}
+PATCH = {"type": "custom", "name": "patch", "format": {"type": "grammar", **GRAMMAR}}
+EVENTS = {"type": "function", "name": "events", "parameters": {"type": "object"}}
+CALENDAR = {"type": "namespace", "name": "cal", "description": "Dates.", "tools": [EVENTS, PATCH]}
+SEARCH = {"type": "tool_search", "execution": "client", "parameters": {"type": "object"}}
+EDIT = {"type": "update_file", "path": "a", "diff": "@@"}
+RAN = {"stdout": "It is done.", "stderr": "", "outcome": {"type": "exit", "exit_code": 0}}
+DONE = {"output": "It is done."}
+
+
+def calls(server: LiveServer, name: str, arguments: Any) -> None:
+    call = CallDelta(0, json.dumps(arguments), "c1", name)
+    server.daemon.ingress.scripts.append([Delta("", 1, "stop", calls=(call,))])
+
+
+def check_history(server: LiveServer, name: str, arguments: Any, result: str) -> None:
+    _, (_, called, answered), generation = server.daemon.ingress.calls[-1]
+    [call] = called.calls
+    assert (call.name, json.loads(call.arguments)) == (name, arguments)
+    assert answered.answers == call.id == "c1"
+    assert result in answered.content
+    [tool] = [tool for tool in generation.tools if tool.name == name]
+    jsonschema.validate(arguments, tool.parameters)
+
+
+RESPONSES = [
+    (CALENDAR, "cal__events", {}, {"type": "function_call", "namespace": "cal", "name": "events"}),
+    (PATCH, "patch", {"input": 'a\n"'}, {"type": "custom_tool_call", "input": 'a\n"'}),
+    (CALENDAR, "cal__patch", {"input": "a"}, {"type": "custom_tool_call", "namespace": "cal"}),
+    ({"type": "local_shell"}, "local_shell", {"command": ["ls"]}, {"type": "local_shell_call"}),
+    ({"type": "shell"}, "shell", {"commands": ["ls"]}, {"type": "shell_call"}),
+    ({"type": "apply_patch"}, "apply_patch", EDIT, {"type": "apply_patch_call", "operation": EDIT}),
+    (SEARCH, "tool_search", {"q": "a"}, {"type": "tool_search_call", "arguments": {"q": "a"}}),
+]
+RESULTS = {
+    "shell_call": {"output": [RAN]},
+    "tool_search_call": {"type": "tool_search_output", "tools": [EVENTS | {"name": "is_done"}]},
+}
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_responses(server: LiveServer, client: openai.OpenAI, stream: bool) -> None:
+    event_type = TypeAdapter(ResponseStreamEvent)
+    for tool, name, arguments, expected in RESPONSES:
+        calls(server, name, arguments)
+        body = {"model": "demo", "tools": [tool, {"type": "web_search"}]}
+        answer = client.responses.create(input=[ASKED], stream=stream, **body)
+        if stream:
+            *_, last = (event_type.validate_python(event.to_dict()) for event in answer)
+            answer = last.response
+        [item] = Response.model_validate(answer.to_dict()).to_dict()["output"]
+        assert item.items() >= expected.items()
+        kind = item["type"]
+        result = {"type": f"{kind}_output", "call_id": "c1", **RESULTS.get(kind, DONE)}
+        for history in (
+            {"input": [ASKED, item, result]},
+            {"input": [result], "previous_response_id": answer.id},
+        ):
+            client.responses.create(**history, **body)
+            check_history(server, name, arguments, "done")
+    assert [tool.name for tool in server.daemon.ingress.calls[-1][2].tools][-1] == "is_done"
+
+
+def test_calls_that_a_model_gets_wrong(server: LiveServer, client: openai.OpenAI) -> None:
+    """A missing namespace or another key does no harm; the agent hears of anything worse."""
+    for name, arguments, expected in (
+        ("events", {}, {"name": "events", "namespace": "cal"}),
+        ("cal__patch", {"patch": "a"}, {"input": "a"}),
+        ("shell", {"commands": "ls"}, {"type": "function_call", "name": "shell"}),
+    ):
+        calls(server, name, arguments)
+        tools = [CALENDAR, {"type": "shell"}]
+        [item] = client.responses.create(model="demo", input="Go.", tools=tools).output
+        assert item.to_dict().items() >= expected.items()
+
+
+def test_custom_tools_in_a_chat(server: LiveServer, client: openai.OpenAI) -> None:
+    form = {"type": "grammar", "grammar": GRAMMAR}
+    tool = {"type": "custom", "custom": {"name": "patch", "format": form}}
+    body = {"model": "demo", "tools": [tool], "tool_choice": tool}
+    calls(server, "patch", {"input": "a"})
+    answer = client.chat.completions.create(messages=[ASKED], **body)
+    said = ChatCompletion.model_validate(answer.to_dict()).choices[0].message
+    assert said.tool_calls[0].custom.input == "a"
+    result = {"role": "tool", "tool_call_id": "c1", "content": "done"}
+    client.chat.completions.create(messages=[ASKED, said, result], **body)
+    check_history(server, "patch", {"input": "a"}, "done")
+    assert GRAMMAR["definition"] in server.daemon.ingress.calls[0][2].tools[0].description
+
+
+def generation(read: Any, **body: Any) -> Any:
+    given = {"input": "Go.", "messages": [ASKED], "max_tokens": 1} | body
+    return read(json.dumps(given).encode())[0].generation
+
+
+def test_anthropics_tools_take_what_its_library_expects() -> None:
+    kinds = ("bash_20250124", "text_editor_20250728", "memory_20250818", "web_search_20250305")
+    offers = [{"type": kind, "name": kind[:4]} for kind in kinds]
+    bash, editor, memory = generation(messages.read, tools=offers).tools
+    jsonschema.validate({"restart": True}, bash.parameters)
+    assert set(editor.parameters["required"]) == {"command", "path"}
+    for command in ("View", "Create", "StrReplace", "Insert", "Delete", "Rename"):
+        fields = getattr(anthropic.types.beta, f"BetaMemoryTool20250818{command}Command")
+        assert fields.model_fields.keys() <= memory.parameters["properties"].keys()
+
+
+READ_RESPONSES = responses.Responses().read
+
+
+@pytest.mark.parametrize(
+    ("read", "body", "named"),
+    [
+        (READ_RESPONSES, {"tools": [EVENTS, {"type": "mcp"}]}, "'mcp'"),
+        (READ_RESPONSES, {"tools": [{"type": "function", "function": EVENTS}]}, "no `name`"),
+        (READ_RESPONSES, {"tools": [CALENDAR, EVENTS | {"name": "cal__events"}]}, "cal__events"),
+        (READ_RESPONSES, {"input": [ASKED, {"type": "compaction"}]}, "'compaction'"),
+        (READ_RESPONSES, {"text": {"format": {"type": "json_schema"}}}, "no schema"),
+        (messages.read, {"tools": [{"type": "web_search_20250305"}]}, "web_search"),
+        (messages.read, {"system": [{"type": "image"}]}, r"system\[0\]"),
+        (messages.read, {"mcp_servers": [{}]}, "mcp_servers"),
+    ],
+)
+def test_what_cannot_reach_the_model_is_refused_by_name(
+    read: Any, body: dict[str, Any], named: str
+) -> None:
+    with pytest.raises(InvalidRequest, match=named):
+        generation(read, **body)
+
+
+SCHEMA = {"type": "object", "required": ["name"]}
+
+
+@pytest.mark.parametrize(
+    "form",
+    [{"json_schema": SCHEMA}, {"json_schema": {"name": "a", "schema": SCHEMA}}, {"schema": SCHEMA}],
+)
+def test_a_schema_is_found_wherever_clients_put_it(form: dict[str, Any]) -> None:
+    form = {"type": "json_schema", **form}
+    for found in (
+        generation(chat_completions.read, response_format=form),
+        generation(READ_RESPONSES, text={"format": form}),
+    ):
+        assert json.loads(found.constraint.text) == SCHEMA
+
+
+def test_arguments_may_be_an_object() -> None:
+    called = {"name": "f", "arguments": {"a": 1}}
+    for read, body in (
+        (READ_RESPONSES, {"input": [{"type": "function_call", **called}]}),
+        (
+            chat_completions.read,
+            {"messages": [{"role": "assistant", "tool_calls": [{"function": called}]}]},
+        ),
+    ):
+        [[message]] = read(json.dumps(body).encode())[0].prompts
+        assert json.loads(message.calls[0].arguments) == {"a": 1}
+
+
+def test_what_one_of_codexs_agents_tells_another() -> None:
+    parts = [{"text": "Task:"}, {"type": "encrypted_content", "encrypted_content": "Go."}]
+    body = {"input": [{"type": "agent_message", "content": parts}]}
+    assert READ_RESPONSES(json.dumps(body).encode())[0].prompts == (
+        (Message("user", "Task:\nGo."),),
+    )
