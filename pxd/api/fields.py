@@ -20,7 +20,14 @@ _PLACE = re.compile(r" - at `\$\.?(?P<path>[^`]*)`$")
 _TOKEN_ID = re.compile(r"0|[1-9][0-9]{0,8}")
 _MISSING = re.compile(r"missing required field `(?P<field>[^`]*)`")
 
-StopString = Annotated[str, Meta(max_length=1024)]
+MAX_MESSAGES = 1 << 13
+"""Of a conversation, and parts of a message. Dialects translate them in the event loop."""
+MAX_TOOLS, MAX_TOOL_NAME = 1024, 256
+MAX_STOPS, MAX_STOP_LENGTH = 64, 1024
+"""Each token of an answer is compared with all of them."""
+MAX_TEMPLATE_OPTIONS = 32
+
+StopString = Annotated[str, Meta(max_length=MAX_STOP_LENGTH)]
 TokenCount = Annotated[int, Meta(ge=-1, lt=1 << 31)]
 Count = Annotated[int, Meta(ge=0, lt=1 << 31)]
 Penalty = Annotated[float, Meta(ge=-2, le=2)]
@@ -159,13 +166,15 @@ class SamplingFields(msgspec.Struct, kw_only=True):
     max_tokens: TokenCount | None = None
     n_predict: TokenCount | None = None
     min_tokens: Count | None = None
-    stop: StopString | Annotated[list[StopString], Meta(max_length=16)] | None = None
-    stop_token_ids: Annotated[list[TokenId], Meta(max_length=64)] | None = None
+    stop: StopString | Annotated[list[StopString], Meta(max_length=MAX_STOPS)] | None = None
+    stop_token_ids: Annotated[list[TokenId], Meta(max_length=MAX_STOPS)] | None = None
     ignore_eos: bool | None = None
     seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
     priority: Priority | None = None
     timeout: Timeout | None = None
-    chat_template_kwargs: Annotated[dict[Name, Any], Meta(max_length=32)] | None = None
+    chat_template_kwargs: (
+        Annotated[dict[Name, Any], Meta(max_length=MAX_TEMPLATE_OPTIONS)] | None
+    ) = None
 
     structured_outputs: StructuredOutputs | None = None
     guided_json: str | dict[str, Any] | None = None
@@ -353,11 +362,11 @@ class ContentPart(msgspec.Struct):
     refusal: str | None = None
 
 
-Content = str | Annotated[list[ContentPart], Meta(max_length=4096)] | None
+Content = str | Annotated[list[ContentPart], Meta(max_length=MAX_MESSAGES)] | None
 
 
 class Function(msgspec.Struct):
-    name: Annotated[str, Meta(min_length=1, max_length=256)]
+    name: Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_NAME)]
     description: str | None = None
     parameters: dict[str, Any] | None = None
     strict: bool | None = None

@@ -41,7 +41,7 @@ def refused(fields: dict[str, Any]) -> InvalidRequest:
         ({"max_tokens": 1.5}, "max_tokens"),
         ({"max_completion_tokens": -2}, "max_completion_tokens"),
         ({"max_completion_tokens": 1 << 31}, "max_completion_tokens"),
-        ({"stop": ["a"] * 17}, "stop"),
+        ({"stop": ["a"] * 65}, "stop"),
         ({"stop": 5}, "stop"),
         ({"top_k": -2}, "top_k"),
         ({"top_k": 1.5}, "top_k"),

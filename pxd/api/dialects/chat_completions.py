@@ -10,9 +10,12 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Reply, event
+from pxd.api.answers import MOST_ANSWERS, Answer, Call, Dialect, Reply, event
 from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
 from pxd.api.fields import (
+    MAX_MESSAGES,
+    MAX_TOOL_NAME,
+    MAX_TOOLS,
     Arguments,
     Content,
     Function,
@@ -67,7 +70,7 @@ class ChatCall(msgspec.Struct):
 
 
 class Custom(msgspec.Struct):
-    name: Annotated[str, Meta(min_length=1, max_length=256)]
+    name: Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_NAME)]
     description: str | None = None
     format: CustomFormat | None = None
 
@@ -133,15 +136,15 @@ class Thinking(msgspec.Struct):
 
 
 class ChatRequest(SamplingFields, kw_only=True):
-    messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=8192)]
+    messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     max_completion_tokens: TokenCount | None = None
-    n: Annotated[int, Meta(ge=1, le=16)] | None = None
+    n: Annotated[int, Meta(ge=1, le=MOST_ANSWERS)] | None = None
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     stream: bool | None = None
     stream_options: StreamOptions | None = None
-    tools: Annotated[list[ChatTool], Meta(max_length=1024)] | None = None
+    tools: Annotated[list[ChatTool], Meta(max_length=MAX_TOOLS)] | None = None
     tool_choice: Literal["auto", "none", "required"] | ToolChoice | None = None
     parallel_tool_calls: bool | None = None
     response_format: ResponseFormat | None = None

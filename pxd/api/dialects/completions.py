@@ -8,20 +8,22 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Reply, event
+from pxd.api.answers import MOST_ANSWERS, Answer, Call, Dialect, Reply, event
 from pxd.api.dialects.chat_completions import StreamOptions, usage
 from pxd.api.fields import SamplingFields, decode_body
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
-from pxd.wire import MAX_LOGPROBS, Name, TokenId
+from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name, TokenId
 
-Texts = str | Annotated[list[str | list[TokenId] | TokenId], Meta(min_length=1, max_length=1 << 20)]
+Texts = (
+    str | Annotated[list[str | list[TokenId] | TokenId], Meta(min_length=1, max_length=MAX_CONTEXT)]
+)
 """One or several texts, or one or several lists of token ids."""
 
 
 class CompletionRequest(SamplingFields, kw_only=True):
     prompt: Texts
     model: Name | None = None
-    n: Annotated[int, Meta(ge=1, le=16)] | None = None
+    n: Annotated[int, Meta(ge=1, le=MOST_ANSWERS)] | None = None
     logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     echo: bool | None = None
     stream: bool | None = None

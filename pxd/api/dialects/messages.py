@@ -11,6 +11,9 @@ from pxd.api.answers import Answer, Call, Dialect, Read, Reply, event
 from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
+    MAX_MESSAGES,
+    MAX_STOPS,
+    MAX_TOOLS,
     Count,
     Probability,
     arguments_text,
@@ -61,7 +64,7 @@ class Block(msgspec.Struct):
     context: str | None = None
 
 
-Blocks = str | Annotated[list[Block], Meta(max_length=4096)]
+Blocks = str | Annotated[list[Block], Meta(max_length=MAX_MESSAGES)]
 
 
 class Turn(msgspec.Struct):
@@ -116,10 +119,10 @@ class OutputConfig(msgspec.Struct):
 
 
 class CountRequest(msgspec.Struct, kw_only=True):
-    messages: Annotated[list[Turn], Meta(min_length=1, max_length=8192)]
+    messages: Annotated[list[Turn], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     system: Blocks | None = None
-    tools: Annotated[list[ToolOffer], Meta(max_length=1024)] | None = None
+    tools: Annotated[list[ToolOffer], Meta(max_length=MAX_TOOLS)] | None = None
     tool_choice: Choice | None = None
     thinking: Thinking | None = None
     output_config: OutputConfig | None = None
@@ -130,7 +133,7 @@ class MessagesRequest(CountRequest, kw_only=True):
     temperature: Annotated[float, Meta(ge=0, le=1)] | None = None
     top_p: Probability | None = None
     top_k: Count | None = None
-    stop_sequences: Annotated[list[str], Meta(max_length=16)] | None = None
+    stop_sequences: Annotated[list[str], Meta(max_length=MAX_STOPS)] | None = None
     output_format: OutputFormat | None = None
     stream: bool | None = None
 
@@ -164,7 +167,7 @@ def read(body: bytes) -> tuple[Call, Reply]:
         generation=generation,
         stream=bool(request.stream),
     )
-    return call, MessagesReply(generation.stop)
+    return call, MessagesReply(generation.stop, request.max_tokens)
 
 
 def read_count(body: bytes) -> tuple[Call, Callable[[int], Any]]:
@@ -255,8 +258,8 @@ def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
 
 
 class MessagesReply(Reply):
-    def __init__(self, stops: Sequence[str]) -> None:
-        self._stops = stops
+    def __init__(self, stops: Sequence[str], max_tokens: int) -> None:
+        self._stops, self._max_tokens = stops, max_tokens
         self._blocks = 0
         self._open = ""
 
@@ -284,6 +287,8 @@ class MessagesReply(Reply):
     def _end(self, answer: Answer) -> dict[str, str | None]:
         if answer.stopped_by in self._stops:
             return {"stop_reason": "stop_sequence", "stop_sequence": answer.stopped_by}
+        if answer.finish == "length" and answer.tokens < self._max_tokens:
+            return {"stop_reason": "model_context_window_exceeded", "stop_sequence": None}
         return {"stop_reason": _REASONS.get(answer.finish), "stop_sequence": None}
 
     def begin(self, answers: Sequence[Answer]) -> bytes:

@@ -3,7 +3,7 @@ expect it."""
 
 import time
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -19,11 +19,12 @@ from pxd.cluster.model_names import split_adapter
 from pxd.models.catalogue import asked_for
 from pxd.serving.requests.dispatch import not_served
 from pxd.serving.status.types import ModelView
+from pxd.wire import Name
 
 
 class ShowRequest(msgspec.Struct):
-    model: Annotated[str, msgspec.Meta(max_length=512)] = ""
-    name: Annotated[str, msgspec.Meta(max_length=512)] = ""
+    model: Name = ""
+    name: Name = ""
 
 
 class Models:

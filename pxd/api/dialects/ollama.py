@@ -13,6 +13,9 @@ from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
     ANY_OBJECT,
+    MAX_MESSAGES,
+    MAX_STOPS,
+    MAX_TOOLS,
     REPEAT_LAST_N,
     Arguments,
     Count,
@@ -49,7 +52,7 @@ class Options(msgspec.Struct, kw_only=True):
     frequency_penalty: Penalty | None = None
     num_predict: int | None = None
     seed: int | None = None
-    stop: StopString | Annotated[list[StopString], Meta(max_length=16)] | None = None
+    stop: StopString | Annotated[list[StopString], Meta(max_length=MAX_STOPS)] | None = None
 
 
 class OllamaFunctionCall(msgspec.Struct):
@@ -115,8 +118,8 @@ class Common(msgspec.Struct, kw_only=True):
 
 
 class ChatRequest(Common, kw_only=True):
-    messages: Annotated[list[OllamaMessage], Meta(max_length=8192)] | None = None
-    tools: Annotated[list[FunctionTool], Meta(max_length=1024)] | None = None
+    messages: Annotated[list[OllamaMessage], Meta(max_length=MAX_MESSAGES)] | None = None
+    tools: Annotated[list[FunctionTool], Meta(max_length=MAX_TOOLS)] | None = None
 
 
 class GenerateRequest(Common, kw_only=True):

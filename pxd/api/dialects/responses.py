@@ -24,6 +24,8 @@ from pxd.api.dialects.responses_tools import (
 )
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
+    MAX_MESSAGES,
+    MAX_TOOLS,
     Arguments,
     ContentPart,
     ResponseFormat,
@@ -64,7 +66,7 @@ class Part(ContentPart, omit_defaults=True):
     outcome: dict[str, Any] | None = None
 
 
-Parts = str | Annotated[list[Part], Meta(max_length=4096)] | None
+Parts = str | Annotated[list[Part], Meta(max_length=MAX_MESSAGES)] | None
 
 
 class Item(msgspec.Struct, omit_defaults=True):
@@ -86,7 +88,7 @@ class Item(msgspec.Struct, omit_defaults=True):
     output: Parts = None
     status: str | None = None
     execution: str | None = None
-    tools: Annotated[list[FlatTool], Meta(max_length=1024)] | None = None
+    tools: Annotated[list[FlatTool], Meta(max_length=MAX_TOOLS)] | None = None
     """Those that a tool search has found, or that are added here."""
 
     @property
@@ -105,11 +107,11 @@ class Reasoning(msgspec.Struct):
 
 
 class ResponsesRequest(SamplingFields, kw_only=True):
-    input: str | Annotated[list[Item], Meta(max_length=8192)] | None = None
+    input: str | Annotated[list[Item], Meta(max_length=MAX_MESSAGES)] | None = None
     model: Name | None = None
     instructions: str | None = None
     max_output_tokens: TokenCount | None = None
-    tools: Annotated[list[FlatTool], Meta(max_length=1024)] | None = None
+    tools: Annotated[list[FlatTool], Meta(max_length=MAX_TOOLS)] | None = None
     tool_choice: Literal["auto", "none", "required"] | FlatChoice | None = None
     parallel_tool_calls: bool | None = None
     text: TextOptions | None = None

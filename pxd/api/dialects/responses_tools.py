@@ -17,10 +17,9 @@ from pxd.api.client_tools import (
     predefined_tool,
     skip_server_tools,
 )
-from pxd.api.fields import offered, refused
+from pxd.api.fields import MAX_TOOL_NAME, MAX_TOOLS, offered, refused
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
-_MAX_TOOLS = 1024
 _PREDEFINED: dict[str, type[msgspec.Struct]] = {
     "local_shell": LocalShell,
     "shell": Shell,
@@ -35,7 +34,7 @@ class Environment(msgspec.Struct):
 
 class FlatTool(msgspec.Struct, omit_defaults=True):
     type: str
-    name: Annotated[str, Meta(max_length=256)] | None = None
+    name: Annotated[str, Meta(max_length=MAX_TOOL_NAME)] | None = None
     description: str | None = None
     parameters: dict[str, Any] | None = None
     strict: bool | None = None
@@ -51,7 +50,7 @@ class FlatChoice(msgspec.Struct, omit_defaults=True):
     name: str | None = None
     namespace: str | None = None
     mode: Literal["auto", "required"] | None = None
-    tools: "Annotated[list[FlatChoice], Meta(max_length=_MAX_TOOLS)] | None" = None
+    tools: "Annotated[list[FlatChoice], Meta(max_length=MAX_TOOLS)] | None" = None
 
 
 def function_name(namespace: str | None, name: str) -> str:
@@ -87,10 +86,8 @@ class ClientTools:
                 self._functions[name] = function
             else:
                 raise refused("tools", f"the model would know two of them as {name!r}; rename one")
-            if len(self._functions) > _MAX_TOOLS:
-                raise InvalidRequest(
-                    f"tools: send {_MAX_TOOLS} at most, in all namespaces", "tools"
-                )
+            if len(self._functions) > MAX_TOOLS:
+                raise InvalidRequest(f"tools: send {MAX_TOOLS} at most, in all namespaces", "tools")
         skip_server_tools(others, alone=not self._functions)
 
     def offered(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:

@@ -105,3 +105,15 @@ async def test_each_dialect_has_its_own_words_for_a_full_context(path: str, word
         )
     assert response.status_code == 400
     assert words in response.text
+
+
+@pytest.mark.parametrize(
+    ("max_tokens", "reason"), [(5, "max_tokens"), (32_000, "model_context_window_exceeded")]
+)
+async def test_anthropics_clients_learn_what_ended_an_answer(max_tokens: int, reason: str) -> None:
+    messages = [{"role": "user", "content": "7" * 500}]
+    async with serving("1" * 20) as client:
+        response = await client.post(
+            "/v1/messages", model="sums", max_tokens=max_tokens, messages=messages
+        )
+    assert response.json()["stop_reason"] == reason

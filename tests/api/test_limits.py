@@ -1,0 +1,61 @@
+"""The table of limits in `pxd/api/README.md` is true and complete."""
+
+import importlib
+import re
+from pathlib import Path
+
+import pytest
+
+import pxd
+
+PACKAGE = Path(pxd.__file__).parent
+TABLE = (PACKAGE / "api/README.md").read_text().split("\n## Limits\n")[1].split("\n## ")[0]
+ROWS = {name: value for value, name in re.findall(r"\| ([^|]+) \|[^|]+\| `([\w.]+)` \|\n", TABLE)}
+UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
+
+ON_THE_WAY = (
+    *("api/**/*.py", "serving/requests/*.py", "serving/pipeline/head.py", "wire.py"),
+    *("models/chat*.py", "models/tool*.py", "models/grammars.py", "models/templates.py"),
+    *("models/schemas.py", "models/argument_types.py", "models/thinking.py"),
+)
+"""The code that a request passes."""
+BOUND = re.compile(r"_?(MAX|MOST|LONGEST)(_\w+)?|\w+_(TIMEOUT|DEADLINE)_S")
+UNNOTICED = {
+    # They divide work among steps and frames.
+    *("MAX_GUESSES", "MAX_SCORED", "MAX_VECTORS", "MAX_DRAWS", "MAX_COPY_BLOCKS", "MAX_STORED"),
+    *("MAX_WEIGHTS_BYTES", "MOST_CAUTION"),
+    # They choose a pipeline, or when to try another.
+    *("MAX_PREFIXES", "LONGEST_PREFIX", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
+    "SUBMIT_TIMEOUT_S",
+    # Another way gives the same result.
+    *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_TURNED_AWAY"),
+    # Nothing real comes near them.
+    *("MAX_ENDS", "_LONGEST_MARKER", "MOST_EXPIRES_S"),
+}
+"""Bounds that do not change what a client gets."""
+
+
+@pytest.mark.parametrize("name", ROWS)
+def test_a_limit_has_the_value_that_the_page_says(name: str) -> None:
+    module, _, constant = name.rpartition(".")
+    number, _, unit = ROWS[name].replace(",", "").partition(" ")
+    assert (
+        getattr(importlib.import_module(f"pxd.{module}"), constant) == float(number) * UNITS[unit]
+    )
+
+
+def test_every_bound_on_a_requests_way_is_in_the_table() -> None:
+    found = {
+        ".".join((*file.relative_to(PACKAGE).with_suffix("").parts, name))
+        for pattern in ON_THE_WAY
+        for file in PACKAGE.glob(pattern)
+        for names in re.findall(r"^([A-Z_, ]+) = ", file.read_text(), re.MULTILINE)
+        for name in names.split(", ")
+        if BOUND.fullmatch(name)
+    }
+    assert {name.rpartition(".")[2] for name in found - ROWS.keys()} == UNNOTICED
+
+
+def test_no_dialect_has_a_bound_without_a_name() -> None:
+    for file in (PACKAGE / "api/fields.py", *PACKAGE.glob("api/dialects/*.py")):
+        assert not re.findall(r"max_length=\d.*", file.read_text()), file.name
