@@ -157,6 +157,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     """The `sources` of that choice."""
     drafts: tuple[tuple[str, str], ...] = ()
     """Its `drafts`."""
+    asked: str | None = None
+    """What `--model` named, until that is part of the choice or people choose something else."""
     places: Mapping[str, str] = {}
     """The directory or hub id that people gave on this node for a model, by its name."""
     drained: bool = False
@@ -177,6 +179,7 @@ class StateChanges(TypedDict, total=False):
     models: Models
     sources: tuple[tuple[str, str], ...]
     drafts: tuple[tuple[str, str], ...]
+    asked: str | None
     places: Mapping[str, str]
     drained: bool
     added: tuple[str, ...]

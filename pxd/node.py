@@ -151,6 +151,7 @@ class Node:
             priority=settings.priority,
             term=state.term,
             choice=from_state(state),
+            replaces_demo=bool(settings.model or state.asked),
             drained=state.drained,
             relay=settings.relay,
             started=time.time(),
@@ -232,8 +233,8 @@ class Node:
     async def started(self) -> Started:
         choice, better = self.cluster.choice, ""
         serves = () if self._expects_peers and not choice.by else choice.names
-        if self.settings.model:
-            serves = (self.settings.model,)
+        if asked := self.settings.model or self.cluster.state.asked:
+            serves = (asked,)
         if serves == (DEFAULT_MODEL,):
             best = (await self.proposals())[0]
             better = "" if best.missing else best.name

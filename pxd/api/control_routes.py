@@ -66,6 +66,8 @@ class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
 class NamedBody(ModelBody):
     name: Annotated[str, Meta(pattern=r"\A([A-Za-z0-9][\w.-]{0,95})?\Z")] = ""
     """What a new model with an adapter is to be called; empty for the adapter's own name."""
+    quantize: Bits | None = None
+    """Make a copy with this many bits per weight."""
 
 
 class UseBody(NamedBody):
@@ -75,11 +77,6 @@ class UseBody(NamedBody):
     """Whether the tokenizer's own code may run on this node; None leaves that as it is."""
     draft: Annotated[str, Meta(max_length=256)] = ""
     """The model that guesses tokens for it, `auto` or `off`; empty changes nothing."""
-
-
-class AddBody(NamedBody):
-    quantize: Bits | None = None
-    """Make a copy with this many bits per weight."""
 
 
 class JoinBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -148,9 +145,10 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[Route]:
             wanted=body.name,
             trust_code=body.trust_remote_code,
             drafter=body.draft,
+            bits=body.quantize,
         )
 
-    async def add(body: AddBody) -> object:
+    async def add(body: NamedBody) -> object:
         return await daemon.added.add(body.model, body.quantize, body.name)
 
     async def stop(body: StopBody) -> object:
@@ -177,7 +175,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[Route]:
         change("resume", NodeBody, lambda body: daemon.drains.set(body.node, drained=False)),
         change("models/use", UseBody, use),
         change("models/stop", ModelBody, lambda body: daemon.choices.stop(body.model)),
-        change("models/add", AddBody, add),
+        change("models/add", NamedBody, add),
         change("models/remove", ModelBody, lambda body: daemon.added.remove(body.model)),
     ]
 

@@ -162,11 +162,6 @@ def _kicked(result: Kick) -> str:
         lines = [f"{name} is banned from the cluster."]
     else:
         lines = [f"{name} may come in again; it tries by itself within two minutes."]
-    if not result.stored:
-        lines.append(
-            "This node could not save that (its log says why), and forgets it when it "
-            "restarts unless another member tells it."
-        )
     lines.append(told(result.told))
     if result.rotation:
         lines.append(_rotated(result.rotation))

@@ -41,7 +41,7 @@ ADD_HELP = with_examples(
 )
 REMOVE_HELP = with_examples(
     "Undo `pxd models add`, and delete what this node has fetched of a model from other nodes. A "
-    "directory of your own and the hub's cache are left alone.",
+    "directory of your own and complete files in the hub's cache are left alone.",
     ("pxd models remove Qwen3-8B", ""),
 )
 LIST_HELP = with_examples(
@@ -175,19 +175,17 @@ def use(
         )
     client, model = Client(node, data_dir), _resolved(name, adapter, called)
     draft = draft if draft in ("", AUTO, OFF) else _resolved(draft, None, "")
-    if quantize is not None:
-        if no_wait:
-            raise BadUse(
-                "--no-wait does not go with --quantize: the copy can be served once it is made"
-            )
-        model = _add(client, model, called, quantize, no_wait=False, quiet=as_json).name
-        called = ""
+    if quantize is not None and no_wait:
+        raise BadUse(
+            "--no-wait does not go with --quantize: the copy can be served once it is made"
+        )
     body = {
         "model": model,
         "name": called,
         "only": only,
         "trust_remote_code": trust_remote_code,
         "draft": draft,
+        "quantize": _bits(quantize),
     }
     result = _ask_patiently(client, "use", Chosen, body, quiet=as_json)
     say(result, _chosen(result), as_json=as_json)
@@ -240,8 +238,10 @@ def add(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    model = _resolved(name, adapter, called)
-    result = _add(client, model, called, quantize, no_wait=no_wait, quiet=as_json)
+    body = {"model": _resolved(name, adapter, called), "name": called, "quantize": _bits(quantize)}
+    result = _ask_patiently(client, "add", AddedView, body, quiet=as_json)
+    if not no_wait:
+        progress.wait(client, lambda status: _until_here(status, result.name), quiet=as_json)
     state = "on its way to this node" if no_wait and result.state != "here" else "on this node"
     model = clean(result.name)
     words = f"{model} is {state}; `pxd models use {shlex.quote(model)}` serves it."
@@ -280,16 +280,10 @@ def _known(name: str) -> str:
     return name
 
 
-def _add(
-    client: Client, model: str, called: str, bits: int | None, *, no_wait: bool, quiet: bool
-) -> AddedView:
+def _bits(bits: int | None) -> int | None:
     if bits is not None and bits not in BITS:
         raise BadUse(f"--quantize: MLX supports {', '.join(map(str, BITS))} bits, not {bits}")
-    body = {"model": model, "name": called, "quantize": bits}
-    result = _ask_patiently(client, "add", AddedView, body, quiet=quiet)
-    if not no_wait:
-        progress.wait(client, lambda status: _until_here(status, result.name), quiet=quiet)
-    return result
+    return bits
 
 
 def _ask_patiently(
@@ -298,7 +292,8 @@ def _ask_patiently(
     """Call a route that makes the daemon look up a model, which takes minutes for a large one."""
 
     def words(status: ClusterStatus) -> str:
-        return clean(status.looking) or "waiting for the daemon"
+        coming = (_until_here(status, e.name) for e in status.added if e.state == "fetching")
+        return clean(status.looking) or next(coming, "waiting for the daemon")
 
     with progress.meanwhile(client, words, quiet=quiet):
         return client.control(f"models/{verb}", answer, body, patient=True)
@@ -319,7 +314,10 @@ def _until_here(status: ClusterStatus, name: str) -> str:
 def _chosen(result: Chosen) -> str:
     names = ", ".join(map(clean, result.names)) or "no model"
     ending = ", ".join(map(clean, result.outgoing))
-    return f"The cluster will serve {names}" + (f", and {ending} until then." if ending else ".")
+    words = f"The cluster will serve {names}" + (f", and {ending} until then." if ending else ".")
+    if left_out := ", ".join(map(clean, result.left_out)):
+        words += f"\n{clean(result.model)} has settings that pxd leaves out: {left_out}."
+    return words
 
 
 def _until_ended(status: ClusterStatus, names: list[str]) -> str:

@@ -23,7 +23,8 @@ def use(
     """Return a choice that supersedes `current`, or `current` itself if it already says the same.
     A model keeps the `source` with which it was first chosen.
 
-    With `only`, the models chosen before end once `name` is served. Raises `ChoiceError`.
+    With `only`, the models chosen before end once `name` is served; the default, which nobody
+    chose, ends at once. Raises `ChoiceError`.
     """
     before = tuple(dict.fromkeys(current.names))
     names = (name,) if only else (*(other for other in before if other != name), name)
@@ -34,7 +35,7 @@ def use(
     if len(names) > MAX_CHOSEN:
         message = f"the cluster serves {MAX_CHOSEN} models at most; `pxd models stop` one of them"
         raise ChoiceError("full", message)
-    ending = dict.fromkeys((*(before if only else ()), *current.outgoing))
+    ending = dict.fromkeys((*(before if only and current.by else ()), *current.outgoing))
     outgoing = tuple(other for other in ending if other not in names)[:MAX_CHOSEN]
     choice = ModelChoice(current.stamp + 1, by, names, outgoing, current.sources, current.drafts)
     return _with_source(choice, name, source)

@@ -217,6 +217,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The epoch of the plan that it holds."""
     choice: ModelChoice | None = None
     """The latest choice of models that it has seen."""
+    replaces_demo: bool = False
+    """It was asked for a model that it cannot choose yet, so `demo` is not served by default."""
     stages: Annotated[tuple[StageReport, ...], msgspec.Meta(max_length=64)] = ()
     running: Count = 0
     """Running requests of the pipelines whose head is this node."""
@@ -258,6 +260,7 @@ class RecordChanges(TypedDict, total=False):
     addresses: tuple[str, ...]
     plan: Epoch | None
     choice: ModelChoice
+    replaces_demo: bool
     stages: tuple[StageReport, ...]
     running: int
     waiting: int

@@ -5,10 +5,11 @@ from pathlib import Path
 
 from pxd.models.chat import TOKENIZERS
 from pxd.models.errors import ModelError
-from pxd.models.hugging_face import fetch_files, is_hub_id
+from pxd.models.hugging_face import fetch_files, fetch_large, is_hub_id
+from pxd.models.template_files import NAMED
 
 CONFIG, PEFT, MLX = "adapter_config.json", "adapter_model.safetensors", "adapters.safetensors"
-BESIDE = (*TOKENIZERS, "*token*.json", "merges.txt", "chat_template*")
+BESIDE = (*TOKENIZERS, "*token*.json", "merges.txt", "chat_template*", NAMED)
 """Files that an adapter may have in place of the model's."""
 
 
@@ -17,7 +18,9 @@ def find_adapter(name: str) -> Path:
     if os.path.isdir(name):
         directory = Path(name)
     elif is_hub_id(name):
-        directory = fetch_files(name, (CONFIG, PEFT, MLX, *BESIDE))
+        directory = fetch_files(name, (CONFIG, *BESIDE))
+        if (directory / CONFIG).is_file():
+            fetch_large(name, directory, (PEFT, MLX))
     else:
         raise ModelError(f"there is no adapter {name!r}: it is neither a directory nor a hub id")
     if not (directory / CONFIG).is_file():

@@ -8,13 +8,15 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from pxd.models.config import ModelConfig, read_json
+from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.conversation import Message, Tool
 from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
+from pxd.models.go_template import GoTemplate
 from pxd.models.pooling import read_embedding
 from pxd.models.probes import Probes, probes_of
 from pxd.models.safetensors import check_pointer
+from pxd.models.template_files import DEFAULT, read_templates
 from pxd.models.templates import (
     PLAIN_STOPS,
     ChatTemplate,
@@ -84,9 +86,11 @@ class ChatTokenizer:
         eos: tuple[int, ...] = (),
         *more: Any,
         render: Render | None = None,
+        modelfile: Modelfile | None = None,
     ) -> None:
         """`eos` and `more` are fields of `Vocabulary`. Raises `ModelError`."""
         self._tokenizer = tokenizer
+        self._modelfile = modelfile or Modelfile()
         self._is_plain = render is None and not tokenizer.chat_template
         self._render = plain_template if self._is_plain else render
         pieces = pieces_of(tokenizer)
@@ -109,12 +113,15 @@ class ChatTokenizer:
         code of its makers do anything. Raises `ModelError`."""
         config = ModelConfig.read(path)
         tokenizer = _load_tokenizer(path, run_code=run_code)
+        if templates := read_templates(path):
+            tokenizer.chat_template = templates if len(templates) > 1 else templates[DEFAULT]
         own = tokenizer.eos_token_id
         eos = dict.fromkeys([*config.eos, *([own] if isinstance(own, int) else [])])
         render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
-        embedding = read_embedding(path)
-        defaults = (*config.sampling, *config.penalties)
-        ours = cls(tokenizer, tuple(eos), *defaults, embedding, render=render)
+        if (modelfile := config.modelfile).template:
+            render = GoTemplate(modelfile.template, tokenizer.decode(tokenizer.encode("")))
+        more = (*config.sampling, *config.penalties, read_embedding(path), config.defaults)
+        ours = cls(tokenizer, tuple(eos), *more, render=render, modelfile=modelfile)
         if ours._is_plain:
             log.warning(
                 "%s has no chat template: chats are written as plain dialogues; if it is a chat "
@@ -151,7 +158,7 @@ class ChatTokenizer:
         from jinja2 import TemplateError
 
         try:
-            text = self._template.write(messages, options, tools)
+            text = self._template.write(self._modelfile.complete(messages), options, tools)
         except ModelError:
             raise
         except Exception as error:

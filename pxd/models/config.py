@@ -1,9 +1,13 @@
 """Reads the settings that pxd needs from a model's config.json and generation_config.json."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from pxd.models.conversation import Message
 from pxd.models.errors import ModelError
 from pxd.models.safetensors import check_pointer
 
@@ -25,6 +29,45 @@ CONTEXT_NAMES = (
     "model_max_length",
     "n_ctx",
 )
+
+_NOT_APPLIED: Config = {
+    "bad_words_ids": None, "begin_suppress_tokens": None, "dola_layers": None, "epsilon_cutoff": 0,
+    "eta_cutoff": 0, "exponential_decay_length_penalty": None, "force_words_ids": None,
+    "forced_bos_token_id": None, "forced_eos_token_id": None, "frequency_penalty": 0,
+    "guidance_scale": 1, "max_new_tokens": None, "max_time": None, "min_length": 0,
+    "min_new_tokens": 0, "mirostat": 0, "no_repeat_ngram_size": 0, "num_beams": 1, "num_ctx": None,
+    "penalty_alpha": 0, "presence_penalty": 0, "sequence": None, "sequence_bias": None,
+    "suppress_tokens": None, "tfs_z": 1, "token_healing": False, "top_h": None, "typical_p": 1,
+    "watermarking_config": None, "xtc_probability": 0,
+}  # fmt: skip
+"""Settings of transformers, llama.cpp and Ollama that change answers there but not in pxd, each
+with the value that switches it off."""
+
+
+class Modelfile(msgspec.Struct, frozen=True):
+    """What an Ollama model has beside its sampling settings. `template` is in Go's notation, and
+    `left_out` names the parts that could not be converted."""
+
+    system: str = ""
+    messages: tuple[Message, ...] = ()
+    template: str = ""
+    num_predict: int = -1
+    seed: int = -1
+    left_out: tuple[str, ...] = ()
+
+    def complete(self, chat: Sequence[Message]) -> list[Message]:
+        """Put the model's messages before a chat, and its system message unless that has one."""
+        if chat[0].role in ("system", "developer"):
+            return [chat[0], *self.messages, *chat[1:]]
+        return [*([Message("system", self.system)] if self.system else []), *self.messages, *chat]
+
+
+class Defaults(msgspec.Struct, frozen=True):
+    """A model's values for these fields of requests that do not set them."""
+
+    stop: tuple[str, ...] = ()
+    max_tokens: int | None = None
+    seed: int | None = None
 
 
 def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
@@ -164,6 +207,33 @@ class ModelConfig:
             max(self._wish("repetition_penalty", 100.0, 1.0) or 1.0, 0.01),
             window if isinstance(window, int) and -1 <= window < 1 << 31 else None,
         )
+
+    @property
+    def modelfile(self) -> Modelfile:
+        """Empty unless the model was converted from one of Ollama."""
+        return self._typed("modelfile", Modelfile) or Modelfile()
+
+    @property
+    def defaults(self) -> Defaults:
+        stop, own = self._typed("stop_strings", str | list[str]) or (), self.modelfile
+        return Defaults(
+            (stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
+            own.num_predict if own.num_predict > 0 else None,
+            own.seed if own.seed >= 0 else None,
+        )
+
+    @property
+    def left_out(self) -> tuple[str, ...]:
+        """The names of the model's settings that pxd does not apply."""
+        given = self._generation
+        unused = (key for key, off in _NOT_APPLIED.items() if given.get(key) not in (None, [], off))
+        return *unused, *self.modelfile.left_out
+
+    def _typed(self, key: str, kind: Any) -> Any:
+        try:
+            return msgspec.convert(self._generation.get(key), kind | None)
+        except msgspec.ValidationError as error:
+            raise ModelError(f"generation_config.json is damaged: {key}: {error}") from error
 
     def _wish(self, key: str, limit: float, default: float) -> float:
         value = self._generation.get(key)

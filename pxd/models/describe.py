@@ -6,7 +6,7 @@ Also works with only config.json and the index; byte counts are then estimates.
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -150,7 +150,7 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
     prefix, layers = find_layers(shards, config.layers)
     if layers is None:
         raise ModelError("neither config.json nor the tensors' names show the number of layers")
-    if prefix is None and (lacking := _unnumbered(headers)):
+    if prefix is None and (lacking := missing_numbered(headers)):
         raise ModelError(f"{directory} lacks {_listed(lacking)}: copy the rest of the model there")
     _check_last(directory, shards, prefix, layers)
     tied = not any(HEAD.search(name) for name in _outside(shards, prefix))
@@ -307,15 +307,15 @@ def _is_filled(directory: Path) -> bool:
     return bool(revision_of(directory)) or (directory / SIDE_DIRECTORY).is_dir()
 
 
-def _unnumbered(headers: Headers) -> list[str]:
+def missing_numbered(files: Collection[str]) -> list[str]:
     """Missing files of a numbered series without an index."""
-    series = [found for file in headers if (found := _NUMBERED.fullmatch(file))]
+    series = [found for file in files if (found := _NUMBERED.fullmatch(file))]
     names = {
         f"{found[1]}{number:0{len(found[2])}}-of-{found[3]}.safetensors"
         for found in series
         for number in range(1, min(int(found[3]), MAX_FILES) + 1)
     }
-    return sorted(names - headers.keys())
+    return sorted(names - {*files})
 
 
 def _listed(files: Sequence[str]) -> str:

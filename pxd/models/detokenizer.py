@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from pxd.models.config import Defaults
 from pxd.models.pooling import Embedding
 from pxd.models.thinking import THINK, Markers, Thoughts
 from pxd.models.tool_formats import PLAIN
@@ -39,6 +40,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     repetition_penalty: float = 1.0
     penalty_window: int | None = None
     embedding: Embedding = Embedding()
+    defaults: Defaults = Defaults()
 
     def knows(self, token: int) -> bool:
         """Whether an id is in use."""

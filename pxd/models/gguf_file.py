@@ -1,5 +1,5 @@
 """Converts a GGUF file to a directory in Hugging Face's layout: the process
-`python -m pxd.models.gguf_file FILE DIRECTORY`.
+`python -m pxd.models.gguf_file FILE DIRECTORY`. FILE may be Ollama's manifest of one.
 
 Quantised weights become MLX's affine ones, which all executors read. Most of llama.cpp's formats
 have groups of 32 weights with a scale and a bias, too, so they keep their numbers and bits. Those
@@ -25,8 +25,10 @@ from gguf.quants import Q4_K
 
 from pxd.models.copy_process import make_copy
 from pxd.models.errors import ModelError
-from pxd.models.local_models import parts_of
+from pxd.models.local_models import gguf_of, parts_of
 from pxd.models.model_store import check_room
+from pxd.models.modelfile import generation_config
+from pxd.models.template_files import DEFAULT, write_templates
 
 GROUP = 32
 PIECE = 1 << 22
@@ -113,11 +115,17 @@ _CHECKED = {
 }  # fmt: skip
 """Settings that `_config` reads one by one."""
 
-_ENDINGS = (
-    "<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<|endoftext|>", "<|end_of_text|>", "</s>",
-    "<end_of_turn>",
-)  # fmt: skip
-"""Tokens that end an answer: llama.cpp knows them, so files name only one."""
+_END_OF_GENERATION = {
+    "<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<|return|>",
+    "<|call|>", "<|calls|>", "<|flush|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>",
+    "</s>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "<end_of_utterance>", "<eos>", "<turn|>",
+    "<|tool_response>", "<\uff5cend\u2581of\u2581sentence\uff5c>", "[e~[",
+    # Padding, and the borders of files and repositories, in models that fill in code.
+    "<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]", "<|fim_repo|>", "<|repo_name|>",
+    "<fim-repo>", "<REPO>", "<reponame>", "<|file_sep|>",
+}  # fmt: skip
+"""llama.cpp knows these tokens by their text, so files need neither name nor mark them."""
+_CONTROL, _USER_DEFINED = 3, 4
 
 _PLAIN_SPLIT = ("gpt-2", "gpt2")
 _WHOLE_WORDS = ("llama3", "llama-v3", "llama-bpe", "falcon3", "pixtral", "tekken")
@@ -138,7 +146,7 @@ class _Reader(GGUFReader):  # type: ignore[misc]
 def convert(file: Path, target: Path) -> Iterator[float]:
     """Write the model in `file` to the new directory `target`. Yields the share that is done.
     Raises `ModelError`, and whatever a damaged file leads to."""
-    reader, *others = map(_Reader, parts_of(file))
+    reader, *others = map(_Reader, parts_of(gguf_of(file)))
     values = {name: field.contents() for name, field in reader.fields.items()}
     name = values.get("general.architecture")
     if name not in ARCHITECTURES:
@@ -160,11 +168,13 @@ def convert(file: Path, target: Path) -> Iterator[float]:
             for each in layout
             if each.bits not in (0, usual)
         }
+    generation, templates = generation_config(file, values, _templates(values))
+    generation["eos_token_id"] = _mark_endings(values, f"{templates} {generation}")
     target.mkdir(parents=True)
     _write_tokenizer(name, values, target)
+    write_templates(target, templates)
     (target / "config.json").write_text(json.dumps(config, indent=2))
-    endings = _endings(values)
-    (target / "generation_config.json").write_text(json.dumps({"eos_token_id": endings}))
+    (target / "generation_config.json").write_text(json.dumps(generation, indent=2))
     yield from _write_weights(layout, target)
 
 
@@ -405,15 +415,26 @@ def _grid(piece: np.ndarray, kind: Type) -> tuple[np.ndarray, np.ndarray]:
     return halves[:, 0], -halves[:, 0] * {Type.Q4_0: 8, Type.Q5_0: 16, Type.Q8_0: 128}[kind]
 
 
-def _endings(values: dict[str, Any]) -> list[int]:
-    named = [values.get(f"tokenizer.ggml.{key}_token_id") for key in ("eos", "eot", "eom")]
-    kinds = values.get("tokenizer.ggml.token_type") or []
+def _templates(values: dict[str, Any]) -> dict[str, str]:
+    key = "tokenizer.chat_template"
+    named = {name[len(key) + 1 :]: v for name, v in values.items() if name.startswith(f"{key}.")}
+    return named | ({DEFAULT: values[key]} if values.get(key) else {})
+
+
+def _mark_endings(values: dict[str, Any], templates: str) -> list[int]:
+    """Return the tokens that end an answer, and mark those that are known as control tokens."""
     tokens = values["tokenizer.ggml.tokens"]
-    known = [
-        i for i, (text, kind) in enumerate(zip(tokens, kinds, strict=False))
-        if kind == 3 and text in _ENDINGS
-    ]  # fmt: skip
-    return list(dict.fromkeys(token for token in (*named, *known) if token is not None))
+    kinds = values.setdefault("tokenizer.ggml.token_type", [1] * len(tokens))
+    known = {text: place for place, text in enumerate(tokens) if text in _END_OF_GENERATION}
+    if known.keys() >= {"<|return|>", "<|call|>"} or known.keys() >= {"<|calls|>", "<|flush|>"}:
+        known.pop("<|end|>", None)  # There it ends only one part of an answer.
+    if "</s>" in known and kinds[known["</s>"]] != _CONTROL and "</s>" not in templates:
+        del known["</s>"]  # Gemma and Qwen have it as a tag of HTML.
+    for place in known.values():
+        kinds[place] = _CONTROL
+    keys = ("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
+    named = [values.get(f"tokenizer.ggml.{key}_token_id") for key in keys]
+    return list(dict.fromkeys(token for token in (*named, *known.values()) if token is not None))
 
 
 def _write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
@@ -456,8 +477,6 @@ def _write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
         "tokenizer_class": "PreTrainedTokenizerFast",
         "clean_up_tokenization_spaces": False,
     }
-    if template := values.get("tokenizer.chat_template"):
-        settings["chat_template"] = template
     (target / "tokenizer_config.json").write_text(json.dumps(settings, indent=2))
 
 
@@ -487,12 +506,13 @@ def _byte_level(own: dict[str, Any]) -> Any:
         tokenizer.normalizer = normalizers.NFC()
     tokenizer.decoder = decoders.ByteLevel()
     kinds = list(zip(tokens, own["token_type"], strict=True))
-    for number, add in ((3, tokenizer.add_special_tokens), (4, tokenizer.add_tokens)):
+    adders = {_CONTROL: tokenizer.add_special_tokens, _USER_DEFINED: tokenizer.add_tokens}
+    for number, add in adders.items():
         add([AddedToken(text, normalized=False) for text, kind in kinds if kind == number])
     return tokenizer
 
 
 if __name__ == "__main__":
     source, directory = map(Path, sys.argv[1:])
-    size = sum(part.stat().st_size for part in parts_of(source))
+    size = sum(part.stat().st_size for part in parts_of(gguf_of(source)))
     sys.exit(make_copy(convert(source, directory), size, MEMORY))

@@ -7,14 +7,14 @@ HF_ENDPOINT, HF_TOKEN, HF_HUB_OFFLINE.
 import errno
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from pxd.cluster.model_names import quantization_of
-from pxd.models.describe import describe_checkpoint, indexed_files
+from pxd.models.describe import describe_checkpoint, indexed_files, missing_numbered
 from pxd.models.errors import ModelError
+from pxd.models.hub_download import Progress, download
 from pxd.models.local_models import USUAL, is_model, parts_of
 from pxd.models.manifest import METADATA
 
@@ -22,8 +22,6 @@ log = logging.getLogger("pxd.models")
 
 DEMO = "demo"
 DEMO_DIRECTORY = Path(__file__).parent / "demo"
-
-Progress = Callable[[float], None]
 
 _SECRET_IN_URL = re.compile(r"(?<=://)[^/\s@]+@|(?<=\w)\?[^\s'\"]+=[^\s'\"]+")
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}")
@@ -52,7 +50,7 @@ def fetch_metadata(
                 f"files, name one: {name}:{USUAL}"
             )
         if not _has_index(name, directory):
-            _fetch_files(name, directory, _weight_files(name, directory), progress)
+            _fetch_files(name, directory.name, _weight_files(name, directory), progress)
     return directory
 
 
@@ -66,6 +64,15 @@ def fetch_files(name: str, patterns: Iterable[str], revision: str = "") -> Path:
         return Path(
             snapshot_download(name, revision=revision or None, allow_patterns=list(patterns))
         )
+
+
+def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
+    """Add those of `files` that the hub has to the snapshot `directory`, unless one of them is
+    there. Raises `ModelError`."""
+    if not any((directory / file).is_file() for file in files):
+        with _hub_errors(name):
+            wanted = sorted({*files} & {*_files_of(name, directory)})
+            _fetch_files(name, directory.name, wanted, lambda _: None)
 
 
 def fetch_layers(
@@ -87,7 +94,7 @@ def fetch_layers(
     wanted = [file for file in checkpoint.files_for(start, last) if file in checkpoint.missing]
     if wanted:
         with _hub_errors(name):
-            _fetch_files(name, directory, wanted, progress)
+            _fetch_files(name, directory.name, wanted, progress)
     progress(1.0)
     return directory
 
@@ -99,16 +106,15 @@ def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
     if not is_hub_id(repository):
         return None
     with _hub_errors(repository):
-        from huggingface_hub import HfApi, hf_hub_download
+        from huggingface_hub import HfApi
 
         found = HfApi().model_info(repository)
         files = [each.rfilename for each in found.siblings or ()]
         if not wanted and any(Path(file).match(_WEIGHTS) for file in files):
             return None
         file = choose_gguf(repository, [file for file in files if is_model(file)], wanted)
-        commit = str(found.sha)
-        _fetch_files(repository, Path(commit), list(map(str, parts_of(Path(file)))), progress)
-        return Path(hf_hub_download(repository, file, revision=commit))
+        parts = list(map(str, parts_of(Path(file))))
+        return _fetch_files(repository, str(found.sha), parts, progress)[0]
 
 
 def choose_gguf(repository: str, files: list[str], wanted: str) -> str:
@@ -200,7 +206,7 @@ def _files_of(name: str, directory: Path) -> list[str]:
 def _weight_files(name: str, directory: Path) -> list[str]:
     present = [path.name for path in directory.glob(_WEIGHTS)]
     if present:
-        return present
+        return [*present, *missing_numbered(present)]
     files = _files_of(name, directory)
     weights = [file for file in files if Path(file).match(_WEIGHTS) and "/" not in file]
     if not weights:
@@ -210,35 +216,17 @@ def _weight_files(name: str, directory: Path) -> list[str]:
     return weights
 
 
-def _fetch_files(name: str, directory: Path, files: list[str], progress: Progress) -> None:
-    """Fetch files of exactly the revision in `directory`, which is its snapshot."""
-    from huggingface_hub import hf_hub_download
-
+def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -> list[Path]:
+    """Fetch large files; a download that was interrupted goes on."""
+    paths = []
     for done, file in enumerate(files):
         log.info("fetching %s of %s (%d of %d)", file, name, done + 1, len(files))
 
         def within(part: float, done: int = done) -> None:
             progress((done + part) / len(files))
 
-        hf_hub_download(name, file, revision=directory.name, tqdm_class=_meter(within))
-
-
-def _meter(report: Progress) -> Any:
-    """A progress bar class that shows nothing and calls `report` with the share that is done."""
-    from huggingface_hub.utils import tqdm
-
-    class Meter(tqdm):  # type: ignore[misc]
-        def __init__(self, *args: Any, **kwargs: Any) -> None:
-            self._total = kwargs.get("total") or 0
-            self._done = kwargs.get("initial") or 0
-            super().__init__(*args, **{**kwargs, "disable": True})
-
-        def update(self, n: float | None = 1) -> None:
-            self._done += n or 0
-            if self._total:
-                report(min(self._done / self._total, 1.0))
-
-    return Meter
+        paths.append(download(name, commit, file, within))
+    return paths
 
 
 @contextmanager

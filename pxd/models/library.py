@@ -9,7 +9,7 @@ from pxd.models.chat import TOKENIZERS
 from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint as mark_of
-from pxd.models.local_models import gguf_of
+from pxd.models.hub_download import discard_partial
 from pxd.models.manifest import read_label
 from pxd.models.model_store import Store
 
@@ -46,9 +46,9 @@ class Library:
         return None if directory is None or revision_of(directory) else directory
 
     def gguf(self, name: str) -> Path | None:
-        """The GGUF file here that people gave for a model. Raises `ModelError`."""
+        """The GGUF file here that people gave for a model, or Ollama's manifest of one."""
         files = (source for source in self._sources(name) if os.path.isabs(source))
-        return next((gguf_of(Path(file)) for file in files if os.path.isfile(file)), None)
+        return next((Path(file) for file in files if os.path.isfile(file)), None)
 
     def find_layers(
         self, name: str, fingerprint: str, start: int, end: int | None, revision: str = ""
@@ -80,8 +80,11 @@ class Library:
         return next((place for place in found if place is not None), None)
 
     def remove(self, name: str) -> int:
-        """Delete all copies of a model from other nodes; returns how many there were."""
-        return sum(self.store.remove(label) for label in {name, *self._sources(name)})
+        """Delete all copies of a model from other nodes, and its unfinished downloads; returns how
+        many there were."""
+        labels = {name, *self._sources(name)}
+        partial = sum(map(discard_partial, filter(hugging_face.is_hub_id, labels)))
+        return partial + sum(map(self.store.remove, labels))
 
     def source(self, name: str) -> str:
         """Where to fetch a model that is on no other node."""

@@ -61,14 +61,19 @@ def find_local(name: str) -> str | None:
 
 def gguf_of(file: Path) -> Path:
     """Return a GGUF file, or the one that a manifest of Ollama names. Raises `ModelError`."""
+    return layers_of(file).get("model", file)
+
+
+def layers_of(file: Path) -> dict[str, Path]:
+    """The files that a manifest of Ollama names, by their kinds; none for a GGUF file. Raises
+    `ModelError`."""
     if file.suffix == GGUF:
-        return file
+        return {}
     layers = {layer.kind.removeprefix(_OLLAMA): layer for layer in _read_manifest(file).layers}
-    if "adapter" in layers:
-        raise ModelError(f"{file} names an adapter beside the model, which pxd cannot convert")
     if "model" not in layers:
         raise ModelError(f"{file} names no GGUF file")
-    return file.parents[4] / "blobs" / layers["model"].digest.replace(":", "-")
+    blobs = file.parents[4] / "blobs"
+    return {kind: blobs / layer.digest.replace(":", "-") for kind, layer in layers.items()}
 
 
 def parts_of(file: Path) -> list[Path]:

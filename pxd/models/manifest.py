@@ -12,9 +12,10 @@ import msgspec
 from pxd.models.chunks import DIGEST_BYTES, SIDE_DIRECTORY
 from pxd.models.errors import ModelError
 from pxd.models.safetensors import MAX_HEADER_BYTES
+from pxd.models.template_files import NAMED
 from pxd.wire import DECODE_ERRORS, Count, Name
 
-METADATA = ("*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", "*_Pooling/config.json")
+METADATA = ("*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", "*_Pooling/config.json", NAMED)
 """Configuration and tokenizers, in all their forms. No *.py: other nodes' code never comes here."""
 
 MAX_METADATA_BYTES = 256 << 20
@@ -27,15 +28,10 @@ MAX_CHANGED = (1 << 62) - 1
 LABEL = f"{SIDE_DIRECTORY}/model.json"
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
-FileName = Annotated[
-    str, msgspec.Meta(pattern=r"\A([0-9]{1,2}_Pooling/)?[A-Za-z0-9_][A-Za-z0-9_.-]{0,200}\Z")
-]
+_NAME = r"([0-9]{1,2}_Pooling/|additional_chat_templates/)?[A-Za-z0-9_][A-Za-z0-9_.-]{0,200}"
+FileName = Annotated[str, msgspec.Meta(pattern=rf"\A{_NAME}\Z")]
 MetadataName = Annotated[
-    str,
-    msgspec.Meta(
-        pattern=r"\A([0-9]{1,2}_Pooling/)?[A-Za-z0-9_][A-Za-z0-9_.-]{0,200}"
-        r"\.(json|jinja|txt|model|tiktoken)\Z"
-    ),
+    str, msgspec.Meta(pattern=rf"\A{_NAME}\.(json|jinja|txt|model|tiktoken)\Z")
 ]
 WeightsName = Annotated[str, msgspec.Meta(pattern=r"\Amodel[A-Za-z0-9_.-]{0,200}\.safetensors\Z")]
 Fingerprint = Annotated[str, msgspec.Meta(max_length=128)]

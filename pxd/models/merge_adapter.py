@@ -2,12 +2,14 @@
 `python -m pxd.models.merge_adapter MODEL ADAPTER DIRECTORY`.
 
 It reads the adapters of mlx-lm and of PEFT. What would change answers is merged, or refused by
-name. Weights are rounded where `mlx_lm.fuse` and PEFT's `merge_and_unload` do it.
+name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
+the adapter.
 """
 
 import re
 import shutil
 import sys
+import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -26,12 +28,15 @@ from pxd.models.gguf_file import bfloat16
 from pxd.models.manifest import metadata_files
 from pxd.models.model_store import check_room
 from pxd.models.safetensors import TensorInfo, read_header
+from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
 
 PIECE = 1 << 24
 """Weights that are merged at a time."""
 SAMPLE = 1 << 16
 LISTED = 4
+MIN_KEPT = 0.98
+"""The share of a change that rounding to the nearest number must keep."""
 
 _TYPES: dict[str, "np.dtype[Any]"] = {
     "F32": np.dtype("<f4"),
@@ -330,8 +335,9 @@ def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
         for path in [path for pattern in BESIDE for path in target.glob(pattern)]:
             path.unlink(missing_ok=True)
     for path in files_of(adapter):
-        if path.name not in (CONFIG, PEFT, MLX):
+        if path.name not in (CONFIG, PEFT, MLX) and path.parent == adapter:
             shutil.copyfile(path, target / path.name)
+    write_templates(target, read_templates(adapter) or read_templates(model))
 
 
 def _apply(name: str, tensor: Numbers, change: Change, *, rounds: bool) -> None:
@@ -340,6 +346,8 @@ def _apply(name: str, tensor: Numbers, change: Change, *, rounds: bool) -> None:
     right = None if right is None else _widened(right)
     before = tensor if change.whole is None else change.whole
     step = max(1, PIECE * len(tensor) // tensor.size)
+    # Seeded, so that every node makes the same copy.
+    random = np.random.default_rng(zlib.crc32(name.encode()))
     for start in range(0, len(tensor), step):
         rows = slice(start, start + step)
         numbers = _widened(before[rows])
@@ -349,9 +357,29 @@ def _apply(name: str, tensor: Numbers, change: Change, *, rounds: bool) -> None:
             numbers += _widened(_rounded(added, tensor.dtype)) if rounds else added
         if lengths is not None:
             numbers *= (_widened(lengths[rows]) / np.linalg.norm(numbers, axis=-1))[..., None]
-        tensor[rows] = _rounded(numbers, tensor.dtype)
+        tensor[rows] = _merged(tensor[rows], numbers, random)
         if not np.isfinite(_widened(tensor[rows])).all():
             raise ModelError(f"{name} would get weights that are no numbers")
+
+
+def _merged(old: Numbers, exact: Numbers, random: np.random.Generator) -> Numbers:
+    """Round the new weights to the type of the `old` ones.
+
+    Adapters from DPO or GRPO move most weights by less than half a step of 16 bits, so the nearest
+    number is the old one. Stochastic rounding keeps such changes on average.
+    """
+    nearest, before = _rounded(exact, old.dtype), _widened(old)
+    wanted, near = exact - before, _widened(nearest)
+    loses = np.vdot(near - before, wanted) < MIN_KEPT * np.vdot(wanted, wanted)
+    if old.itemsize != 2 or not loses:
+        return nearest
+    # Neighbouring numbers have neighbouring bit patterns.
+    words = nearest.view(np.uint16)
+    other = (words + (np.abs(exact) > np.abs(near)) - (np.abs(exact) < np.abs(near))).view(
+        old.dtype
+    )
+    distance = np.abs(_widened(other) - near) * random.random(exact.shape, np.float32)
+    return np.where(distance < np.abs(exact - near), other, nearest)
 
 
 def _widened(stored: Numbers) -> Numbers:

@@ -73,9 +73,12 @@ class Store:
             # Without its label, a half-deleted directory is never found.
             (directory / LABEL).unlink()
             shutil.rmtree(directory)
-        # A kill -9 may have left an unfinished quantised copy.
-        shutil.rmtree(self.workplace(name), ignore_errors=True)
         return len(found)
+
+    def discard_unfinished(self) -> None:
+        """Delete what a killed node left of copies. Call this before any copy is made."""
+        for place in self._root.glob(".*.part"):
+            shutil.rmtree(place, ignore_errors=True)
 
     def _labels(self) -> Iterator[tuple[int, Path, Label]]:
         """Yield each label with the time when it was written."""

@@ -119,8 +119,11 @@ class Cluster:
     @property
     def choice(self) -> ModelChoice:
         """The models that people want served."""
-        choices = (member.record.choice for member in self.members.values())
-        return latest_choice(choices, self.greatest_stamp)
+        records = [member.record for member in self.members.values()]
+        choice = latest_choice((record.choice for record in records), self.greatest_stamp)
+        if not choice.by and any(record.replaces_demo for record in records):
+            return msgspec.structs.replace(choice, names=())
+        return choice
 
     def now(self) -> float:
         """Seconds since the epoch, by this machine's clock."""

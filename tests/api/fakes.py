@@ -293,9 +293,10 @@ class FakeChoices:
         wanted: str = "",
         trust_code: bool | None = None,
         drafter: str = "",
+        bits: int | None = None,
     ) -> Chosen:
         await trio.lowlevel.checkpoint()
-        name = wanted or name
+        name = (wanted or name) + (f"-{bits}bit" if bits else "")
         if name == "nonsense":
             raise ChoiceError("bad_model", "nonsense cannot be served: no such model")
         choice = use(self.choice, "a", name, only=only)

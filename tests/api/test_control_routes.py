@@ -32,6 +32,7 @@ def test_models(server: LiveServer) -> None:
         "names": ["demo", "other"],
         "outgoing": [],
         "changed": True,
+        "left_out": [],
     }
     post(server, "models/use", {"model": "other", "draft": "auto"})
     assert server.daemon.choices.choice.draft_of("other") == "auto"

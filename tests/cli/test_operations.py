@@ -164,7 +164,6 @@ def test_a_quantised_copy_is_made_before_it_is_served(server: LiveServer) -> Non
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, added=here)
     done = pxd("models", "use", "acme/other", "--quantize", "4")
     assert done.exit_code == 0, done.stderr
-    assert server.daemon.added.names == ["acme/other-4bit"]
     assert server.daemon.choices.choice.names == ("demo", "acme/other-4bit")
     done = pxd("models", "add", "acme/other", "--quantize", "4")
     assert "acme/other-4bit is on this node" in done.stdout

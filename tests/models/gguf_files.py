@@ -1,5 +1,7 @@
 """Writes tiny GGUF files as llama.cpp's own converter does."""
 
+import hashlib
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -70,6 +72,24 @@ def write_gguf(
     writer.write_tensors_to_file()
     writer.close()
     return made
+
+
+def write_ollama(root: Path, weights: Path, **texts: str) -> Path:
+    """Store a model as Ollama does, with further layers by their kinds. Returns its manifest."""
+    layers = []
+    (root / "blobs").mkdir(exist_ok=True)
+    for kind, data in (
+        {"model": weights.read_bytes()} | {k: texts[k].encode() for k in texts}
+    ).items():
+        digest = hashlib.sha256(data).hexdigest()
+        (root / f"blobs/sha256-{digest}").write_bytes(data)
+        layers.append(
+            {"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"}
+        )
+    manifest = root / "manifests/example.org/library/tiny/latest"
+    manifest.parent.mkdir(parents=True, exist_ok=True)
+    manifest.write_text(json.dumps({"layers": layers}))
+    return manifest
 
 
 def write_random(

@@ -26,7 +26,9 @@ def test_only_what_matters_comes_from_the_hub(
     found = find_adapter("acme/there")
     assert {path.name for path in files_of(found)} == MATTERS
     names = [path.name for path in found.iterdir()]
-    assert {name for name in names if any(fnmatch(name, one) for one in asked)} == MATTERS
+    # The weights come by a download that can resume.
+    small = {name for name in names if any(fnmatch(name, one) for one in asked)}
+    assert small == MATTERS - {"adapter_model.safetensors"}
     for odd in ("acme/elsewhere", str(tmp_path), "/nowhere"):
         with pytest.raises(ModelError, match="no adapter"):
             find_adapter(odd)

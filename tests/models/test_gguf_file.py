@@ -12,9 +12,11 @@ from mlx_lm.utils import load_model
 from sentencepiece import SentencePieceProcessor, SentencePieceTrainer
 from tokenizers import Tokenizer
 
+from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.gguf_file import convert
-from tests.models.gguf_files import write_gguf, write_random
+from pxd.models.template_files import read_templates
+from tests.models.gguf_files import TOKENS, write_gguf, write_random
 
 BITS = {
     Type.F16: 0, Type.Q4_0: 4, Type.Q4_1: 4, Type.Q4_K: 4, Type.Q5_0: 5, Type.Q5_1: 5,
@@ -84,6 +86,44 @@ def test_all_parts_of_a_model_are_read(tmp_path: Path) -> None:
         list(convert(tmp_path / "a-00002-of-00002.gguf", tmp_path / "b"))
 
 
+@pytest.mark.parametrize(
+    ("texts", "ending"),
+    [
+        (("<end_of_turn>", "<|file_sep|>", "<b>"), (0, 1)),
+        (("<|return|>", "<|call|>", "<|end|>"), (0, 1)),
+        (("<b>", "</s>", "<|end|>"), (2,)),
+    ],
+)
+def test_ordinary_tokens_end_an_answer_if_llama_cpp_knows_them(
+    tmp_path: Path, texts: tuple[str, ...], ending: tuple[int, ...]
+) -> None:
+    def change(writer: GGUFWriter) -> None:
+        del writer.kv_data[0]["tokenizer.ggml.tokens"]
+        writer.add_token_list([*texts, *TOKENS[3:]])
+        writer.add_eot_token_id(9)
+
+    write_gguf(tmp_path / "a.gguf", change=change)
+    list(convert(tmp_path / "a.gguf", tmp_path / "a"))
+    assert ModelConfig.read(tmp_path / "a").eos == (len(TOKENS) - 1, 9, *ending)
+    tokenizer = Tokenizer.from_file(str(tmp_path / "a/tokenizer.json"))
+    assert [tokenizer.encode(texts[token]).ids for token in ending] == [[t] for t in ending]
+
+
+def test_sampling_settings_and_named_templates_are_kept(tmp_path: Path) -> None:
+    def change(writer: GGUFWriter) -> None:
+        writer.add_sampling_temp(0.5)
+        writer.add_sampling_penalty_repeat(1.25)
+        writer.add_sampling_xtc_probability(0.5)
+        writer.add_chat_template([{"name": "tool_use", "template": "tools"}])
+
+    write_gguf(tmp_path / "a.gguf", change=change)
+    list(convert(tmp_path / "a.gguf", tmp_path / "a"))
+    config = ModelConfig.read(tmp_path / "a")
+    assert (config.sampling, config.penalties) == ((0.5, 0.95, 40, 0.05), (1.25, 64))
+    assert config.left_out == ("xtc_probability",)
+    assert read_templates(tmp_path / "a").keys() == {"default", "tool_use"}
+
+
 def test_text_is_cut_as_the_model_learned_it(tmp_path: Path) -> None:
     write_gguf(tmp_path / "a.gguf")
     list(convert(tmp_path / "a.gguf", tmp_path / "a"))
@@ -96,7 +136,8 @@ def test_text_is_cut_as_the_model_learned_it(tmp_path: Path) -> None:
 def test_sentencepiece_cuts_alike(tmp_path: Path, architecture: str) -> None:
     written = io.BytesIO()
     # Words that are special tokens here are not cut.
-    lines = [line for line in Path(__file__).read_text().splitlines() if "_piece" not in line]
+    lines = Path(__file__).read_text().splitlines()
+    lines = [line for line in lines if "_piece" not in line and "</s>" not in line]
     spaced = architecture == "llama"
     special: dict[str, Any] = {
         "pad_id": 0, "eos_id": 1, "bos_id": 2, "unk_id": 3, "eos_piece": "<eos>",

@@ -21,6 +21,7 @@ import pytest
 from pxd.models import hugging_face
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError
+from pxd.models.hub_download import BUFFER_BYTES
 from pxd.models.library import Library
 from tests.models.files import model_shapes, write_model, write_sharded
 from tests.tiny_models import save_tokenizer
@@ -37,6 +38,10 @@ class Hub(ThreadingHTTPServer):
         self.repositories = repositories
         self.fetched: list[str] = []
         self.revisions: list[str] = []
+        self.sent = 0
+        """Bytes of weights."""
+        self.breaks_at: int | None = None
+        """The byte of weights at which the connection breaks; the file is refused from then on."""
 
     @property
     def endpoint(self) -> str:
@@ -81,7 +86,21 @@ class HubHandler(BaseHTTPRequestHandler):
                 return
             if with_body:
                 self.server.fetched.append(file.name)
+            if with_body and file.suffix == ".safetensors":
+                self._send_weights(file.read_bytes())
+                return
             self._send(file.read_bytes(), with_body=with_body)
+
+    def _send_weights(self, data: bytes) -> None:
+        start, end = int(self.headers.get("Range", "bytes=0-")[6:-1]), self.server.breaks_at
+        if end is not None and self.server.sent >= end:
+            self._fail(403, "Broken")
+            return
+        self.send_response(206 if start else 200)
+        self.send_header("Content-Length", str(len(data) - start))
+        self.end_headers()
+        self.server.sent += self.wfile.write(data[start:end])
+        self.close_connection = end is not None
 
     def _info(self, name: str) -> dict[str, object]:
         files = sorted(path.name for path in self.server.repositories[name].iterdir())
@@ -101,7 +120,7 @@ class HubHandler(BaseHTTPRequestHandler):
     def _send(self, data: bytes, *, with_body: bool = True) -> None:
         self.send_response(200)
         self.send_header("Content-Length", str(len(data)))
-        self.send_header("ETag", f'"{hashlib.sha1(data).hexdigest()}"')
+        self.send_header("ETag", f'"{hashlib.sha256(data).hexdigest()}"')
         self.send_header("X-Repo-Commit", COMMIT)
         self.end_headers()
         if with_body:
@@ -199,6 +218,35 @@ def test_a_stage_fetches_metadata_and_its_own_shards_only(hub: Hub, tmp_path: Pa
     hub.fetched.clear()
     fetch(hub, home, "acme/sharded", 1, 2)
     assert hub.fetched == []
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_a_broken_download_goes_on_in_the_next_process(
+    hub: Hub, tmp_path: Path, damaged: bool
+) -> None:
+    home, source = tmp_path / "home", write_model(tmp_path / "large")
+    hub.repositories["acme/large"] = source
+    with (source / "model.safetensors").open("ab") as file:
+        file.write(os.urandom(3 * BUFFER_BYTES))
+    data = (source / "model.safetensors").read_bytes()
+    hub.breaks_at = 2 * BUFFER_BYTES
+    assert fetch(hub, home, "acme/large")[0].startswith("ModelError")
+    [partial] = home.rglob("*.incomplete")
+    if damaged:
+        partial.write_bytes(bytes(hub.breaks_at))
+    hub.breaks_at = None
+    place, _ = fetch(hub, home, "acme/large")
+    assert (Path(place) / "model.safetensors").read_bytes() == data
+    assert hub.sent == len(data) * (1 + damaged)
+    assert not list(home.rglob("*.incomplete"))
+
+
+def test_shards_without_an_index_are_completed(hub: Hub, tmp_path: Path) -> None:
+    (tmp_path / "sharded" / INDEX_NAME).unlink()
+    place, _ = fetch(hub, tmp_path / "home", "acme/sharded")
+    max(Path(place).glob("*.safetensors")).unlink()
+    fetch(hub, tmp_path / "home", "acme/sharded")
+    assert len(list(Path(place).glob("*.safetensors"))) == 6
 
 
 def test_what_is_cached_needs_no_hub(hub: Hub, tmp_path: Path) -> None:

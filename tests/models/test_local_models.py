@@ -48,7 +48,6 @@ def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
     put(home / f"{HUB}tiny-GGUF/snapshots/1/mmproj-F16.gguf")
     manifest = put_manifest(home, "library/tiny/latest", "model", "template")
     blob = put(home / f".ollama/models/blobs/sha256-{DIGEST}", 9)
-    put_manifest(home, "library/tuned/latest", "model", "adapter")
     studio = home / ".lmstudio/models/acme"
     directory = write_model(studio / "tiny-mlx")
     first = put(studio / "big/big-Q8_0-00001-of-00002.gguf")
@@ -91,11 +90,6 @@ def test_places_that_other_users_keep_closed_are_passed_over(home: Path) -> None
     assert [model.name for model in local_models()] == ["tiny"]
 
 
-@pytest.mark.parametrize(
-    ("kinds", "words"), [(("model", "adapter"), "an adapter"), (("tensor",), "no GGUF file")]
-)
-def test_what_ollama_adds_to_a_model_is_not_ignored(
-    home: Path, kinds: tuple[str, ...], words: str
-) -> None:
-    with pytest.raises(ModelError, match=words):
-        gguf_of(put_manifest(home, "library/tuned/latest", *kinds))
+def test_a_model_of_ollama_needs_a_gguf_file(home: Path) -> None:
+    with pytest.raises(ModelError, match="no GGUF file"):
+        gguf_of(put_manifest(home, "library/tuned/latest", "tensor"))

@@ -15,6 +15,7 @@ from mlx.utils import tree_flatten, tree_unflatten
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.models.merge_adapter import merge
+from pxd.models.template_files import read_templates
 from tests.models.adapters import RANK, write_mlx, write_peft
 from tests.tiny_models import make_in_process
 
@@ -132,11 +133,22 @@ def test_every_setting_of_peft_counts(tmp_path: Path) -> None:
     assert np.array_equal(numbers(copy, "model.norm.weight"), found[f"{inner}model.norm.weight"])
     # The adapter's tokenizer takes the place of the model's, and all of it.
     assert (copy / "tokenizer.json").read_text() == "{}"
-    assert not (copy / "tokenizer_config.json").exists()
+    assert json.loads((copy / "tokenizer_config.json").read_text()).keys() == {"chat_template"}
+    assert read_templates(copy) == read_templates(DEMO_DIRECTORY)
     assert (copy / "config.json").exists()
 
 
 PAIR = {f"{QUERY}.lora_A.weight": (RANK, 128), f"{QUERY}.lora_B.weight": (128, RANK)}
+
+
+def test_changes_below_the_precision_of_the_weights_are_kept_on_average(tmp_path: Path) -> None:
+    found = write_peft(tmp_path / "a", PAIR, lora_alpha=RANK / 2000)
+    wanted = found[f"{QUERY}.lora_B.weight"] @ found[f"{QUERY}.lora_A.weight"] / 2000
+    one, other = (copied(DEMO_DIRECTORY, tmp_path / "a", tmp_path / name) for name in "bc")
+    before, after, again = (numbers(at, f"{QUERY}.weight") for at in (DEMO_DIRECTORY, one, other))
+    assert np.vdot(after - before, wanted) / np.vdot(wanted, wanted) == pytest.approx(1, abs=0.05)
+    assert np.allclose(after, before + wanted, rtol=2**-7, atol=1e-9)
+    assert np.array_equal(after, again)
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from pxd.executors.protocol import (
     StepResult,
 )
 from pxd.models.chat import ChatTokenizer, PromptTooLong
+from pxd.models.config import Defaults
 from pxd.models.errors import ModelError
 from pxd.models.grammars import Calls, write_grammar
 from pxd.models.pooling import Embedding
@@ -87,6 +88,7 @@ class FakeTokenizer:
     repetition_penalty = 1.0
     penalty_window = None
     stops = ()
+    defaults = Defaults()
     tool_format = PLAIN
 
     embedding = Embedding()

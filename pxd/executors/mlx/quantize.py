@@ -28,6 +28,7 @@ from pxd.executors.protocol import ExecutorError, Progress
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError, NoRoom
 from pxd.models.model_store import check_room
+from pxd.models.template_files import read_templates, write_templates
 
 NICENESS = 10
 """Lets running requests go first."""
@@ -43,6 +44,7 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
     try:
         checkpoint = describe_checkpoint(source)
         check_weights(source, checkpoint)
+        templates = read_templates(source)
         model, tokenizer = load(
             str(source),
             lazy=True,
@@ -67,6 +69,7 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
     sees = "vision_tower" in getattr(model, "model", {})
     save_config(config, target / "config.json", keep_vision_config=sees)
     tokenizer.save_pretrained(target)
+    write_templates(target, templates)
     if (generation := source / "generation_config.json").is_file():
         shutil.copy(generation, target)
 

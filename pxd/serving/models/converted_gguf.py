@@ -2,11 +2,12 @@
 
 import hashlib
 import logging
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 
 import trio
 
+from pxd.models.local_models import layers_of
 from pxd.models.model_store import Store, disk_error
 from pxd.serving.models.new_copy import Look, have_copy, run_copier
 
@@ -16,8 +17,8 @@ HEAD_BYTES, SAMPLES, SAMPLE_BYTES = 16 << 20, 64, 64 << 10
 
 
 async def converted(store: Store, name: str, file: Path, look: Look) -> str:
-    """Return the mark of the copy that was made from `file`; make it if there is none. Raises
-    `ModelError`."""
+    """Return the mark of the copy that was made from `file`, a GGUF file or Ollama's manifest of
+    one; make it if there is none. Raises `ModelError`."""
 
     async def make(place: Path) -> None:
         doing = "converting its GGUF file"
@@ -27,12 +28,20 @@ async def converted(store: Store, name: str, file: Path, look: Look) -> str:
         log.info("%s is converted from %s", name, file)
 
     try:
-        found = file.stat()
-        digest = partial(_digest, file, found.st_size, found.st_mtime_ns)
-        source = await trio.to_thread.run_sync(digest, abandon_on_cancel=True)
+        source = await trio.to_thread.run_sync(_identify, file, abandon_on_cancel=True)
         return await have_copy(store, name, source, file, make)
     except OSError as error:
         raise disk_error(name, error) from error
+
+
+def _identify(file: Path) -> str:
+    """The same weights with another Modelfile are another model."""
+    layers = layers_of(file)
+    weights = layers.pop("model", file)
+    found = weights.stat()
+    digest = _digest(weights, found.st_size, found.st_mtime_ns)
+    others = sorted(f"{kind}:{blob.name}" for kind, blob in layers.items())
+    return hashlib.sha256(" ".join((digest, *others)).encode()).hexdigest() if others else digest
 
 
 @lru_cache(maxsize=64)

@@ -50,7 +50,7 @@ class Added:
         self._recipes = {name: Recipe(*recipe) for name, recipe in cluster.state.quantized.items()}
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
         self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
-        self._wanted, self._retry = Signal(), Signal()
+        self._wanted, self._retry, self._shown = Signal(), Signal(), Signal()
         self._deciding = trio.Lock()
 
     @property
@@ -111,6 +111,14 @@ class Added:
         self._wanted.notify()
         return self._views[name]
 
+    async def completed(self, name: str) -> None:
+        """Wait until an added model is here. Raises `ChoiceError` if that fails."""
+        while (view := self._views.get(name)) and view.state == "fetching":
+            await self._shown.event.wait()
+        if view is None or view.state == "failed":
+            reason = view.reason if view else "it was removed meanwhile"
+            raise ChoiceError("bad_model", f"{name} cannot be made: {reason}")
+
     async def remove(self, name: str) -> Removed:
         """Remove a model from this node. Raises `ChoiceError`."""
         async with self._deciding:
@@ -130,8 +138,9 @@ class Added:
                 message = f"{full} is a draft here; `pxd models use MODEL --draft off` ends that"
             raise ChoiceError("in_use", message)
         recipes = {name: recipe for name, recipe in self._recipes.items() if name != full}
-        await self._remember({*self.names} - {full}, recipes)
         self._views.pop(full, None)
+        self._recipes = recipes
+        self._shown.notify()
         if full in self._fetching:
             scope, ended = self._fetching[full]
             scope.cancel()
@@ -140,8 +149,10 @@ class Added:
             count = await trio.to_thread.run_sync(self._library.remove, full)
         except OSError as error:
             raise ChoiceError("storage", f"its files cannot be deleted: {error}") from error
-        left = await trio.to_thread.run_sync(self._library.elsewhere, full)
         self._held.forget()
+        # Only now: deleting the files may be what makes room on a full disk.
+        await self._remember({*self.names}, recipes)
+        left = await trio.to_thread.run_sync(self._library.elsewhere, full)
         return Removed(full, count > 0, str(left or ""))
 
     async def _remember(self, names: set[str], recipes: dict[str, Recipe]) -> None:
@@ -188,3 +199,4 @@ class Added:
     def _show(self, name: str, **changes: object) -> None:
         if name in self._views:
             self._views[name] = msgspec.structs.replace(self._views[name], **changes)
+            self._shown.notify()

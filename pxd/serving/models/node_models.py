@@ -35,6 +35,7 @@ class Shelf:
     ) -> None:
         self._cluster = cluster
         self._library = library = Library(cache, cluster.sources_of)
+        library.store.discard_unfinished()
         self._held = Held(cluster, library)
         self._fetch = WeightsFetch(network, cluster, library.store, self._held)
         self._source = WeightsSource(network, cluster, library)

@@ -19,13 +19,16 @@ from pxd.models.adapter_files import find_adapter
 from pxd.models.catalogue import repository_of
 from pxd.models.chat import check_tokenizer, has_code
 from pxd.models.chat_process import ChatProcess
-from pxd.models.describe import describe_checkpoint
+from pxd.models.config import ModelConfig
+from pxd.models.describe import describe_checkpoint, revision_of
 from pxd.models.errors import CodeRefused, ModelError, NoRoom
 from pxd.models.fingerprint import fingerprint
 from pxd.models.library import Library
 from pxd.models.local_models import find_local
+from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
 from pxd.models.shared_vocabulary import shares_vocabulary
+from pxd.models.template_files import read_templates
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
@@ -73,6 +76,7 @@ class ModelSource:
         self._cluster = cluster
         self._descriptions: dict[str, ModelDescription] = {}
         self._described: dict[str, tuple[Path, str]] = {}
+        self._completed: set[Path] = set()
         self._revisions: dict[str, str] = {}
         self._costs: dict[str, ModelCost] = {}
         self._tokenizers: dict[tuple[str, Pin], ChatProcess] = {}
@@ -211,6 +215,8 @@ class ModelSource:
         await _in_thread(check_tokenizer, path)
         look("testing its chat template, and how its layers can be split")
         description = await self._describe(path)
+        if left_out := (await _in_thread(ModelConfig.read, path)).left_out:
+            log.warning("%s has settings that pxd leaves out: %s", name, ", ".join(left_out))
         self._revisions[name] = await _in_thread(self._library.revision, name, path)
         self._costs[name] = merged_cost(description, await _in_thread(_read_cost, path))
         return description
@@ -243,6 +249,10 @@ class ModelSource:
     def mark(self, name: str) -> str:
         """Identifies the files of a described model, including its tokenizer."""
         return self._described[name][1] if name in self._described else ""
+
+    async def left_out(self, name: str) -> tuple[str, ...]:
+        """The settings of a described model that pxd does not apply."""
+        return (await _in_thread(ModelConfig.read, self._described[name][0])).left_out
 
     def holders(self, name: str) -> list[str]:
         """The members that have files of a model."""
@@ -299,6 +309,7 @@ class ModelSource:
         find = self._library.find
         found = await _in_thread(find, name, pin.fingerprint, pin.revision, pin.mark)
         if found is not None:
+            await self._complete(name, found)
             return found
         lent = NOBODY
         if self._lending.holders(name):
@@ -313,6 +324,20 @@ class ModelSource:
             return await _in_thread(hugging_face.fetch_metadata, source, look.came, pin.revision)
         except ModelError as error:
             raise ModelError(f"{error}; {lent}") from error
+
+    async def _complete(self, name: str, directory: Path) -> None:
+        """Fetch the other small files of a hub snapshot without a chat template: other programs
+        fetch only those that they read, and downloads break off."""
+        commit = revision_of(directory)
+        if not commit or directory in self._completed:
+            return
+        source = await _in_thread(self._library.source, name)
+        if hugging_face.is_hub_id(source) and not await _in_thread(read_templates, directory):
+            try:
+                await _in_thread(hugging_face.fetch_files, source, METADATA, commit)
+            except ModelError as error:
+                log.warning("%s may have a chat template that is not here: %s", name, error)
+        self._completed.add(directory)
 
     async def _instead_of(self, name: str, error: ModelError) -> str:
         """Return `error` as text; raise it instead if neither the hub nor local files can help."""

@@ -23,7 +23,15 @@ from pxd.cluster.token_bucket import TokenBucket
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.operations.types import Kick, NodeRef, Rotation, Told, resolve
+from pxd.serving.operations.types import (
+    Kick,
+    NodeRef,
+    Rotation,
+    Told,
+    not_stored,
+    nothing_changed,
+    resolve,
+)
 from pxd.settings import DataFiles
 from pxd.wire import DECODE_ERRORS, LAST_COUNT, Count
 
@@ -31,6 +39,7 @@ log = logging.getLogger("pxd.serving.door")
 
 PUSH_TIMEOUT_S = 5.0
 PULL_RETRY_S = 1.0
+STORE_AGAIN_S = 2.0
 MAX_GRACE_S = 30 * 86400.0
 CHANGES_PER_S, CHANGES_AT_ONCE = 0.5, 20.0
 """How often one member may make this node store new keys or bans by pushing them."""
@@ -89,11 +98,12 @@ class Door:
         self._changed = changed
         self._changing = trio.Lock()
         self._acting = trio.Lock()
-        self._behind = trio.Event()
+        self._behind, self._store_failed = trio.Event(), trio.Event()
         self._compared: dict[str, tuple[str, str]] = {}
         self._allowances: dict[str, TokenBucket] = {}
         self._tried: dict[str, int] = {}
-        self._stored = True
+        self._unstored = ""
+        """Why the bans and API keys in force are not on disk; empty if they are."""
         network.serve(PUSH, self._serve_push)
         network.serve(PULL, self._serve_pull)
 
@@ -124,6 +134,8 @@ class Door:
                 await self._use(await trio.to_thread.run_sync(read))
             except IdentityError as error:
                 raise DoorError("other_cluster", str(error)) from error
+            except OSError as error:
+                raise DoorError("storage", nothing_changed(error)) from error
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> Kick:
         """Ban the node that `wanted` names. Raises `DoorError`."""
@@ -136,8 +148,10 @@ class Door:
                 message = "the list of banned nodes is full; `pxd kick --undo` some of them"
                 raise DoorError("full", message)
             told = await self._decide(node, banned=True)
+            key = ", and the key was not replaced" if rotate else ""
+            self._check_stored(f"{node.name or node.id} is banned{key}")
             rotation = await self._rotate_after(node) if rotate else None
-        return Kick(node=node, banned=True, told=told, stored=self._stored, rotation=rotation)
+        return Kick(node=node, banned=True, told=told, rotation=rotation)
 
     def banned(self) -> list[Ban]:
         """The bans in force, the latest first."""
@@ -150,13 +164,21 @@ class Door:
             banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
             node = self._resolve(wanted, banned, known_only=True)
             told = await self._decide(node, banned=False)
-        return Kick(node=node, banned=False, told=told, stored=self._stored)
+        return Kick(node=node, banned=False, told=told)
 
     async def change_api_keys(self, *keys: ApiKey) -> Told:
-        """Add new API keys, or replace keys by their revocations."""
+        """Add new API keys, or replace keys by their revocations. Raises `DoorError` if that cannot
+        be stored; only a revocation counts even then."""
+        revokes = any(key.revoked for key in keys)
         async with self._changing:
+            if not revokes:
+                merged = self.api_keys.merge(keys, LAST_COUNT)
+                await _store_first(partial(write_api_keys, self._files.api_keys, merged))
             await self._learn((), keys, self._network.peer_id)
-        return await self._publish()
+        told = await self._publish()
+        if revokes:
+            self._check_stored(f"the key {keys[0].name} is revoked")
+        return told
 
     def follow(self) -> None:
         """Check whether a member's record shows different keys or bans."""
@@ -164,7 +186,21 @@ class Door:
             self._behind.set()
 
     async def run(self) -> None:
-        """Fetch keys and bans whenever a member's record shows different ones."""
+        """Fetch keys and bans whenever a member's record shows different ones, and store those
+        that could not be stored at first."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_stored)
+            await self._pull()
+
+    async def _keep_stored(self) -> None:
+        while True:
+            await self._store_failed.wait()
+            self._store_failed = trio.Event()
+            await trio.sleep(STORE_AGAIN_S)
+            async with self._changing:
+                await self._store()
+
+    async def _pull(self) -> None:
         while True:
             await self._behind.wait()
             self._behind = trio.Event()
@@ -230,6 +266,9 @@ class Door:
     async def _decide(self, node: NodeRef, *, banned: bool) -> Told:
         ban = self.bans.next(node.id, banned=banned, by=self._network.peer_id, name=node.name)
         async with self._changing:
+            if not banned:
+                merged = self.bans.merge((ban,), LAST_COUNT)
+                await _store_first(partial(write_bans, self._files.bans, merged))
             await self._learn((ban,), (), self._network.peer_id)
         return await self._publish()
 
@@ -274,6 +313,8 @@ class Door:
         except OSError as error:
             log.error("cannot store a new cluster key, so it is not used: %s", error)
             raise CallFailed("storage", "cannot store the key") from error
+        if self._unstored:
+            raise CallFailed("storage", "cannot store bans and API keys")
         return self.digest
 
     async def _serve_pull(self, peer: str, _request: None) -> DoorState:
@@ -345,11 +386,17 @@ class Door:
         try:
             await trio.to_thread.run_sync(write_bans, self._files.bans, self.bans)
             await trio.to_thread.run_sync(write_api_keys, self._files.api_keys, self.api_keys)
-            self._stored = True
+            self._unstored = ""
         except OSError as error:
-            self._stored = False
             # A ban that is forgotten at the next start beats one that never takes effect.
-            log.error("cannot store the list of banned nodes or of API keys: %s", error)
+            if not self._unstored:
+                log.error("cannot store the list of banned nodes or of API keys: %s", error)
+            self._unstored = error.strerror or str(error)
+            self._store_failed.set()
+
+    def _check_stored(self, change: str) -> None:
+        if self._unstored:
+            raise DoorError("storage", not_stored(change, self._unstored))
 
     def _log_change(self, before: frozenset[str], source: str) -> None:
         banned = self.bans.banned
@@ -386,6 +433,14 @@ class Door:
             and self._compared.get(peer) != (member.record.door, own)
         ]
         return min(differing)[1:] if differing else None
+
+
+async def _store_first(write: Callable[[], None]) -> None:
+    """Store a change that lets somebody in before it counts. Raises `DoorError`."""
+    try:
+        await trio.to_thread.run_sync(write)
+    except OSError as error:
+        raise DoorError("storage", nothing_changed(error)) from error
 
 
 def _called(bans: BanTable, peer: str) -> str:

@@ -2,6 +2,8 @@
 
 import logging
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import msgspec
 import trio
@@ -25,7 +27,8 @@ from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.given_names import known_name, known_sources, named, put_down
 from pxd.serving.models.node_models import Shelf
-from pxd.serving.operations.types import Chosen
+from pxd.serving.operations.types import Chosen, not_stored, nothing_changed
+from pxd.settings import DEFAULT_MODEL
 
 log = logging.getLogger("pxd.serving.choice")
 
@@ -33,6 +36,8 @@ SETTLE_S = 20.0
 """Programs that ask for a choice wait at least this long for the answer."""
 SAVE_AGAIN_S = 10.0
 """How soon to retry storing a choice, however often it changes meanwhile."""
+RETRY_S, MAX_RETRY_S = 30.0, 3600.0
+"""The first and the longest pause after the model that was named at the start has failed."""
 
 
 class Choices:
@@ -41,24 +46,53 @@ class Choices:
     def __init__(self, cluster: Cluster, shelf: Shelf, asked: str | None) -> None:
         self._cluster = cluster
         self._shelf = shelf
-        self._asked = asked
-        self._clashing: str | None = None
-        """What was asked for, if its files have to be looked at first."""
+        self._asked = asked or cluster.state.asked
+        """None once it is part of the choice, or people have chosen something else."""
+        self._settled = trio.Event()
+        self._preparing = trio.CancelScope()
+        self._replacing = 0
+        """How many commands are preparing a model that is to be the only one."""
 
     def follow(self) -> None:
         """Take over the latest choice from the members' records."""
-        own, choice = self._cluster.record, self._cluster.choice
-        if self._asked is not None and own.seniority > 0:
+        own, choice, asked = self._cluster.record, self._cluster.choice, self._asked
+        if asked is not None and own.seniority > 0 and not self._settled.is_set():
+            self._settled.set()
+            self._announce()
+            name = known_name(self._cluster, asked)
+            if choice.by and DEFAULT_MODEL in choice.names and name not in choice.names:
+                # The toy must not answer meanwhile, even if it was chosen before this start.
+                choice = stop(choice, own.id, DEFAULT_MODEL)
+                self._cluster.update(choice=choice)
             # Other nodes need the copy first.
-            unclear = _is_copied(self._asked) or may_be_gguf(self._asked)
-            name = None if unclear else known_name(self._cluster, self._asked)
-            if name is None:
-                self._clashing = self._asked
-            else:
-                choice = self._with_asked(name, self._asked)
-            self._asked = None
-        if choice.by and choice != own.choice:
+            if name is not None and not _is_copied(asked) and not may_be_gguf(asked):
+                self._cluster.update(choice=self._with_asked(name, asked))
+                self._forget_asked()
+                return
+        if choice.by and choice != self._cluster.record.choice:
             self._cluster.update(choice=choice)
+
+    def _forget_asked(self) -> None:
+        if self._asked is not None:
+            self._asked = None
+            self._preparing.cancel()
+            self._cluster.tell_problem("model", "")
+            self._announce()
+            self._cluster.changed.notify()
+
+    def _announce(self) -> None:
+        self._cluster.update(replaces_demo=self._asked is not None or self._replacing > 0)
+
+    @contextmanager
+    def _without_demo(self, *, wanted: bool) -> Iterator[None]:
+        """If `wanted`, keep the cluster from serving `demo` by default during the block."""
+        self._replacing += wanted
+        self._announce()
+        try:
+            yield
+        finally:
+            self._replacing -= wanted
+            self._announce()
 
     def _with_asked(self, name: str, asked: str) -> ModelChoice:
         """The choice with the model that was asked for when this node started."""
@@ -80,29 +114,38 @@ class Choices:
         wanted: str = "",
         trust_code: bool | None = None,
         drafter: str = "",
+        bits: int | None = None,
     ) -> Chosen:
-        """Have the cluster serve a model. `named` explains `wanted`. `trust_code` says whether its
-        makers' code may run here from now on; None changes nothing. `drafter` is the model that
-        guesses for it, `auto` or `off`; empty changes nothing. Raises `ChoiceError`, also if there
-        is no such model."""
+        """Have the cluster serve a model, or a copy of it with `bits` bits. `named` explains
+        `wanted`. `trust_code` says whether its makers' code may run here from now on; None changes
+        nothing. `drafter` is the model that guesses for it, `auto` or `off`; empty changes nothing.
+        Raises `ChoiceError`, also if there is no such model."""
         await self._settle()
-        cluster = self._cluster
-        try:
-            place = await self._shelf.models.located(asked)
-            if trust_code is not None:
-                await self._trust(place, trust=trust_code)
-            async with named(cluster, place, wanted) as name:
-                await self._shelf.choose(name)
-                if drafter not in ("", AUTO, OFF):
-                    drafter = await self._drafter(name, drafter)
-        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-            message = f"{name_for(asked)} cannot be served: {error}"
-            raise ChoiceError("bad_model", message) from error
-        source = self._source(name)
-        choice = use(cluster.choice, cluster.me, name, source, only=only)
-        if drafter:
-            choice = draft(choice, cluster.me, name, drafter, self._source(drafter))
-        return self._choose(name, choice)
+        cluster, shelf = self._cluster, self._shelf
+        # A directory is only checked. Anything else may take an hour to fetch or make.
+        is_here = bits is None and (asked == DEFAULT_MODEL or os.path.isdir(asked))
+        with self._without_demo(wanted=only and not is_here):
+            if bits is not None:
+                asked, wanted = (await shelf.added.add(asked, bits, wanted)).name, ""
+                await shelf.added.completed(asked)
+            try:
+                place = await shelf.models.located(asked)
+                if trust_code is not None:
+                    await self._trust(place, trust=trust_code)
+                async with named(cluster, place, wanted) as name:
+                    await shelf.choose(name)
+                    left_out = await shelf.models.left_out(name)
+                    if drafter not in ("", AUTO, OFF):
+                        drafter = await self._drafter(name, drafter)
+            except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+                message = f"{name_for(asked)} cannot be served: {error}"
+                raise ChoiceError("bad_model", message) from error
+            choice = use(cluster.choice, cluster.me, name, self._source(name), only=only)
+            if drafter:
+                choice = draft(choice, cluster.me, name, drafter, self._source(drafter))
+            if only:
+                self._forget_asked()
+            return await self._choose(name, choice, left_out)
 
     async def _drafter(self, model: str, asked: str) -> str:
         """The name of a model that is to guess for another one. Raises what `use` expects."""
@@ -120,7 +163,10 @@ class Choices:
         if "/" not in source:
             raise ModelError("name the hub id or the directory whose code you trust")
         trusted = {*self._cluster.state.trusted} - {source} | ({source} if trust else set())
-        await self._cluster.save(trusted=tuple(sorted(trusted)))
+        try:
+            await self._cluster.save(trusted=tuple(sorted(trusted)))
+        except OSError as error:
+            raise ChoiceError("storage", nothing_changed(error)) from error
 
     async def stop(self, name: str) -> Chosen:
         """Stop serving a model. Raises `ChoiceError`."""
@@ -129,7 +175,7 @@ class Choices:
         name = known_name(self._cluster, name) or name
         name = asked_for(name, served(current)) or name
         chosen = stop(current, self._cluster.record.id, name)
-        return self._choose(name, chosen)
+        return await self._choose(name, chosen)
 
     async def _settle(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
@@ -140,48 +186,72 @@ class Choices:
             message = "this node is still looking for its cluster; try again in a few seconds"
             raise ChoiceError("not_settled", message)
 
-    def _choose(self, model: str, choice: ModelChoice) -> Chosen:
-        changed = choice != self._cluster.choice
+    async def _choose(
+        self, model: str, choice: ModelChoice, left_out: tuple[str, ...] = ()
+    ) -> Chosen:
+        """The choice counts even if it cannot be stored: stopping a model is how one frees a full
+        disk."""
+        changed, names = choice != self._cluster.choice, ", ".join(choice.names) or "no model"
         if changed:
-            log.info("the cluster is to serve %s", ", ".join(choice.names) or "no model")
+            log.info("the cluster is to serve %s", names)
             self._cluster.update(choice=choice)
-        return Chosen(model, list(choice.names), list(choice.outgoing), changed)
-
-    async def _tell_apart(self, asked: str) -> None:
-        """Serve what was asked for when this node started, after a look at its files."""
         try:
-            source = await self._shelf.models.located(asked)
-            async with named(self._cluster, source) as name:
-                if _is_copied(source):
-                    await self._shelf.choose(name)
-                self._cluster.update(choice=self._with_asked(name, source))
-        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-            log.error("%s cannot be served: %s", name_for(asked), error)
+            await self._save()
+        except OSError as error:
+            message = not_stored(f"the cluster will serve {names}", error.strerror or str(error))
+            raise ChoiceError("storage", message) from error
+        return Chosen(model, list(choice.names), list(choice.outgoing), changed, left_out)
+
+    async def _serve_asked(self) -> None:
+        """Choose what was asked for when this node started, after a look at its files. If that
+        fails, the node's record says why, and it tries again."""
+        pause = RETRY_S
+        with self._preparing:
+            await self._settled.wait()
+            while (asked := self._asked) is not None:
+                before = self._cluster.choice
+                try:
+                    source = await self._shelf.models.located(asked)
+                    async with named(self._cluster, source) as name:
+                        if _is_copied(source):
+                            await self._shelf.choose(name)
+                        self._cluster.update(choice=self._with_asked(name, source))
+                    break
+                except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+                    problem = f"{name_for(asked)} cannot be served: {error}"
+                log.error("%s", problem)
+                self._cluster.tell_problem("model", problem)
+                with trio.move_on_after(pause):
+                    while self._cluster.choice == before:
+                        await self._cluster.changed.event.wait()
+                    break  # People have chosen something else.
+                pause = min(2 * pause, MAX_RETRY_S)
+        self._forget_asked()
+
+    async def _save(self) -> None:
+        changes: identity.StateChanges = {"asked": self._asked}
+        if choice := self._cluster.record.choice:
+            changes["choice"], changes["models"] = None, to_state(choice)
+            changes["sources"], changes["drafts"] = choice.sources, choice.drafts
+            changes["places"] = dict(self._cluster.places)
+        await self._cluster.save(**changes)
 
     async def run(self) -> None:
-        """Remember the latest choice across restarts, until cancelled."""
-        while True:
-            event = self._cluster.changed.event
-            if self._clashing is not None:
-                await self._tell_apart(self._clashing)
-                self._clashing = None
-            choice = self._cluster.record.choice
-            if choice is not None:
+        """Serve what was asked for at the start, and remember the latest choice across restarts,
+        until cancelled."""
+        async with trio.open_nursery() as nursery:
+            if self._asked is not None:
+                nursery.start_soon(self._serve_asked)
+            while True:
+                event = self._cluster.changed.event
                 try:
-                    places = dict(self._cluster.places)
-                    await self._cluster.save(
-                        choice=None,
-                        models=to_state(choice),
-                        sources=choice.sources,
-                        drafts=choice.drafts,
-                        places=places,
-                    )
+                    await self._save()
                 except OSError as error:
                     log.error("cannot remember the chosen models: %s", error)
                     # Do not retry at the next change: there can be several a second.
                     await trio.sleep(SAVE_AGAIN_S)
                     continue
-            await event.wait()
+                await event.wait()
 
 
 def _is_copied(asked: str) -> bool:

@@ -43,13 +43,12 @@ class Rotation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Kick(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of banning a node or letting it in. `rotation` is set if the key was replaced too.
-    `stored` is false if this node would forget the change at a restart."""
+    """The result of banning a node or letting it in. `rotation` is set if the key was replaced
+    too."""
 
     node: NodeRef
     banned: bool
     told: Told
-    stored: bool = True
     rotation: Rotation | None = None
 
 
@@ -90,12 +89,14 @@ class Drained(msgspec.Struct, frozen=True, kw_only=True):
 
 class Chosen(msgspec.Struct, frozen=True):
     """The models to serve after a choice. `model` is the full name of the model chosen or stopped.
-    `changed` is false if nothing had to change. `outgoing` end once the others are served."""
+    `changed` is false if nothing had to change. `outgoing` end once the others are served.
+    `left_out` are settings in the model's files that pxd does not apply."""
 
     model: str
     names: list[str]
     outgoing: list[str]
     changed: bool
+    left_out: tuple[str, ...] = ()
 
 
 class Removed(msgspec.Struct, frozen=True):
@@ -104,6 +105,19 @@ class Removed(msgspec.Struct, frozen=True):
     model: str
     deleted: bool
     left: str = ""
+
+
+def not_stored(change: str, reason: str) -> str:
+    """The message for a `change` that is in force, but could not be written to disk."""
+    return (
+        f"{change}, but this node cannot store that ({reason}), so a restart may undo it: make "
+        "room on its disk while it runs, and it stores the change by itself"
+    )
+
+
+def nothing_changed(error: OSError) -> str:
+    """The message for a change that was not made, because it could not be written to disk."""
+    return f"this node cannot store that ({error.strerror or error}), so nothing has changed"
 
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")

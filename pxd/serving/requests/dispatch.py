@@ -144,7 +144,10 @@ def find_model(
     if plan is None:
         raise NotReady("the cluster has no plan yet; it is still being formed")
     if not plan.models:
-        raise NotReady("no model is chosen to be served; `pxd models use NAME` chooses one")
+        raise NotReady(
+            "no model is chosen to be served; `pxd models use NAME` chooses one, and `pxd status` "
+            "shows whether one is being prepared"
+        )
     if name is None:
         going_on = [model for model in plan.models if model.state != "stopped"] or plan.models
         return next((model for model in going_on if model.all_pipelines), going_on[0])

@@ -6,11 +6,13 @@ import secrets
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+import msgspec
 import trio
 
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.chat import MOST_TOKENS, OptionRefused, PromptTooLong
 from pxd.models.chat_process import ChatProcess, ChatStopped
+from pxd.models.config import Defaults
 from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
 from pxd.models.grammars import Calls
@@ -111,6 +113,7 @@ class ChatIngress:
         vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
         if is_chat and generation.constraint is None:
             vocabulary = vocabulary.with_think_tags()
+        generation = _with_defaults(generation, vocabulary.defaults)
         _check_tokens(planned.name, vocabulary, "stop_token_ids", generation.stop_token_ids)
         biased = [token for token, _ in generation.logit_bias]
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)
@@ -195,6 +198,11 @@ def _is_hopeless(plan: Plan | None, name: str | None, members: Members) -> bool:
     model = find_model(plan, name)
     states = [readiness(pipeline, members).states for pipeline in model.all_pipelines]
     return model.state == "failed" or (bool(states) and all("failed" in each for each in states))
+
+
+def _with_defaults(generation: Generation, defaults: Defaults) -> Generation:
+    unset = (name for name in defaults.__struct_fields__ if getattr(generation, name) in (None, ()))
+    return msgspec.structs.replace(generation, **{name: getattr(defaults, name) for name in unset})
 
 
 def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:

@@ -7,8 +7,8 @@ import pytest
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint
 from pxd.models.model_store import Store
-from pxd.serving.models.converted_gguf import converted
-from tests.models.gguf_files import write_gguf
+from pxd.serving.models.converted_gguf import _identify, converted
+from tests.models.gguf_files import write_gguf, write_ollama
 
 
 async def test_a_file_is_converted_once(tmp_path: Path) -> None:
@@ -36,3 +36,10 @@ async def test_a_hostile_file_costs_an_error(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="shorter than it says"):
         await converted(store, "a", file, lambda _: None)
     assert not list((tmp_path / "models").glob("*"))
+
+
+def test_the_same_weights_with_another_modelfile_are_another_model(tmp_path: Path) -> None:
+    file = tmp_path / "a.gguf"
+    write_gguf(file)
+    found = [_identify(write_ollama(tmp_path, file, system=system)) for system in "aba"]
+    assert _identify(file) != found[0] == found[2] != found[1]

@@ -203,7 +203,7 @@ async def test_a_quantised_copy_is_made_kept_and_remembered(
     await trio.sleep(1.5)
     [view] = node.added.views()
     assert (view.state, view.progress, view.reason) == ("fetching", 0.5, "quantising to 4 bits")
-    await trio.sleep(1)
+    await node.added.completed(COPY)
     assert node.states() == {COPY: "here"}
     assert node.made == [(node.source, 4)]
     assert node.saved == ((COPY,), {COPY: ("source", 4)})

@@ -19,6 +19,7 @@ from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import CodeRefused, ModelError, NoRoom
 from pxd.models.fingerprint import fingerprint
 from pxd.models.library import Library
+from pxd.models.manifest import METADATA
 from pxd.serving.models.source import ModelSource, Pin
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
@@ -122,6 +123,19 @@ class Source:
     async def directory(self, start: int, end: int, fingerprint: str = "") -> Path:
         ignored = lambda done, words="": None  # noqa: E731
         return await self.models.directory(HUB, fingerprint, start, end, ignored)
+
+
+async def test_a_snapshot_without_a_template_is_completed_once(
+    nursery: trio.Nursery, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """transformers' tokenizers do not fetch chat_template.json."""
+    asked: list[tuple[Any, ...]] = []
+    monkeypatch.setattr(hugging_face, "fetch_files", lambda *given: asked.append(given))
+    hub.cached = write_random(tmp_path / "snapshots/c0ffee")
+    source = Source(nursery, tmp_path, Lending(None))
+    for _ in range(2):
+        await source.models.describe(HUB)
+    assert asked == [(HUB, METADATA, "c0ffee")]
 
 
 async def test_what_is_here_needs_nobody(

@@ -425,23 +425,35 @@ async def test_grace_periods_that_make_no_sense(
     assert house.doors["a"].ring == FIRST
 
 
-async def test_a_ban_that_cannot_be_stored_counts_all_the_same(
-    house: House,
-    clock: MockClock,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
+    house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(path: Path, bans: BanTable) -> None:
-        raise OSError(28, "No space left on device")
+    door, keys, write = house.doors["a"], house.api_keys["a"], identity.write_private
+    secret = (await keys.create("guest", None, (), 0)).key
 
-    monkeypatch.setattr("pxd.serving.operations.keys_and_bans.write_bans", full)
-    monkeypatch.setattr(
-        "tests.serving.operations.test_keys_and_bans.read_bans", lambda path: house.doors["a"].bans
-    )
-    kicked = await house.doors["a"].kick("ben")
-    assert not kicked.stored
-    assert house.in_force["a"][-1][1] == {"b"}
-    assert "cannot store the list of banned nodes" in caplog.text
+    def full_at_a(path: Path, data: bytes) -> None:
+        if path.parent == house.files("a").root:
+            raise OSError(28, "No space left on device")
+        write(path, data)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(identity, "write_private", full_at_a)
+        # The house checks that bans are stored before they count.
+        patch.setattr(f"{__name__}.read_bans", lambda path: house.doors[path.parent.name].bans)
+        with pytest.raises(DoorError, match=r"guest is revoked, but .*No space"):
+            await keys.revoke("guest")
+        with pytest.raises(DoorError, match=r"ben is banned, but .*No space"):
+            await door.kick("ben")
+        with pytest.raises(DoorError, match="nothing has changed"):
+            await keys.create("other", None, (), 0)
+        with pytest.raises(DoorError, match="nothing has changed"):
+            await door.pardon("ben")
+        assert (keys.find(secret), await keys.views(), door.bans.banned) == (None, [], {"b"})
+        assert (await house.api_keys["c"].create("new", None, (), 0)).told.unconfirmed == refs("a")
+        await trio.sleep(10)
+    await trio.sleep(10)
+    assert read_bans(house.files("a").bans) == door.bans
+    assert read_api_keys(house.files("a").api_keys) == door.api_keys
 
 
 def test_a_damaged_list_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:

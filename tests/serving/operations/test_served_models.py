@@ -1,5 +1,6 @@
 """The models that are served: the last choice counts, and there is always a later one."""
 
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -14,6 +15,7 @@ from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint
 from pxd.serving.cluster import latest_choice
 from pxd.serving.operations.served_models import (
+    RETRY_S,
     SAVE_AGAIN_S,
     Choices,
     from_state,
@@ -125,6 +127,9 @@ def test_an_older_release_called_models_by_their_sources() -> None:
 class Models:
     """In place of a `Shelf` and its `ModelSource`."""
 
+    def __init__(self) -> None:
+        self.broken = {"nonsense"}
+
     @property
     def models(self) -> "Models":
         return self
@@ -134,9 +139,13 @@ class Models:
         return FILE if asked == "tiny:8b" else asked
 
     async def choose(self, name: str) -> None:
-        await trio.lowlevel.checkpoint()
-        if name == "nonsense":
+        await trio.sleep(100 if name.startswith("slow") else 0)
+        if name in self.broken:
             raise ModelError("no such model")
+
+    async def left_out(self, name: str) -> tuple[str, ...]:
+        await trio.lowlevel.checkpoint()
+        return ()
 
     async def shares_vocabulary(self, name: str, draft: str) -> bool:
         await trio.lowlevel.checkpoint()
@@ -150,13 +159,18 @@ class Node:
     """Node a, alone."""
 
     def __init__(
-        self, choice: ModelChoice | None = None, *, seniority: int = 1, asked: str | None = None
+        self,
+        choice: ModelChoice | None = None,
+        *,
+        seniority: int = 1,
+        asked: str | None = None,
+        saved: Remembered | None = None,
     ) -> None:
         self.records = Described("a")
         self.records.update(choice=choice, seniority=seniority)
-        self.saved = Remembered()
+        self.saved, self.models = saved or Remembered(), Models()
         self.view = view("a", gossip=self.records, saved=self.saved)
-        self.choices = Choices(self.view, Models(), asked)  # type: ignore[arg-type]
+        self.choices = Choices(self.view, self.models, asked)  # type: ignore[arg-type]
 
     @property
     def chosen(self) -> ModelChoice | None:
@@ -207,6 +221,59 @@ async def test_the_option_names_what_has_to_be_made_first(
     await trio.sleep(1)
     assert node.chosen is not None
     assert (node.chosen.names, node.chosen.source_of("sql")) == (("sql",), asked)
+
+
+@pytest.mark.parametrize("before", [None, ModelChoice(3, "a", ("demo",))])
+async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
+    clock: trio.testing.MockClock, before: ModelChoice | None
+) -> None:
+    node = Node(before, asked="demo with adapter /home/ann/slow")
+    node.models.broken.add("slow")
+    joined = view("b", node.records.members)
+    node.choices.follow()
+    with trio.move_on_after(101):
+        await node.choices.run()
+    assert joined.choice.names == ()
+    assert "slow cannot be served: no such model" in node.records.record.problem
+    node = Node(node.chosen, saved=node.saved)
+    node.models.broken.add("slow")
+    node.choices.follow()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.choices.run)
+        await trio.sleep(101)
+        assert node.view.choice.names == ()
+        node.models.broken.clear()
+        await trio.sleep(RETRY_S + 100)
+        assert (node.view.choice.names, node.view.choice.outgoing) == (("slow",), ())
+        assert node.records.record.problem == ""
+        await node.choices.use("other")
+        assert node.saved.state.asked is None
+        nursery.cancel_scope.cancel()
+
+
+async def test_demo_is_no_default_while_its_replacement_is_prepared(
+    clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    node = Node()
+    with pytest.raises(ChoiceError):
+        await node.choices.use("nonsense", only=True)
+    assert node.view.choice.names == ("demo",)
+    nursery.start_soon(partial(node.choices.use, "slow", only=True))
+    await trio.sleep(1)
+    assert node.view.choice.names == ()
+    await trio.sleep(100)
+    assert (node.view.choice.names, node.view.choice.outgoing) == (("slow",), ())
+
+
+async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
+    node = Node()
+    node.saved.full = True
+    with pytest.raises(ChoiceError, match="nothing has changed"):
+        await node.choices.use("acme/real", trust_code=True)
+    with pytest.raises(ChoiceError, match=r"will serve demo, real, but .*No space"):
+        await node.choices.use("real")
+    with pytest.raises(ChoiceError, match=r"will serve real, but .*No space"):
+        await node.choices.stop("demo")
 
 
 async def test_a_model_that_does_not_exist_is_not_chosen() -> None:

@@ -8,9 +8,11 @@ import re
 from typing import Any
 
 import jsonschema
+import msgspec
 import pytest
 
-from tests.serving.requests.http_harness import BOTH, Babbler, serving
+from pxd.models.config import Defaults
+from tests.serving.requests.http_harness import BOTH, Babbler, demo, serving
 
 PLACE = {
     "type": "object",
@@ -113,3 +115,13 @@ async def test_a_model_may_think_although_its_files_do_not_say_so() -> None:
         assert (await client.complete(prompt="go", max_tokens=50)).json()["choices"][0][
             "text"
         ] == text
+
+
+async def test_a_request_overrides_the_defaults_of_its_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    own = msgspec.structs.replace(demo().vocabulary, defaults=Defaults(stop=("3",)))
+    monkeypatch.setattr(demo(), "vocabulary", own)
+    async with serving("1 2 3 4 5") as client:
+        assert (await client.answer(stream=False)).text == "1 2 "
+        assert (await client.answer(stream=False, stop="5")).text == "1 2 3 4 "

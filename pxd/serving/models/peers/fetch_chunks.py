@@ -161,6 +161,10 @@ class Transfer:
         if self._failure is not None:
             raise self._failure
 
+    def _renew(self) -> None:
+        """Restart the timeout: something has arrived, however long that took."""
+        self._hope_until = trio.current_time() + HOPE_S
+
     def _complaint(self) -> str:
         first = min(self._left)
         tensor = self._files[first.file].tensor_of(first.number)
@@ -181,7 +185,7 @@ class Transfer:
             }
             if self._hope_until == math.inf:
                 # Only now: the first look may itself take longer.
-                self._hope_until = trio.current_time() + HOPE_S
+                self._renew()
             for peer in self._sources.keys() - self._busy.keys():
                 # Assume a busy source until it says otherwise.
                 self._busy[peer] = True
@@ -242,6 +246,7 @@ class Transfer:
                 async with self._calls:
                     call = self._network.call
                     found = await call(peer, DIGESTS, request, timeout=DIGESTS_TIMEOUT_S)
+                    self._renew()
             except NetworkError as error:
                 log.info("%s has no digests: %s", self._cluster.name_of(peer), error)
                 return
@@ -291,6 +296,7 @@ class Transfer:
                 async with self._calls:
                     read = self._arrivals.read
                     data, self._busy[peer] = await read(peer, which, *self._span(row))
+                    self._renew()
             except NetworkError as error:
                 log.info("%s sent nothing: %s", self._cluster.name_of(peer), error)
                 self._put_back(row)
@@ -332,7 +338,7 @@ class Transfer:
                 self._left.difference_update(row)
                 for chunk in row:
                     del self._digests[chunk]
-                self._hope_until = trio.current_time() + HOPE_S
+                self._renew()
                 names = ", ".join(sorted(map(self._cluster.name_of, self._sources)))
                 self._progress(len(self._left), f"fetching from {names}")
             else:

@@ -22,6 +22,7 @@ from pxd.models.files_to_send import ModelFiles
 from pxd.models.manifest import Manifest
 from pxd.models.safetensors import read_header
 from pxd.p2p.network import CallFailed, Method
+from pxd.serving.models.peers.fetch_chunks import HOPE_S
 from pxd.serving.models.peers.protocol import (
     DIGESTS,
     OPEN,
@@ -80,6 +81,9 @@ async def test_only_the_bytes_of_a_stage_travel(
     pooling = "1_Pooling/config.json"
     (source / pooling).parent.mkdir()
     (source / pooling).write_text("{}")
+    template = "additional_chat_templates/tool_use.jinja"
+    (source / template).parent.mkdir()
+    (source / template).write_text("tools")
     cluster = Lenders(tmp_path, "anna", "ben", "carl")
     cluster.give("anna", source)
     seen: list[float] = []
@@ -88,6 +92,7 @@ async def test_only_the_bytes_of_a_stage_travel(
         other = await cluster.nodes["carl"].fetch(3, 4)
     check(fetched, source, 1, 3)
     check(other, source, 3, 4)
+    assert (fetched / template).read_text() == "tools"
     assert seen == sorted(seen)
     assert seen[-1] == 1.0
     for name, start, end in (("ben", 1, 3), ("carl", 3, 4)):
@@ -444,8 +449,10 @@ async def test_frames_that_nobody_asked_for_are_not_read(tmp_path: Path) -> None
 Lie = Literal["its name twice", "another revision", "short digests", "other bytes", "nothing"]
 
 
-async def lie(lies: Lie, network: MemoryNetwork, honest: Path, scratch: Path) -> None:
-    """Serve `honest` as a source does, but for one thing."""
+async def lie(
+    lies: Lie | None, network: MemoryNetwork, honest: Path, scratch: Path, delay: float = 0
+) -> None:
+    """Serve `honest` as a source does, but for one thing. Digests take `delay` seconds."""
     opened = ModelFiles(honest, scratch)
     manifest = opened.manifest
     if lies == "its name twice":
@@ -457,6 +464,7 @@ async def lie(lies: Lie, network: MemoryNetwork, honest: Path, scratch: Path) ->
         return manifest
 
     async def on_digests(peer: str, request: DigestsOf) -> Digests:
+        await trio.sleep(delay)
         digests = opened.digests(request.which.file, request.first, request.count)
         return Digests(digests[:31] if lies == "short digests" else digests)
 
@@ -486,6 +494,19 @@ async def test_a_source_that_lies_does_no_harm(
     async with cluster.running() as nursery:
         await nursery.start(network.run)
         check(await cluster.nodes["carl"].fetch(0, LAYERS), source, 0, LAYERS)
+
+
+async def test_digests_may_take_longer_than_a_transfer_waits_for_data(
+    clock: MockClock, source: Path, tmp_path: Path
+) -> None:
+    cluster = Lenders(tmp_path, "carl")
+    network = cluster.add("slow")
+    await lie(None, network, source, tmp_path / "scratch", delay=HOPE_S + 5.5)
+    async with cluster.running() as nursery:
+        await nursery.start(network.run)
+        # Several transfers, since the outcome depends on which task wakes first.
+        for end in range(1, LAYERS + 1):
+            check(await cluster.nodes["carl"].fetch(0, end), source, 0, end)
 
 
 async def test_a_manifest_of_another_model_than_its_files_is_found_out(

@@ -1,0 +1,120 @@
+"""Downloads one large file into the hub's cache, and resumes a download that was interrupted.
+
+The hub's client deletes a partial file when it gives up, and never reuses one. Everything here
+blocks, and raises whatever that client raises.
+"""
+
+import hashlib
+import logging
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+log = logging.getLogger("pxd.models")
+
+Progress = Callable[[float], None]
+
+BUFFER_BYTES = 256 << 10
+"""The most that a broken connection loses."""
+
+_SHA256 = re.compile(r"[0-9a-f]{64}")
+_ETAG = re.compile(r"[\w-]{1,128}")
+
+
+def download(name: str, commit: str, file: str, progress: Progress) -> Path:
+    """Return the path of a repository's file in the cache. `progress` gets the share that is done,
+    0 to 1; if it raises, the download stops and can be resumed."""
+    from huggingface_hub import (
+        constants,
+        get_hf_file_metadata,
+        hf_hub_download,
+        hf_hub_url,
+        try_to_load_from_cache,
+    )
+    from huggingface_hub.utils import WeakFileLock
+
+    if isinstance(cached := try_to_load_from_cache(name, file, revision=commit), str):
+        return Path(cached)
+    url, meter = hf_hub_url(name, file, revision=commit), _meter(progress)
+    found = get_hf_file_metadata(url)
+    # The hub sends larger files only through its Xet protocol, which cannot resume.
+    fits = found.size and found.size <= constants.MAX_HTTP_DOWNLOAD_SIZE
+    if fits and _ETAG.fullmatch(found.etag or ""):
+        blobs = _blobs(name)
+        lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{found.etag}.lock"
+        for directory in (blobs, lock.parent):
+            directory.mkdir(parents=True, exist_ok=True)
+        with WeakFileLock(lock):
+            if not (blobs / found.etag).exists():
+                _complete(url, blobs / found.etag, found.size, meter)
+    # If the blob is there, this only links it into the snapshot.
+    return Path(hf_hub_download(name, file, revision=commit, tqdm_class=meter))
+
+
+def discard_partial(name: str) -> int:
+    """Delete a repository's unfinished downloads; returns how many there were."""
+    found = list(_blobs(name).glob("*.incomplete"))
+    for path in found:
+        path.unlink(missing_ok=True)
+    return len(found)
+
+
+def _blobs(name: str) -> Path:
+    from huggingface_hub.constants import HF_HUB_CACHE
+
+    return Path(HF_HUB_CACHE) / f"models--{name.replace('/', '--')}" / "blobs"
+
+
+def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
+    """Fetch the rest of a blob. Its name is its digest, so the part that is here belongs to it."""
+    from huggingface_hub import constants
+    from huggingface_hub.file_download import http_get
+    from huggingface_hub.utils import build_hf_headers
+
+    constants.DOWNLOAD_CHUNK_SIZE = BUFFER_BYTES
+    headers = build_hf_headers() | {"Accept-Encoding": "identity"}
+    partial = blob.with_name(f"{blob.name}.incomplete")
+    # The hub's client leaves these when it is killed.
+    for stale in blob.parent.glob(f"{blob.name}.*.incomplete"):
+        stale.unlink(missing_ok=True)
+    with partial.open("ab") as file:
+        have = file.tell()
+        if have <= size:
+            http_get(
+                url, file, resume_size=have, headers=headers, expected_size=size, tqdm_class=meter
+            )
+    # After a power failure, the old part may have other bytes than were written.
+    if have and not _is_intact(partial, blob.name, size):
+        log.warning("%s is damaged, and is fetched from its beginning", partial)
+        partial.unlink()
+        _complete(url, blob, size, meter)
+    else:
+        partial.replace(blob)
+
+
+def _is_intact(path: Path, etag: str, size: int) -> bool:
+    if path.stat().st_size != size:
+        return False
+    if not _SHA256.fullmatch(etag):
+        return True
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest() == etag
+
+
+def _meter(report: Progress) -> Any:
+    """A progress bar class that shows nothing and calls `report` with the share that is done."""
+    from huggingface_hub.utils import tqdm
+
+    class Meter(tqdm):  # type: ignore[misc]
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            self._total = kwargs.get("total") or 0
+            self._done = kwargs.get("initial") or 0
+            super().__init__(*args, **{**kwargs, "disable": True})
+
+        def update(self, n: float | None = 1) -> None:
+            self._done += n or 0
+            if self._total:
+                report(min(self._done / self._total, 1.0))
+
+    return Meter

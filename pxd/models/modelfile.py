@@ -1,0 +1,94 @@
+"""Translates an Ollama model's Modelfile, and a GGUF file's sampling settings, for the
+generation_config.json of their converted copy."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile
+from pxd.models.conversation import Message
+from pxd.models.errors import ModelError
+from pxd.models.go_template import GoTemplate
+from pxd.models.local_models import layers_of
+
+_LLAMA_CPP = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05, "repeat_last_n": 64}
+_OLLAMA = _LLAMA_CPP | {"top_p": 0.9, "min_p": 0.0}
+"""What these programs use for the settings that a model leaves open."""
+
+_RENAMED = {
+    "temp": "temperature",
+    "penalty_last_n": "repeat_last_n",
+    "penalty_repeat": "repetition_penalty",
+    "repeat_penalty": "repetition_penalty",
+    "stop": "stop_strings",
+}
+_NO_EFFECT = {"model", "license", "projector", "draft", "embed"}
+"""Layers that do not change what a converted copy says."""
+
+
+def generation_config(
+    file: Path, values: Mapping[str, Any], templates: dict[str, str]
+) -> tuple[Config, dict[str, str]]:
+    """The settings of `file`, which is a GGUF file with those `values` or Ollama's manifest of one,
+    and those of its Jinja `templates` that are to be used. Raises `ModelError`."""
+    prefix = "general.sampling."
+    own = {key.removeprefix(prefix): v for key, v in values.items() if key.startswith(prefix)}
+    layers = layers_of(file)
+    if not layers:
+        return (_LLAMA_CPP | _renamed(own) if own else {}), templates
+    if "adapter" in layers:
+        raise ModelError(
+            "its Modelfile has an ADAPTER, which pxd cannot convert: use the original model and "
+            "adapter, with `pxd models use MODEL --adapter ADAPTER`"
+        )
+    try:
+        texts = {kind: _read(path) for kind, path in layers.items() if kind not in _NO_EFFECT}
+        parameters = msgspec.json.decode(texts.pop("params", "{}"), type=dict[str, Any])
+        messages = msgspec.json.decode(texts.pop("messages", "[]"), type=tuple[Message, ...])
+        template = texts.pop("template", texts.pop("prompt", ""))
+        template, left_out = _choose_template(template, templates)
+        modelfile = {
+            "system": texts.pop("system", ""),
+            "messages": msgspec.to_builtins(messages),
+            "template": template,
+            "left_out": [*left_out, *(f"the Modelfile's layer {kind[:40]}" for kind in texts)],
+        } | {key: parameters.pop(key) for key in ("num_predict", "seed") if key in parameters}
+        msgspec.convert(modelfile, Modelfile)
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        raise ModelError(f"its Modelfile cannot be read: {error}") from error
+    settings = _OLLAMA | _renamed(own) | _renamed(parameters) | {"modelfile": modelfile}
+    return settings, {} if template else templates
+
+
+def _choose_template(template: str, templates: dict[str, str]) -> tuple[str, list[str]]:
+    """Return the Go `template`, or none if the Jinja `templates` are to be used; and what is left
+    out then. Like Ollama, prefer the latter if they know tools or reasoning."""
+    if "".join(template.split()) in ("", "{{.Prompt}}"):
+        return "", []  # Ollama's placeholder for a model without one
+    instead = ["the Modelfile's TEMPLATE (the GGUF file's own chat template is used)"]
+    if any("tools" in text or "<think>" in text for text in templates.values()):
+        return "", instead
+    try:
+        roles = ("system", "user", "assistant", "user")
+        GoTemplate(template)([{"role": role, "content": "Hi"} for role in roles])
+    except Exception as error:
+        if templates:
+            return "", instead
+        raise ModelError(
+            f"its Modelfile's TEMPLATE cannot be used ({error}), and its GGUF file has no chat "
+            "template: use the original model"
+        ) from error
+    parts = [part for part in (".Tools", ".Think") if part in template]
+    return template, [f"{part} in the Modelfile's TEMPLATE" for part in parts]
+
+
+def _renamed(settings: Mapping[str, Any]) -> Config:
+    return {_RENAMED.get(key, key): value for key, value in settings.items()}
+
+
+def _read(path: Path) -> str:
+    if path.stat().st_size > MAX_CONFIG_BYTES:
+        raise ModelError(f"{path} is larger than {MAX_CONFIG_BYTES} bytes")
+    return path.read_bytes().decode()

@@ -1,0 +1,82 @@
+"""What Ollama keeps beside a GGUF file reaches the model, or is named."""
+
+from pathlib import Path
+
+import pytest
+from gguf import GGUFWriter
+
+from pxd.models.chat import ChatTokenizer
+from pxd.models.config import Defaults, ModelConfig
+from pxd.models.conversation import Message
+from pxd.models.errors import ModelError
+from pxd.models.gguf_file import convert
+from tests.models.gguf_files import write_gguf, write_ollama
+
+JINJA = "{% for each in messages %}{{ each.role[0] }}:{{ each.content }};{% endfor %}"
+
+
+def converted(root: Path, jinja: str = JINJA, **layers: str) -> Path:
+    def change(writer: GGUFWriter) -> None:
+        del writer.kv_data[0]["tokenizer.chat_template"]
+        writer.add_string("tokenizer.chat_template", jinja)
+
+    write_gguf(root / "a.gguf", change=change)
+    list(convert(write_ollama(root, root / "a.gguf", **layers), root / "copy"))
+    return root / "copy"
+
+
+def prompt(copy: Path, *chat: Message) -> str:
+    tokenizer = ChatTokenizer.load(copy)
+    return tokenizer.vocabulary.detokenizer().add(tokenizer.encode_chat(chat))
+
+
+def test_system_and_messages_come_first(tmp_path: Path) -> None:
+    messages = '[{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]'
+    copy, asked = converted(tmp_path, system="own", messages=messages), Message("user", "c")
+    assert prompt(copy, asked) == "s:own;u:a;a:b;u:c;"
+    assert prompt(copy, Message("system", "other"), asked) == "s:other;u:a;a:b;u:c;"
+
+
+def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
+    params = (
+        '{"temperature": 0.25, "stop": ["5"], "repeat_penalty": 1.5, "num_predict": 9, "seed": 0,'
+        '"mirostat": 2, "typical_p": 1, "num_gpu": 3}'
+    )
+    config = ModelConfig.read(converted(tmp_path, params=params, license="x", tomorrow="x"))
+    assert (config.sampling, config.penalties) == ((0.25, 0.9, 40, 0), (1.5, 64))
+    assert config.defaults == Defaults(stop=("5",), max_tokens=9, seed=0)
+    assert config.left_out == ("mirostat", "the Modelfile's layer tomorrow")
+
+
+@pytest.mark.parametrize(
+    ("jinja", "go", "written", "is_named"),
+    [
+        ("", "<{{ .Prompt }}>", "<c>", False),
+        (JINJA, "<{{ .Prompt }}>", "<c>", False),
+        (JINJA, "{{ .Prompt }}", "u:c;", False),
+        (JINJA, "{{ html .Prompt }}", "u:c;", True),
+        (JINJA + "{{ tools or '' }}", "<{{ .Prompt }}>", "u:c;", True),
+        ("", "{{ if .Tools }}{{ html .Tools }}{{ end }}<{{ .Prompt }}>", "<c>", True),
+    ],
+)
+def test_a_template_is_used_or_named(
+    tmp_path: Path, jinja: str, go: str, written: str, is_named: bool
+) -> None:
+    copy = converted(tmp_path, jinja, template=go)
+    assert prompt(copy, Message("user", "c")) == written
+    assert ("TEMPLATE" in str(ModelConfig.read(copy).left_out)) == is_named
+
+
+@pytest.mark.parametrize(
+    ("layers", "words"),
+    [
+        ({"adapter": "x"}, "ADAPTER"),
+        ({"template": "{{ html .Prompt }}"}, "TEMPLATE cannot be used"),
+        ({"params": "[]"}, "Modelfile cannot be read"),
+    ],
+)
+def test_what_cannot_be_left_out_is_refused(
+    tmp_path: Path, layers: dict[str, str], words: str
+) -> None:
+    with pytest.raises(ModelError, match=words):
+        converted(tmp_path, "", **layers)
