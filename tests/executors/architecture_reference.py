@@ -38,6 +38,10 @@ _OWN: dict[str, Config] = {
     "gpt2": {"n_inner": 256},
     "gptj": {"n_inner": 256},
     "gpt_neox": {"intermediate_size": 256},
+    # As many indexer heads as the real models have. With two, a quarter of all positions score
+    # exactly 0, and each library breaks these ties in its own way.
+    "deepseek_v32": {"index_n_heads": 64},
+    "glm_moe_dsa": {"index_n_heads": 32},
     "exaone4": {"sliding_window_pattern": 3},
     # Its projection always is the embedding.
     "cohere": {"tie_word_embeddings": True},

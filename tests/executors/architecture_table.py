@@ -42,8 +42,7 @@ and so must the tokens.
 - **As transformers**: logits are those of transformers' own model, from files that it wrote, with
   its configuration in the new form and in that of before version 5, at positions beyond 1,000 too.
   `refused` is a model whose files or settings mlx-lm's code would not follow, `-` one that was not
-  compared, since transformers does not run it. Where it `differs`, that is so for prompts longer
-  than what the model's sparse attention chooses from.
+  compared, since transformers does not run it.
 
 Other names for some of them: {aliases}.
 

@@ -31,6 +31,7 @@ def test_every_architecture_has_a_row() -> None:
     assert set(names) <= set(CONFIGS), "tests/tiny_configs.py lacks some"
     table = TABLE.read_text()
     assert set(cells(table)) == set(names), "run scripts/architectures"
+    assert "| differs |" not in table, "correct such a model, or refuse it"
     assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/architectures"
 
 

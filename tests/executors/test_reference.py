@@ -6,13 +6,16 @@ from typing import Any
 import pytest
 
 from pxd.executors.mlx.engine import MlxEngine
-from pxd.executors.protocol import LoadSpec
+from pxd.executors.mlx.skeleton import make_skeleton
+from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.describe import describe_checkpoint
 from tests.models.files import keep_part
 
 pytest.importorskip("torch")
 
-from tests.executors.architecture_reference import REFUSED, SAME, compare
+from transformers import AutoConfig, AutoModel
+
+from tests.executors.architecture_reference import REFUSED, SAME, compare, config_of
 from tests.executors.pipeline import Pipeline
 from tests.torch_models import make_torch_model
 
@@ -53,6 +56,17 @@ def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: P
     part = keep_part("m", whole, tmp_path / "part", checkpoint.tensors_for(3, 6))
     spec = LoadSpec(path=str(part), start=3, end=6, kv_bytes=1 << 26)
     assert MlxEngine().load(spec, lambda _: None).kv_tokens > 0
+
+
+def test_the_indexer_is_that_of_transformers_or_refused(tmp_path: Path) -> None:
+    config = AutoConfig.for_model(**config_of("glm_moe_dsa", {}))
+    config.save_pretrained(tmp_path)
+    wanted = AutoModel.from_config(config).layers[0].self_attn.indexer
+    assert make_skeleton(tmp_path).layers[0].self_attn.indexer.k_norm.eps == wanted.k_norm.eps
+    config.indexer_types[-1] = "shared"
+    config.save_pretrained(tmp_path)
+    with pytest.raises(ExecutorError, match="indexer_types"):
+        make_skeleton(tmp_path)
 
 
 def test_what_code_does_not_read_is_refused(tmp_path: Path) -> None:

@@ -48,6 +48,11 @@ def check_ignored(model: nn.Module, config: Config) -> None:
             f"mlx-lm's {text['model_type']} does not weight experts as the model's makers do; "
             "`pxd start --executor torch` runs more models"
         )
+    if text.get("model_type") == "glm_moe_dsa" and "shared" in (text.get("indexer_types") or ()):
+        raise ExecutorError(
+            "config.json has layers that share an indexer (indexer_types), but mlx-lm's "
+            "glm_moe_dsa runs one in every layer; try a newer release or another model"
+        )
     if text.get("model_type") not in CONFIG_MAPPING:
         return
     usual = CONFIG_MAPPING[text["model_type"]]().to_dict()

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import mlx.nn as nn
+from mlx_lm.models.deepseek_v32 import Indexer
 from mlx_lm.utils import _get_classes
 
 from pxd.executors.mlx.config import read_config
@@ -63,6 +64,10 @@ def build_model(model_class: Any, arguments: Any, config: Config) -> nn.Module:
     check_ignored(model, config)
     set_rotary(model, config)
     add_windows(model, config)
+    for module in model.modules():
+        if type(module) is Indexer:
+            # mlx-lm leaves MLX's default of 1e-5, with which other positions may be attended to.
+            module.k_norm.eps = 1e-6
     return model
 
 
