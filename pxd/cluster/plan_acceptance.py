@@ -1,10 +1,10 @@
 """Decides whether to accept a plan from another member."""
 
 from collections.abc import Callable, Mapping
-from itertools import pairwise
 
 from pxd.cluster.member_list import Member
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, pipeline_id
+from pxd.planning.model import covers
 
 Members = Mapping[str, Member]
 
@@ -97,9 +97,7 @@ def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
         return "a pipeline goes through a node twice"
     if pipeline.id != pipeline_id(model.name, model.fingerprint, stages):
         return f"{pipeline.id} is not the id of that pipeline"
-    whole = stages[0].start == 0 and stages[-1].end == model.layers
-    joined = all(one.end == other.start for one, other in pairwise(stages))
-    if not whole or not joined or any(stage.start >= stage.end for stage in stages):
+    if not covers(pipeline.chain, model.layers):
         ranges = ", ".join(f"[{stage.start}, {stage.end})" for stage in stages[:8])
         return f"a pipeline of {ranges} does not cover {model.layers} layers"
     return ""

@@ -44,7 +44,8 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     id: Identifier
     """A digest of the model and the stages; see `pipeline_id`."""
     stages: Annotated[tuple[StagePlan, ...], msgspec.Meta(min_length=1, max_length=1024)]
-    """They cover all layers exactly, in order."""
+    """They cover all layers, in order. A stage may overlap the previous one, and then skips the
+    layers that both hold."""
 
     @property
     def head(self) -> str:

@@ -63,6 +63,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     start: Count
     end: Count
     """The stage holds decoder layers [start, end)."""
+    skipped: Count = 0
+    """How many of its first layers it does not run, because the previous stage runs them."""
     state: StageState
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     """The share of the weights that is loaded."""

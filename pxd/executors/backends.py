@@ -30,6 +30,7 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
     needs_torch: bool = True
     reads_mlx_weights: bool = True  # whether it can run the quantised copies that MLX makes
     for_one_model: bool = False  # whether a process that has described a model can run no other
+    skips_layers: bool = True  # whether it supports `Engine.skip_to`
     expands_quantized: bool = False  # whether quantised weights take as much memory as plain ones
     expands_float8: bool = False  # the same for 8-bit floating-point weights
 
@@ -45,6 +46,7 @@ KINDS = {
         for_one_model=True,
         check_release=check_version,
         reads_mlx_weights=False,
+        skips_layers=False,
     ),
 }
 

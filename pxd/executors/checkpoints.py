@@ -107,6 +107,12 @@ def check_cuts(checkpoint: Checkpoint, splits: tuple[int, ...], start: int, end:
         )
 
 
+def check_skip(splits: tuple[int, ...], start: int, end: int, layer: int) -> None:
+    """Raises `ExecutorError` if a stage that holds [start, end) cannot begin at `layer`."""
+    if layer != start and not (0 < start < layer < end and layer in splits):
+        raise ExecutorError(f"a stage of layers [{start}, {end}) cannot begin at layer {layer}")
+
+
 def check_tensors(
     library: str,
     checkpoint: Checkpoint,

@@ -85,6 +85,14 @@ class ByteStage(Protocol):
         """Fill blocks with bytes that `read` returned earlier."""
 
 
+@runtime_checkable
+class SkippingStage(Protocol):
+    """Extends a stage that can leave out its first layers."""
+
+    def skip_to(self, layer: int) -> None:
+        """See `Engine.skip_to`."""
+
+
 Load = Callable[[LoadSpec, Progress], PagedStage]
 
 
@@ -178,6 +186,12 @@ class PagedEngine:
 
     def send_as(self, coding: Coding | None) -> None:
         self._coding = coding
+
+    def skip_to(self, layer: int) -> None:
+        if self._stage is None or not isinstance(self._stage, SkippingStage):
+            raise ExecutorError("this executor cannot skip layers")
+        self._stage.skip_to(layer)
+        self._session = -1
 
     def release(self, requests: tuple[int, ...]) -> None:
         """Free requests; unknown ones are ignored."""

@@ -110,4 +110,12 @@ class Engine(Protocol):
     def send_as(self, coding: Coding | None) -> None:
         """Encode the hidden states of later steps; None leaves them unchanged."""
 
+    def skip_to(self, layer: int) -> None:
+        """Run only layers [layer, end) in later steps, and forget all requests.
+
+        The skipped layers stay loaded; `layer` = start runs them again. Blocks in the second KV
+        tier are valid only for the `layer` that stored them; their names depend on the pipeline.
+        Raises `ExecutorError` if the stage cannot begin there. A stage that embeds never skips.
+        """
+
     def memory(self) -> MemoryReport: ...

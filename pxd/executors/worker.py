@@ -45,6 +45,7 @@ from pxd.executors.worker_messages import (
     ReadMemory,
     Reply,
     SendAs,
+    SkipTo,
     command_decoder,
 )
 from pxd.executors.worker_socket import FrameSocket, exit_with_parent, limit_time
@@ -135,7 +136,8 @@ class Worker:
         self._engine: Engine | None = None
 
     def run(self) -> None:
-        """Serve until the daemon closes the socket. Its bugs may raise `WireError`."""
+        """Serve until the daemon closes the socket. Its bugs may raise `WireError` or
+        `ExecutorError`."""
         while True:
             try:
                 command, body = self._frames.receive()
@@ -146,6 +148,8 @@ class Worker:
             elif isinstance(command, SendAs):
                 if self._engine is not None:
                     self._engine.send_as(command.coding)
+            elif isinstance(command, SkipTo):
+                self._engine_or_new().skip_to(command.layer)
             else:
                 self._frames.send(self._answer(command))
 

@@ -1,8 +1,8 @@
 """Defines the frames between the daemon and a worker process, in the framing of `pxd.wire`.
 
 The daemon sends commands. The worker runs them strictly in order and answers each with exactly one
-reply, except `SendAs`, which has none; `LoadProgress` frames may come before the reply to `Load`
-and `Quantize`, and `Copied` and `Stored` at any time.
+reply, except `SendAs` and `SkipTo`, which have none; `LoadProgress` frames may come before the
+reply to `Load` and `Quantize`, and `Copied` and `Stored` at any time.
 """
 
 from typing import Annotated
@@ -22,6 +22,12 @@ class SendAs(msgspec.Struct, frozen=True, tag="send-as"):
     """Sets the coding of hidden states in later steps; None leaves them unchanged."""
 
     coding: Coding | None
+
+
+class SkipTo(msgspec.Struct, frozen=True, tag="skip-to"):
+    """Sets the first layer that later steps run. A worker that cannot do so exits."""
+
+    layer: int
 
 
 class ReadMemory(msgspec.Struct, frozen=True, tag="read-memory"):
@@ -74,7 +80,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     reason: Reason
 
 
-Command = Load | Step | SendAs | ReadMemory | Describe | Measure | Quantize
+Command = Load | Step | SendAs | SkipTo | ReadMemory | Describe | Measure | Quantize
 Reply = (
     LoadProgress
     | Loaded

@@ -51,6 +51,7 @@ from pxd.executors.worker_messages import (
     ReadMemory,
     Reply,
     SendAs,
+    SkipTo,
     reply_decoder,
 )
 from pxd.wire import (
@@ -224,6 +225,10 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     def send_as(self, coding: Coding | None) -> None:
         """Set how the hidden states of later steps are coded. Raises `ExecutorDied`."""
         self._enqueue(SendAs(coding), b"", None)
+
+    def skip_to(self, layer: int) -> None:
+        """Set the first layer that later steps run. Raises `ExecutorDied`."""
+        self._enqueue(SkipTo(layer), b"", None)
 
     async def _ask(
         self,

@@ -32,7 +32,8 @@ class NodeOffer(msgspec.Struct, frozen=True):
     `tflops` (fp16) and `bandwidth` (GB/s of memory) are totals of the whole node, whatever number
     of devices it has; 0 means not known. One that is `slow` is slower than usual just now, and all
     figures are of now. `taken` is how many bytes, of weights and KV caches, the stages of other
-    models have on it. Weights take `expansion` times their stored bytes on it.
+    models have on it. Weights take `expansion` times their stored bytes on it. With `skips_layers`,
+    its stage may overlap the previous one.
     """
 
     id: NodeId
@@ -44,6 +45,7 @@ class NodeOffer(msgspec.Struct, frozen=True):
     taken: Size = 0
     slow: bool = False
     expansion: Expansion = 1.0
+    skips_layers: bool = True
 
 
 class Experts(msgspec.Struct, frozen=True):
@@ -154,8 +156,25 @@ Chain = Annotated[tuple[tuple[NodeId, Layer, Layer], ...], msgspec.Meta(max_leng
 """(node, start layer, end layer) of each stage of a pipeline, in order."""
 
 
+def can_follow(reached: int, start: int, end: int) -> bool:
+    """Whether a stage of layers [start, end) can go on where layers [0, reached) have run.
+
+    It skips the layers before `reached`. A stage that embeds is always the first.
+    """
+    return start <= reached < end and (start > 0 or reached == 0)
+
+
+def covers(chain: Chain, layers: int) -> bool:
+    """Whether the stages run all layers of a model, in order."""
+    ends = [0, *(end for *_, end in chain)]
+    return ends[-1] == layers and all(
+        can_follow(reached, start, end)
+        for reached, (_, start, end) in zip(ends, chain, strict=False)
+    )
+
+
 class Allocation(msgspec.Struct, frozen=True):
-    """One pipeline: stages that cover [0, L) exactly, in order, each on a node of its own."""
+    """One pipeline: stages that cover [0, L), in order, each on a node of its own."""
 
     stages: tuple[StageAllocation, ...]
 

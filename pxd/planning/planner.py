@@ -24,7 +24,7 @@ from pxd.planning.auto.exact_search import best_partitions, effort_of
 from pxd.planning.auto.local_search import Improver, regions
 from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
-from pxd.planning.model import Allocation, StageAllocation
+from pxd.planning.model import Allocation, Chain, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
 from pxd.planning.shortage import explain_shortage
 from pxd.planning.spares import stand_by
@@ -120,14 +120,20 @@ def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list
     return [as_cut(problem, chain) for chain in chains]
 
 
-def describe_plan(problem: Problem, cuts: Sequence[Cut], held: Held | None = None) -> ClusterPlan:
-    """`cuts` in words, with what becomes of all other nodes; `held` is what nodes hold already."""
+def describe_plan(
+    problem: Problem, cuts: Sequence[Cut], held: Held | None = None, kept: Sequence[Chain] = ()
+) -> ClusterPlan:
+    """`cuts` in words, with what becomes of all other nodes; `held` is what nodes hold already.
+
+    A cut has only the layers that its stages run. Pipelines in `kept` also keep those they skip.
+    """
     offers, sizes = problem.inputs.offers, problem.sizes
+    chains = {as_cut(problem, chain): chain for chain in kept}
     pipelines = [
         Allocation(
             tuple(
                 StageAllocation(node, start, end, sizes.weights(start, end), problem.rooms[node].kv)
-                for node, start, end in as_chain(problem, cut)
+                for node, start, end in chains.get(cut) or as_chain(problem, cut)
             )
         )
         for cut in cuts

@@ -1,11 +1,13 @@
 """Replans after a cluster change, keeping healthy pipelines and moving few weights.
 
-Pipelines that lost a node, and nodes that are free, are planned anew; the others stay as they are,
-unless a free node would make one of them so much faster that reloading it pays.
+Loaded stages of pipelines that lost a node are joined where they cover the model. The rest of these
+pipelines, and nodes that are free, are planned anew; the others stay as they are, unless a free
+node would make one of them so much faster that reloading it pays.
 """
 
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import pairwise
 
 from pxd.planning.auto.cutting import (
     Held,
@@ -21,12 +23,15 @@ from pxd.planning.auto.cutting import (
 from pxd.planning.auto.estimate import Cut, score
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
-from pxd.planning.model import Chain
+from pxd.planning.loaded_stages import join_loaded
+from pxd.planning.model import Chain, covers
 from pxd.planning.planner import describe_plan, divide, divide_in_several
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs
 
 INSERT_GAIN = 0.15
 REBALANCE_GAIN = 0.25
+INTERRUPT_GAIN = 1.0
+"""What a better cut must gain after the loss of a node, if it cannot be loaded beside the old."""
 _TIE = 1e-6
 
 
@@ -37,14 +42,16 @@ def decide(basis: Basis) -> ClusterPlan:
     free node join one of them, or a plan from scratch replace them all where that gains a lot.
     Raises ValueError as `planner.plan_cluster`.
     """
-    problem, previous = Problem(basis.inputs), basis.previous
+    problem = Problem(basis.inputs)
     everything = range(len(problem.nodes))
     held: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
-    for node, start, end in (stage for chain in previous for stage in chain):
+    for node, start, end in (stage for chain in basis.previous for stage in chain):
         held[node].add((start, end))
     for spare in basis.spares:
         held[spare.node].add((spare.start, spare.end))
-    kept = [as_cut(problem, chain) for chain in previous if is_served(problem, chain)]
+    previous = _with_joined(problem, basis)
+    served = [chain for chain in previous if is_served(problem, chain)]
+    kept = [as_cut(problem, chain) for chain in served]
     used = {node for cut in kept for node in cut.order}
     free = [node for node in everything if node not in used]
     broken = len(kept) < len(previous)
@@ -58,7 +65,7 @@ def decide(basis: Basis) -> ClusterPlan:
     there = {(cut.order, cut.ends) for cut in fresh}
     if all((cut.order, cut.ends) in there for cut in kept):
         choices.insert(0, fresh)
-    cuts = _cheapest_of_best(problem, held, choices, broken=broken)
+    cuts = unchanged = _cheapest_of_best(problem, held, choices, broken=broken)
     if basis.rebalance and not broken:
         cuts = _with_one_more(problem, kept, cuts)
     if basis.rebalance and _pays(fresh, cuts):
@@ -67,7 +74,31 @@ def decide(basis: Basis) -> ClusterPlan:
         # That another lone pipeline is much faster yet does not count: it is not to be had.
         several = divide_in_several(problem, everything)
         cuts = several if several and is_near(several, cuts) else cuts
-    return describe_plan(problem, cuts, held)
+    modest = value_of(cuts) <= value_of(unchanged) * (1 + INTERRUPT_GAIN)
+    if basis.after_loss and modest and not any(_fits_beside(problem, c, cuts) for c in served):
+        cuts = unchanged
+    return describe_plan(problem, cuts, held, served)
+
+
+def _fits_beside(problem: Problem, chain: Chain, cuts: Sequence[Cut]) -> bool:
+    """Whether the pipeline can serve while `cuts` load. Each stage takes a KV share of its own."""
+    weights, rooms = problem.sizes.weights, problem.rooms
+    new = {node: weights(start, end) for cut in cuts for node, start, end in as_chain(problem, cut)}
+    return as_cut(problem, chain) in cuts or all(
+        node not in new or weights(start, end) + new[node] + rooms[node].kv <= rooms[node].weights
+        for node, start, end in chain
+    )
+
+
+def _with_joined(problem: Problem, basis: Basis) -> list[Chain]:
+    """The previous pipelines, and those that loaded stages make. These replace any that share a
+    node with them, which are broken or still loading."""
+    loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
+    whole = (c for c in basis.previous if loaded.issuperset(c) and is_served(problem, c))
+    busy = {node for chain in whole for node, _, _ in chain}
+    joined = join_loaded(problem, [stage for stage in loaded if stage[0] not in busy])
+    used = {node for chain in joined for node, _, _ in chain}
+    return [c for c in basis.previous if used.isdisjoint(node for node, _, _ in c)] + joined
 
 
 def _pays(fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
@@ -93,17 +124,13 @@ def objective_of(inputs: PlanInputs, chains: Sequence[Chain]) -> float:
 def is_served(problem: Problem, chain: Chain) -> bool:
     """Whether `chain` is a pipeline of this model that fits these nodes as they are now."""
     names = {node for node, _, _ in chain}
-    starts = [start for _, start, _ in chain]
-    ends = [end for _, _, end in chain]
     return (
         len(names) == len(chain)
-        and [*starts, problem.model.layers] == [0, *ends]
+        and covers(chain, problem.model.layers)
+        and all(problem.can_hold(*stage) for stage in chain)
         and all(
-            node in problem.rooms
-            and start < end
-            and end in problem.cut_at
-            and problem.sizes.fits(problem.rooms[node], start, end)
-            for node, start, end in chain
+            start == reached or node in problem.skipping
+            for (_, _, reached), (node, start, _) in pairwise(chain)
         )
     )
 

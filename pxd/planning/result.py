@@ -101,11 +101,15 @@ class Basis(msgspec.Struct, frozen=True, kw_only=True):
 
     `previous` are the pipelines before and `spares` the ranges that other nodes hold ready; with
     `rebalance` a plan from scratch is taken if it gains enough, and with `second` one that has a
-    second pipeline if that costs little.
+    second pipeline if that costs little. `loaded` is given after the loss of a node: the stages
+    that are ready. Those that cover the model become pipelines as they are. `after_loss` says that
+    `rebalance` has no other reason than lost nodes, and so should not interrupt the service.
     """
 
     inputs: PlanInputs
     previous: Annotated[tuple[Chain, ...], msgspec.Meta(max_length=1024)] = ()
     spares: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=1024)] = ()
+    loaded: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=4096)] = ()
     rebalance: bool = False
     second: bool = False
+    after_loss: bool = False

@@ -91,6 +91,9 @@ class ScriptedEngine:
     def send_as(self, coding: Coding | None) -> None:
         """Token ids would not survive any coding."""
 
+    def skip_to(self, layer: int) -> None:
+        """It runs no layers."""
+
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=len(self._requests))
 

@@ -108,6 +108,7 @@ def check_numbers(subject: Subject) -> None:
     path, description, model = subject.path, subject.description, subject.model
     checkpoint = describe_checkpoint(path)
     widths = {description.hidden_size} if not description.splits else set()
+    tail = None  # The longest last stage also serves at all later cuts, by skipping layers.
     for cuts in [[cut] for cut in description.splits] + choose_cuts(description)[2:]:
         bounds = [0, *cuts, description.layers]
         stages = [
@@ -116,18 +117,24 @@ def check_numbers(subject: Subject) -> None:
         ]
         dtype = getattr(mx, checkpoint.dtype)
         widths |= {stage.width(dtype, incoming=False) for stage in stages[:-1]}
+        chains = [stages]
+        if len(cuts) == 1:
+            tail = tail or stages[1]
+            tail.skip_to(cuts[0])
+            chains += [[stages[0], tail]] if tail is not stages[1] else []
         whole = make_prompt_cache(model)
-        parts = [stage.make_caches() for stage in stages]
+        parts = [[(stage, stage.make_caches()) for stage in chain] for chain in chains]
         for begin, end in ((0, 20), (20, 21), (21, 35)):
             tokens = mx.array([PROMPTS[0][begin:end]])
             wanted = model(tokens, cache=whole)
             # Some models bar tokens with minus infinity.
             finite = mx.isfinite(mx.logsumexp(wanted, axis=-1))
             assert finite.all().item(), "the whole model computes no numbers"
-            got = tokens
-            for stage, caches in zip(stages, parts, strict=True):
-                got = stage.forward(got, caches)
-            assert mx.array_equal(got, wanted).item(), f"cuts {cuts}, positions {begin} to {end}"
+            for chain in parts:
+                got = tokens
+                for stage, caches in chain:
+                    got = stage.forward(got, caches)
+                assert mx.array_equal(got, wanted).item(), f"cuts {cuts}, from position {begin}"
     assert max(widths) == description.hidden_size, widths
 
 

@@ -14,6 +14,7 @@ import pytest
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import NewRequest
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.kv_tier_storage import SlotFile
 from pxd.executors.mlx.engine import MlxEngine
@@ -185,6 +186,22 @@ def test_a_hit_is_loaded_from_a_file_that_only_this_user_can_read(
     assert served.loads == 3
     [file] = (tmp_path / "kv").iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
+
+
+@each_kind
+def test_a_stage_that_skips_layers_has_a_tier(model: Path, tmp_path: Path, kind: str) -> None:
+    engines = open_engines(model, (2,), tmp_path, kind)
+    longer = Backend(kind).engine(lambda word: engines.copied.put((0, word)))
+    spec = LoadSpec(
+        path=str(model), start=0, end=4, tier_bytes=32 << 20, tier_directory=str(tmp_path)
+    )
+    longer.load(spec, lambda _: None)
+    engines.stages[0] = longer
+    engines.stages[1].skip_to(4)
+    served = Served(engines, kv_tokens=7 * BLOCK_TOKENS)
+    first, second = served_twice(served)
+    assert first == second
+    assert served.loads == 3
 
 
 @pytest.mark.parametrize("damage", ["cut off", "changed"])

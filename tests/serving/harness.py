@@ -204,7 +204,7 @@ class ArithmeticExecutor:
         self.scope = trio.CancelScope()
         self._died = trio.Event()
         self._why = ""
-        self._last = False
+        self.start, self._last = 0, False
         self._session = -1
         self.steps = 0
         self.coding: Coding | None = None
@@ -219,12 +219,15 @@ class ArithmeticExecutor:
         await trio.lowlevel.checkpoint()
         if self.node.refuse_load:
             raise ExecutorError(self.node.refuse_load)
-        self._last = spec.end == LAYERS
+        self.start, self._last = spec.start, spec.end == LAYERS
         return StageInfo(kv_tokens=self.node.kv_tokens, trims=self.node.trims, hidden_bytes=4)
 
     async def wait_died(self) -> str:
         await self._died.wait()
         return self._why
+
+    def skip_to(self, layer: int) -> None:
+        self.start = layer
 
     def submit(self, step: Step, body: Buffer, take: Callable[[StepResult], None]) -> None:
         self._send_step.send_nowait((step, body, self._next_coding, take))

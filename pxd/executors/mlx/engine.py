@@ -1,6 +1,7 @@
 """Runs the steps of one stage on MLX, and keeps the KV caches of its requests."""
 
 import logging
+from functools import partial
 from pathlib import Path
 
 import mlx.core as mx
@@ -105,7 +106,8 @@ class MlxEngine:
         if spec.tier_bytes and self._prefixes is None:
             log.warning("no KV tier: mixed or stateful caches cannot be divided into blocks")
         elif spec.tier_bytes and self._prefixes is not None:
-            self._tier = open_tier(spec, caches, self._prefixes, self._requests, self._report)
+            used = partial(_used_caches, loaded.stage, loaded.dtype)
+            self._tier = open_tier(spec, used, self._prefixes, self._requests, self._report)
         kv_tokens = kv_bytes // token_bytes if token_bytes else 1 << 40
         self._kv_tokens = kv_tokens if spec.kv_bytes else None
         return StageInfo(
@@ -148,6 +150,12 @@ class MlxEngine:
 
     def send_as(self, coding: Coding | None) -> None:
         self._coding = coding
+
+    def skip_to(self, layer: int) -> None:
+        if self._passes is None:
+            raise ExecutorError("no layers are loaded")
+        self._passes.stage.skip_to(layer)
+        self._session = -1
 
     def release(self, requests: tuple[int, ...]) -> None:
         """Free requests; unknown ones are ignored."""

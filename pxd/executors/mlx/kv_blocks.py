@@ -1,7 +1,7 @@
 """Converts KV blocks in MLX's caches to bytes and back, for the second KV tier."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import mlx.core as mx
 
@@ -21,18 +21,22 @@ log = logging.getLogger("pxd.executors.mlx")
 
 class CacheBlocks:
     """Implements `pxd.executors.kv_tier.KvBlocks`. A block holds each cache's keys and values, one
-    cache after the other."""
+    cache after the other, and is padded while the stage skips layers."""
 
-    def __init__(self, used_caches: Caches, prefixes: PrefixStore) -> None:
-        """Raises `TypeError` for types that cannot be sent."""
-        self._parts = [
+    def __init__(self, used_caches: Callable[[], Caches], prefixes: PrefixStore) -> None:
+        """`used_caches` makes caches of the layers that run now. Raises `TypeError` for types that
+        cannot be sent."""
+        self._used_caches, self._prefixes = used_caches, prefixes
+        parts = self._parts()
+        self.block_bytes = sum(part.nbytes for part in parts)
+        self.layout = f"mlx {parts}"
+
+    def _parts(self) -> list[Tensor]:
+        return [
             Tensor(dtype_of(array), (1, array.shape[1], BLOCK_TOKENS, array.shape[3]))
-            for cache in used_caches
+            for cache in self._used_caches()
             for array in (cache.keys, cache.values)
         ]
-        self.block_bytes = sum(part.nbytes for part in self._parts)
-        self.layout = f"mlx {self._parts}"
-        self._prefixes = prefixes
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[Request | None, int]]:
         return self._prefixes.owners(blocks)
@@ -40,9 +44,8 @@ class CacheBlocks:
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
         found = self._prefixes.blocks(blocks)
         mx.eval(found)
-        return [
-            b"".join(to_wire(array)[1] for array in arrays) if arrays else None for arrays in found
-        ]
+        blobs = (b"".join(to_wire(array)[1] for array in arrays or ()) for arrays in found)
+        return [blob.ljust(self.block_bytes, b"\0") if blob else None for blob in blobs]
 
     def write(self, request: Request, _place: int, data: Sequence[Buffer]) -> None:
         arrays = self._arrays(data)
@@ -54,7 +57,7 @@ class CacheBlocks:
     def _arrays(self, blocks: Sequence[Buffer]) -> list[mx.array]:
         """Join consecutive blocks; returns keys and values in turn."""
         arrays, begin = [], 0
-        for part in self._parts:
+        for part in self._parts():
             end = begin + part.nbytes
             pieces = [from_wire(part, memoryview(block)[begin:end]) for block in blocks]
             arrays.append(mx.concatenate(pieces, axis=2))
@@ -64,7 +67,7 @@ class CacheBlocks:
 
 def open_tier(
     spec: LoadSpec,
-    used_caches: Caches,
+    used_caches: Callable[[], Caches],
     prefixes: PrefixStore,
     requests: Mapping[int, Request],
     report: Report,

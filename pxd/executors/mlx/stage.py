@@ -16,6 +16,7 @@ import mlx.core as mx
 import mlx.nn as nn
 from mlx_lm.models.cache import make_prompt_cache
 
+from pxd.executors.checkpoints import check_skip
 from pxd.executors.mlx.cut_values import (
     Carried,
     Path,
@@ -66,6 +67,10 @@ class Stage:
         """
         return self.model(inputs, cache=caches)
 
+    def skip_to(self, layer: int) -> None:
+        """Run only the own layers from `layer` on, with new caches. Raises `ExecutorError`."""
+        check_skip((), 0, len(self.model.layers), layer)
+
     def watch_norm(self) -> None:
         """Let `forward_normed` work. Call it on a last stage, after loading."""
         with suppress(CannotSplit):
@@ -109,14 +114,20 @@ class PartialModel(Stage):
     def __init__(self, model: nn.Module, plan: SplitPlan, start: int, end: int) -> None:
         super().__init__(model, plan.hidden_size, plan.vocabulary)
         self.first, self.last = start == 0, end == plan.layers
-        self._plan, self._start, self._end = plan, start, end
+        self._plan, self._loaded_start, self._end = plan, start, end
         found = find_layers(model)
         self.layer_prefix, self._layers = found.prefix, found.layers
-        self.own_layers = found.layers[start:end]
-        self._brings, self._sends = plan.carried.get(start, ()), plan.carried.get(end, ())
+        self._all_layers = list(found.layers)
         # During a forward pass: the hidden state on its way in or out, and the carried values.
         self._hidden: Any = None
         self._values: dict[Carried, mx.array] = {}
+        self._cut(start)
+
+    def _cut(self, start: int) -> None:
+        """Put stand-ins in the place of all layers but [start, end)."""
+        plan, end = self._plan, self._end
+        self._start, self.own_layers = start, self._all_layers[start:end]
+        self._brings, self._sends = plan.carried.get(start, ()), plan.carried.get(end, ())
         self._choose_caches()
         taken: defaultdict[int, dict[Path, Carried]] = defaultdict(dict)
         for one in self._sends:
@@ -124,9 +135,15 @@ class PartialModel(Stage):
                 # Take a value once: later layers may not get it, as this one returns nothing.
                 user, path = next(use for use in one.uses if use[0] >= end)
                 taken[user][path] = one
-        for number, layer in enumerate(found.layers):
+        self._layers[:] = self._all_layers
+        for number, layer in enumerate(self._all_layers):
             if not start <= number < end:
-                found.layers[number] = Standin(layer, partial(self._pass_by, number, taken[number]))
+                self._layers[number] = Standin(layer, partial(self._pass_by, number, taken[number]))
+
+    def skip_to(self, layer: int) -> None:
+        check_skip(self._plan.splits, self._loaded_start, self._end, layer)
+        self._cut(layer)
+        self.tap()
 
     def tap(self) -> None:
         """Start to capture the outgoing hidden state, and to feed carried values to layers. The

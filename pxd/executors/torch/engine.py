@@ -32,7 +32,7 @@ class TorchEngine(PagedEngine):
 
 
 class TorchLayers:
-    """A stage and its pool of blocks; implements `PagedStage` and `ByteStage`."""
+    """A stage and its pool of blocks; implements `PagedStage`, `ByteStage` and `SkippingStage`."""
 
     context = sys.maxsize
     """transformers also computes positions beyond a model's trained context."""
@@ -57,6 +57,9 @@ class TorchLayers:
         )
         wanted = torch.tensor(_drawn_places(rows), dtype=torch.long, device=self._stage.device)
         return self._stage.forward(inputs, batch.positions, batch, wanted)
+
+    def skip_to(self, layer: int) -> None:
+        self._stage.skip_to(layer)
 
     def normed(self) -> torch.Tensor | None:
         return self._stage.normed

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pxd.executors.checkpoints import check_skip
 from pxd.executors.torch.attention import Keeper, kept_by
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
@@ -23,6 +24,9 @@ class _Boundary:
 
     incoming: torch.Tensor | None = None
     outgoing: torch.Tensor | None = None
+
+    def __init__(self, layers: nn.ModuleList) -> None:
+        self.layers = layers
 
 
 class _Absent(nn.Module):
@@ -72,8 +76,8 @@ def stage_class(
 
 
 def _cut(model: Any, plan: SplitPlan, start: int, end: int) -> _Boundary:
-    boundary = _Boundary()
     _, layers = find_layers(model, plan.layers)
+    boundary = _Boundary(layers)
     for number in range(plan.layers):
         if not start <= number < end:
             brings_in = boundary if number == start - 1 else None
@@ -116,9 +120,19 @@ class Stage:
         self.dtype: torch.dtype = model.dtype
         self.device: torch.device = model.device
         self._boundary: _Boundary = model.stage_boundary
+        self._plan, self._range = plan, (start, end)
+        self.own_layers = {number: self._boundary.layers[number] for number in range(start, end)}
         self._threads = ThreadCount(torch.get_num_threads())
         self.normed: torch.Tensor | None = None
         """What the last stage projected in its latest pass, ``(n, hidden)``; None if unknown."""
+
+    def skip_to(self, first: int) -> None:
+        """Run only the own layers from `first` on. Raises `ExecutorError`."""
+        check_skip(self._plan.splits, *self._range, first)
+        for number, layer in self.own_layers.items():
+            self._boundary.layers[number] = (
+                _Absent(layer, self._boundary, self._plan.tuples) if number < first else layer
+            )
 
     def forward(
         self,

@@ -71,6 +71,8 @@ class Problem:
         usable.sort(key=lambda node: (-rooms[node].weights, -rooms[node].layers, node))
         self.nodes = tuple(usable)
         self.rooms = {node: rooms[node] for node in usable}
+        self.skipping = {node for node in usable if by_id[node].skips_layers}
+        """The nodes whose stage may overlap the previous one."""
         self.place_of = {node: place for place, node in enumerate(usable)}
         self.cut_at = {layer: place for place, layer in enumerate(self.cuts)}
         speeds = known_speeds([by_id[node] for node in usable])
@@ -99,6 +101,15 @@ class Problem:
         self._windows = floats([window or np.inf for window in model.windows or nothing])
         self._decode: dict[int, Tables] = {}
         self._balanced: dict[int, Tables] = {}
+
+    def can_hold(self, node: str, start: int, end: int) -> bool:
+        """Whether layers [start, end) lie between cuts and fit the node."""
+        return (
+            node in self.rooms
+            and start in self.cut_at
+            and end in self.cut_at
+            and self.sizes.fits(self.rooms[node], start, end)
+        )
 
     @cached_property
     def request_bytes(self) -> Floats:

@@ -117,6 +117,7 @@ class StageRunner:
         self.sender = nodes[index - 1] if index else self.stage.node
         self._next = nodes[index + 1] if index + 1 < len(nodes) else None
         self._coding = self._choose_coding()
+        self._skip(pipeline.stages[index - 1].end - self.stage.start if index else 0)
         untested = self._host.tests and self.stage.start == 0 and not model.resumes
         # Figures of the whole pipeline say nothing about another pipeline.
         self.set(
@@ -137,6 +138,16 @@ class StageRunner:
             self._submitted += 1
             with contextlib.suppress(ExecutorDied):
                 self._executor.submit(step, b"", lambda _: None)
+
+    def _skip(self, skipped: int) -> None:
+        """Leave out so many of the first layers, which the previous stage runs."""
+        if skipped == self.report.skipped:
+            return
+        self.timings = StageTimings()
+        self.set(skipped=skipped, decode_s=0.0, prefill_s=0.0)
+        if self._executor is not None:
+            with contextlib.suppress(ExecutorDied):
+                self._executor.skip_to(self.stage.start + skipped)
 
     def _choose_coding(self) -> Coding | None:
         """Choose the coding of hidden states. `auto` is fp8 if the link is the bottleneck.
@@ -302,6 +313,8 @@ class StageRunner:
             raise ModelError(f"the files of {self.model.name} were replaced while they were loaded")
         self._executor, self._told_coding = executor, None
         self._hidden_bytes = info.hidden_bytes
+        if self.report.skipped:
+            executor.skip_to(self.stage.start + self.report.skipped)
         log.info("stage %s is ready (executor pid %d)", self._label(), executor.pid)
         self._doubt = info.doubt
         if info.doubt:

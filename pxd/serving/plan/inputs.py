@@ -5,13 +5,13 @@ from collections.abc import Iterator
 import msgspec
 
 from pxd.cluster.plan_memory import Claims
-from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, spare_stages
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.executors.backends import KINDS
 from pxd.planning.links import Link
 from pxd.planning.model import Chain, Measured, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.result import Basis, PlanInputs, Spare
-from pxd.serving.plan.readiness import Members
+from pxd.serving.plan.readiness import Members, is_loaded, readiness
 
 # The rest is for activations and the library's own buffers.
 PLAN_SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)
@@ -47,6 +47,29 @@ def basis_of(
     return Basis(
         inputs=inputs, previous=previous, spares=spares, rebalance=rebalance, second=second
     )
+
+
+def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -> tuple[Spare, ...]:
+    """The stages of the model that are ready, from the loss of a node until it is served again.
+
+    At other times there are none: a plan that is loading is not given up for a worse one.
+    """
+    there = {offer.id for offer in inputs.offers}
+    broken = any(node not in there for chain in chains_before(current) for node, *_ in chain)
+    lines = current.all_pipelines
+    lost = any(readiness(pipeline, members).lost for pipeline in lines)
+    recovering = lost or (current.basis is not None and bool(current.basis.loaded))
+    if not broken and (not recovering or any(is_loaded(line, members) for line in lines)):
+        return ()
+    # Nodes drop the stages that are not in the plan, which their records may not show yet.
+    planned = {link for line in (*lines, *spare_stages(current)) for link in line.chain}
+    ready = {
+        (node, report.start, report.end)
+        for node in there
+        for report in members[node].record.stages
+        if report.model == current.name and report.state == "ready"
+    }
+    return tuple(Spare(*stage) for stage in sorted(planned & ready))
 
 
 def chains_before(current: ModelPlan) -> tuple[Chain, ...]:
@@ -145,11 +168,13 @@ def _offer(record: NodeRecord, model: str, cost: ModelCost) -> NodeOffer:
         measured=_measured(report, slow) if report is not None else None,
         slow=record.slow > 0,
         expansion=(cost.packed_expansion if packs else cost.expansion) if expands else 1.0,
+        skips_layers=all(kind.skips_layers for kind in kinds),
     )
 
 
 def _measured(report: StageReport, slow: float) -> Measured:
-    return Measured(report.start, report.end, report.decode_s * slow, report.prefill_s * slow)
+    start = min(report.start + report.skipped, report.end)
+    return Measured(start, report.end, report.decode_s * slow, report.prefill_s * slow)
 
 
 def _links(record: NodeRecord) -> Iterator[Link]:

@@ -26,6 +26,7 @@ from pxd.serving.plan.inputs import (
     inputs_of,
     left_out,
     offers_key,
+    surviving_stages,
     taking_part,
 )
 from pxd.serving.plan.readiness import is_coming, is_stranded, readiness, resumes
@@ -239,7 +240,13 @@ class Planner:
         if current is not None and current.fingerprint != known.model.fingerprint:
             current = None
         rebalance, second = self._looks_due(name, inputs, current)
-        basis = basis_of(inputs, current, rebalance=rebalance, second=second)
+        look = self._looks[name]
+        only_losses = offers_key(inputs) < look.key and look.others == self._others(name)
+        basis = msgspec.structs.replace(
+            basis_of(inputs, current, rebalance=rebalance, second=second),
+            loaded=surviving_stages(inputs, current, self._cluster.members) if current else (),
+            after_loss=rebalance and only_losses,
+        )
         hints = (known.hint, left_out(name, self._cluster.members))
         return Order(known.model, basis, before=current, hint="; ".join(filter(None, hints)))
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.backends import Backend
-from pxd.executors.protocol import Engine, LoadSpec, StageInfo, StepRejected
+from pxd.executors.backends import KINDS, Backend
+from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import Grant, Opening, Row, Sampling, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine
@@ -52,6 +52,27 @@ def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> Non
         pipeline = Pipeline.load(model, LAYERS, cuts, kinds=[kind])
         for chunk in (2048, 1, 7):
             assert pipeline.generate(PROMPT, 10, chunk=chunk) == wanted
+
+
+def test_overlapping_stages_skip_layers_and_give_the_same_tokens(kind: str, model: Path) -> None:
+    if not KINDS[kind].skips_layers:
+        pytest.skip(f"{kind} skips no layers")
+    wanted = Pipeline.load(model, LAYERS, kinds=[kind]).generate(PROMPT, 10)
+    short, long, middle, tail = (
+        load(kind, model, *span)[0] for span in ((0, 1), (0, 3), (1, 5), (3, LAYERS))
+    )
+    # The last chain runs layers again that were skipped before.
+    for engines, starts in (
+        ([long, middle, tail], [3, 5]),
+        ([long, tail], [3]),
+        ([short, middle, tail], [1, 5]),
+    ):
+        for engine, start in zip(engines[1:], starts, strict=True):
+            engine.skip_to(start)
+        assert Pipeline(engines).generate(PROMPT, 10, chunk=7) == wanted
+    for engine, layer in ((long, 1), (middle, 0), (middle, 5)):
+        with pytest.raises(ExecutorError, match=f"cannot begin at layer {layer}"):
+            engine.skip_to(layer)
 
 
 def test_requests_of_different_lengths_decode_together(kind: str, model: Path) -> None:

@@ -5,7 +5,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from pxd.cluster.plans import SPARE_PREFIX, Epoch
+from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
 from pxd.serving.pipeline.stage import MAX_UNDER_WAY
 from pxd.wire import Nack, Sampled, Step, Tensor
 from tests.serving.harness import ServingCluster
@@ -85,6 +85,26 @@ async def test_what_stays_loaded_as_a_spare_is_not_loaded_again(
         cluster.version = 99
         await cluster.ready(cluster.publish("a", "b"))
         assert [len(node.executors) for node in cluster.nodes.values()] == [1, 1]
+
+
+async def test_a_stage_skips_what_the_previous_one_runs(clock: trio.testing.MockClock) -> None:
+    async with ServingCluster(*NAMES).running() as cluster:
+        await cluster.ready(cluster.publish("a", "b"))
+        executors = cluster.nodes["b"].executors
+        plan = cluster.make_plan("c", "b")
+        stages = StagePlan("c", 0, 5), StagePlan("b", 3, 6)
+        pipeline = PipelinePlan(pipeline_id("sums", "", stages), stages)
+        plan = replace(plan, models=(replace(plan.models[0], pipelines=(pipeline,)),))
+        for node in cluster.nodes.values():
+            node.take(plan)
+        assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 2)
+        assert [executor.start for executor in executors] == [5]
+        executors[0].die("killed by signal 9")
+        await cluster.until(lambda: len(executors) == 2)
+        await cluster.ready(plan)
+        assert executors[1].start == 5
+        await cluster.ready(cluster.publish("a", "b"))
+        assert [executor.start for executor in executors] == [5, 3]
 
 
 async def test_a_step_lost_between_two_stages_is_noticed_by_the_head(
