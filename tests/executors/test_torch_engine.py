@@ -13,11 +13,12 @@ torch = pytest.importorskip("torch")
 
 from transformers import AutoModelForCausalLM  # noqa: E402
 
-from pxd.executors.torch import attention  # noqa: E402
+from pxd.executors.torch import attention, attention_trial  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
 from pxd.executors.torch.engine import TorchEngine  # noqa: E402
 from pxd.executors.torch.kv import KvPool  # noqa: E402
 from pxd.executors.torch.split import plan_split  # noqa: E402
+from tests.tiny_models import make_tiny_model  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
 
 LAYERS = 6
@@ -87,6 +88,17 @@ def test_attention_that_this_executor_does_not_know_is_noticed(
     monkeypatch.setattr(attention, "Manner", ignorant)
     with pytest.raises(ExecutorError, match="uses attention that"):
         load(path)
+
+
+def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = make_tiny_model("llama", tmp_path / "llama", dtype="bfloat16")
+    monkeypatch.setattr(attention_trial, "TOLERANCE", 0.0)
+    with caplog.at_level("INFO", "pxd.executors.torch"):
+        load(path)
+    [(whole, worst_layer)] = [each.args for each in caplog.records if "trial" in each.message]
+    assert worst_layer < whole
 
 
 def test_blocks_of_keys_and_values_are_bytes_that_can_be_put_elsewhere() -> None:

@@ -1,5 +1,11 @@
 """Checks that pxd's paged attention and layer code match the model's original outputs."""
 
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
 import torch
 
 from pxd.executors.protocol import ExecutorError
@@ -8,10 +14,15 @@ from pxd.executors.torch.fused import fuse
 from pxd.executors.torch.kv import KvPool, Rows
 from pxd.executors.torch.stage import Stage
 
+log = logging.getLogger("pxd.executors.torch")
+
 TRIAL_TOKENS, TRIAL_CHUNK = 12, 7
 # Shares of an output's norm that rounding explains. A wrong position, or anything that only the
 # model's own attention does, changes it by several per cent at least.
-TOLERANCE_FLOAT32, TOLERANCE = 0.001, 0.05
+TOLERANCE_FLOAT32, TOLERANCE, LAYER_TOLERANCE = 0.001, 0.05, 0.02
+
+Outputs = dict[int, list[torch.Tensor]]
+"""By layer, the hidden states ``(positions, hidden)`` of each pass."""
 
 
 def try_attention(stage: Stage) -> None:
@@ -25,27 +36,71 @@ def try_attention(stage: Stage) -> None:
     places = torch.arange(TRIAL_TOKENS, device=stage.device)
     stage.model.set_attn_implementation("eager")
     try:
-        own = stage.forward(inputs, places, None, places).float()
+        with _recorded(stage) as own_layers:
+            own = stage.forward(inputs, places, None, places)
     finally:
         stage.model.set_attn_implementation(NAME)
     fuse(stage.model)
+    error = _distance(_in_chunks(stage, inputs), own)
+    exact = stage.dtype == torch.float32
+    if not bool(torch.isfinite(own).all()):
+        return  # Nothing to compare; steps will report the error.
+    if error <= (TOLERANCE_FLOAT32 if exact else TOLERANCE):
+        return
+    # Trained layers can amplify a rounding error tenfold. So compare them one by one, each with the
+    # input that it had in the model's own code.
+    with _recorded(stage, own_layers) as layers:
+        output = _in_chunks(stage, inputs)
+    errors = {
+        f"layer {number}": _distance(torch.cat(chunks), own_layers[number][0])
+        for number, chunks in layers.items()
+    }
+    errors["the output"] = _distance(output, own)
+    for part, found in errors.items():
+        if not found <= (TOLERANCE_FLOAT32 if exact else LAYER_TOLERANCE):  # also for NaN
+            raise ExecutorError(
+                f"{stage.model.config.model_type} uses attention that the torch executor does not "
+                f"support: its output differs by {error:.3g} of its size, and {part} alone by "
+                f"{found:.3g}; `pxd start --executor mlx` runs more kinds of models"
+            )
+    log.info("the trial differs by %.3g, but no layer by over %.3g", error, max(errors.values()))
+
+
+def _in_chunks(stage: Stage, inputs: torch.Tensor) -> torch.Tensor:
     pool = KvPool(stage.shapes, 1, stage.dtype, stage.device)
     parts = []
     for begin, end in ((0, TRIAL_CHUNK), (TRIAL_CHUNK, TRIAL_TOKENS)):
         rows = Rows(pool, [(begin, end - begin, [0])])
-        parts.append(stage.forward(inputs[begin:end], rows.positions, rows, places[: end - begin]))
-    got = torch.cat(parts).float()
-    if not bool(torch.isfinite(own).all()):
-        return  # Nothing to compare; steps will report the error.
+        wanted = torch.arange(end - begin, device=stage.device)
+        parts.append(stage.forward(inputs[begin:end], rows.positions, rows, wanted))
+    return torch.cat(parts)
+
+
+@contextmanager
+def _recorded(stage: Stage, instead: Outputs | None = None) -> Iterator[Outputs]:
+    """Record what the stage's layers return. They pass on the outputs in `instead`, if given."""
+    found: Outputs = {number: [] for number in stage.own_layers}
+
+    def hook(number: int, _layer: Any, _args: Any, output: Any) -> Any:
+        plain = isinstance(output, torch.Tensor)
+        hidden = output if plain else output[0]
+        begin = sum(map(len, found[number]))
+        found[number].append(hidden[0].clone())
+        if instead is not None:
+            hidden = instead[number][0][None, begin : begin + hidden.shape[1]].clone()
+        return hidden if plain else (hidden, *output[1:])
+
+    with ExitStack() as hooks:
+        for number, layer in stage.own_layers.items():
+            hooks.enter_context(layer.register_forward_hook(partial(hook, number)))
+        yield found
+
+
+def _distance(got: torch.Tensor, wanted: torch.Tensor) -> float:
+    """The difference of ``(positions, n)`` as a share of the norm of `wanted`."""
+    got, wanted = got.float(), wanted.float()
     # Use the median: if experts score almost equally, rounding sends some positions to others.
-    errors = torch.linalg.norm(got - own, dim=-1) / torch.linalg.norm(own, dim=-1)
-    error = float(errors.median())
-    allowed = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
-    if not error <= allowed:  # which also holds for NaN
-        raise ExecutorError(
-            f"{stage.model.config.model_type} uses attention that the torch executor does not "
-            f"support: its output differs by {error:.3g} of its size"
-        )
+    return float(((got - wanted).norm(dim=-1) / wanted.norm(dim=-1)).median())
 
 
 def _dummy_inputs(stage: Stage, count: int) -> torch.Tensor:
