@@ -18,13 +18,16 @@ class BlockHashes:
     """Hashes the full blocks of a growing token sequence. `root` names the model and revision.
 
     Each hash covers the hash before it, so it identifies all tokens up to the end of its block.
-    SHA-256, because a collision would answer with another user's context.
+    SHA-256, because a collision would answer with another user's context. Sequences with different
+    `salt` have no hash in common, as with vLLM's `cache_salt`.
     """
 
     __slots__ = ("_block_tokens", "_hashes", "_root")
 
-    def __init__(self, root: bytes, block_tokens: int) -> None:
+    def __init__(self, root: bytes, block_tokens: int, salt: bytes = b"") -> None:
         self._root = hashlib.sha256(b"pxd block root 1" + root).digest()
+        if salt:
+            self._root = hashlib.sha256(b"pxd block salt 1" + self._root + salt).digest()
         self._block_tokens = block_tokens
         self._hashes: list[BlockHash] = []
 

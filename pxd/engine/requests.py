@@ -16,7 +16,8 @@ class NewRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     `tokens` is the prompt. Its last `generated` tokens come from an earlier attempt, and up to
     `max_new` more may follow. A lower `priority` goes first; sources take turns, and so do the
-    clients of one `source`. `deadline` is on the clock of `Scheduler.expire`.
+    clients of one `source`. `deadline` is on the clock of `Scheduler.expire`. Only requests with
+    the same `cache_salt` share cached prefixes.
     """
 
     number: int
@@ -29,6 +30,7 @@ class NewRequest(msgspec.Struct, frozen=True, kw_only=True):
     source: str = ""
     client: str = ""
     deadline: float = math.inf
+    cache_salt: bytes = b""
 
 
 class Generated(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from typing import Literal
 
 import msgspec
 
+from pxd.engine import fair_share
 from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
 from pxd.engine.draft import Draft
@@ -117,8 +118,8 @@ class Continuous:
         self.max_in_flight = config.max_in_flight
         self.budget = math.inf
 
-    def hashes(self) -> BlockHashes:
-        return BlockHashes(self.config.root, BLOCK_TOKENS)
+    def hashes(self, salt: bytes) -> BlockHashes:
+        return BlockHashes(self.config.root, BLOCK_TOKENS, salt)
 
     def begin(self) -> None:
         """Start planning a step."""
@@ -136,6 +137,22 @@ class Continuous:
             return False
         # Leave a block for each running request, or admitting this one would soon preempt another.
         return self._allocate(sequence, spare=len(running))
+
+    def make_way(self, sequence: Sequence, running: Mapping[int, Sequence]) -> list[Sequence]:
+        """Preempt sequences of sources that have more than their share, so that `sequence` can be
+        admitted. Returns them, without their blocks; none if that would not be enough."""
+        needed = blocks_for(len(sequence.tokens) + len(sequence.given))
+        victims = fair_share.victims(
+            running.values(),
+            sequence.request.source,
+            needed,
+            missing_blocks=needed + len(running) - self.pool.free,
+            missing_slots=len(running) + 1 - self._pressure.running,
+            holders=self.pool.holders,
+        )
+        for victim in victims:
+            self._give_back(victim)
+        return victims
 
     def _allocate(self, sequence: Sequence, spare: int) -> bool:
         """Allocate a new sequence's blocks, some with cached content; returns False if there are
@@ -414,14 +431,9 @@ class Continuous:
                 # A copy under way will free blocks.
                 self._short = True
                 return False
-            behind = [
-                s
-                for s in running.values()
-                if s.is_idle and s not in preempted and _place(s) >= _place(sequence)
-            ]
-            if not behind:
+            others = [each for each in running.values() if each not in preempted]
+            if (victim := fair_share.victim_for_growth(sequence, others)) is None:
                 return False
-            victim = max(behind, key=_place)
             self._give_back(victim)
             preempted.append(victim)
             if victim is sequence:
@@ -440,14 +452,6 @@ class Continuous:
         self.pool.drop(sequence.pinned)
         self.pool.drop(sequence.blocks)
         sequence.pinned, sequence.blocks = [], []
-
-
-def _place(sequence: Sequence) -> tuple[int, int]:
-    """The greatest is preempted first. The smallest never is, so it always finishes.
-
-    Every preemption raises a request's rank, so urgent requests cannot starve it.
-    """
-    return sequence.request.priority - sequence.preemptions, sequence.admitted
 
 
 LEAST_POSITIONS = 16
@@ -547,7 +551,8 @@ class Scheduler:
         cache. Raises `QueueFull` and `NeverFits`."""
         if not request.tokens or request.max_new < 1:
             raise ValueError("a request needs at least one token and room for one more")
-        sequence, capacity = Sequence(request, self.policy.hashes()), self.policy.capacity
+        sequence = Sequence(request, self.policy.hashes(request.cache_salt))
+        capacity = self.policy.capacity
         if (known := len(sequence.tokens) + len(sequence.given)) >= capacity:
             raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
         sequence.limit = min(sequence.limit, capacity)
@@ -682,10 +687,16 @@ class Scheduler:
             self._preempt(sequence)
 
     def _admit(self) -> None:
-        while (sequence := self._queue.first()) is not None:
-            if not self.policy.admit(sequence, self._running):
-                return
-            self._queue.take(sequence)
+        while (first := self._queue.first()) is not None:
+            sequence = first
+            if not self.policy.admit(first, self._running):
+                # What one source cannot get must not hold up another that has had less.
+                sequence = self._queue.least_served(first)
+                for victim in self.policy.make_way(sequence, self._running):
+                    self._preempt(victim)
+                if not self.policy.admit(sequence, self._running):
+                    return
+            self._queue.take(sequence, in_turn=sequence is first)
             self._admitted += 1
             sequence.admitted = self._admitted
             self._running[sequence.number] = sequence

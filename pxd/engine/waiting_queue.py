@@ -134,9 +134,15 @@ class WaitingQueue:
             _, key = min(firsts, key=lambda each: (each[1].priority, each[0], each[1].arrival))
         return self._places[key.number].sequence
 
-    def take(self, sequence: Sequence) -> None:
-        """Remove the request that `first` returned, which is now admitted."""
-        self._taken += 1
+    def least_served(self, first: Sequence) -> Sequence:
+        """The next request of the source that has received least; `first` if that is its source."""
+        keys = [*self._returned.keys, *(line.keys[0] for line in self._lines.values())]
+        sequences = [first, *(self._places[key.number].sequence for key in keys)]
+        return min(sequences, key=lambda sequence: self._sources.start(sequence.request.source))
+
+    def take(self, sequence: Sequence, *, in_turn: bool = True) -> None:
+        """Remove a request that is now admitted: the `first` one, or one that overtakes it."""
+        self._taken += in_turn
         _, line, key = self._places[sequence.number]
         if line is not self._returned:
             line.clients.begun(key.tag)

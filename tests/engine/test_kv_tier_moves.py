@@ -40,7 +40,7 @@ def is_at_rest(system: Tiered) -> bool:
 
 
 def names(system: Tiered, tokens: list[int]) -> list[bytes]:
-    return system.policy.hashes().of(tokens, len(tokens) // BLOCK_TOKENS)
+    return system.policy.hashes(b"").of(tokens, len(tokens) // BLOCK_TOKENS)
 
 
 def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None:

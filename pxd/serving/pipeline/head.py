@@ -94,8 +94,11 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     priority: Priority = 0
     timeout: Timeout = MAX_TIMEOUT_S
     """In seconds from now, since the nodes' clocks differ."""
+    tenant: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """Whose share of the pipeline it uses: that of an API key, or if empty that of its ingress."""
     client: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """Clients of one ingress take turns within that ingress's share."""
+    """Clients take turns within a share."""
+    cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     suspect: bool = False
     """Whether an executor died during this request before its first token: it may be the cause."""
 
@@ -103,10 +106,11 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
 class _Client:
     """Where a request's tokens go, and what it counts for in the head's quota."""
 
-    __slots__ = ("index", "ingress", "request", "tokens", "waits_since")
+    __slots__ = ("index", "ingress", "request", "source", "tokens", "waits_since")
 
     def __init__(self, ingress: str, submission: Submission, now: float) -> None:
         self.ingress, self.request = ingress, submission.request
+        self.source = submission.tenant or ingress
         self.waits_since: float | None = now
         """None once a step has had it."""
         self.index = submission.generated
@@ -291,7 +295,7 @@ class Head:
         client = self._clients.pop(number, None)
         if client is not None:
             del self._numbers[client.ingress, client.request]
-            self._quota.give_back(client.ingress, client.tokens)
+            self._quota.give_back(client.source, client.tokens)
             if self._drafter.draft is not None:
                 self._drafter.draft.release(number)
         return client
@@ -338,7 +342,7 @@ class Head:
             raise CallFailed("never-fits", "more tokens are given than the request may have")
         number, now = self._next_request, trio.current_time()
         client = _Client(ingress, submission, now)
-        if not self._quota.take(ingress, client.tokens):
+        if not self._quota.take(client.source, client.tokens):
             raise CallFailed("overloaded", "this pipeline holds too many requests already")
         request = NewRequest(
             number=number,
@@ -348,14 +352,15 @@ class Head:
             generated=submission.generated,
             eos=frozenset(submission.eos),
             priority=submission.priority,
-            source=ingress,
+            source=client.source,
             client=submission.client,
             deadline=now + submission.timeout,
+            cache_salt=submission.cache_salt,
         )
         try:
             scheduler.add(request)
         except (NeverFits, QueueFull) as error:
-            self._quota.give_back(ingress, client.tokens)
+            self._quota.give_back(client.source, client.tokens)
             code = "never-fits" if isinstance(error, NeverFits) else "overloaded"
             raise CallFailed(code, str(error)) from error
         self._next_request += 1

@@ -25,7 +25,7 @@ log = logging.getLogger("pxd.serving.ingress")
 
 SUBMIT_TIMEOUT_S = 10.0
 MAX_REFUSING = 64
-MAX_UNREAD = 256 << 20
+MAX_UNREAD = 64 << 20
 """The most bytes of answers that clients have not read yet."""
 
 OUTPUT_BYTES, TOKEN_BYTES, SCORE_BYTES = 240, 40, 120
@@ -49,9 +49,10 @@ class Attempt:
         tokens: int,
         members: Members,
         unread: Quota,
+        holder: str = "",
     ) -> None:
         """The request needs `tokens` positions now. `unread` limits the bytes that all attempts of
-        this node hold for their clients."""
+        this node hold for their clients; this one counts for `holder`, or else by itself."""
         self.name = name
         self.model = model
         self.pipeline = pipeline.id
@@ -71,7 +72,7 @@ class Attempt:
         self.lost = False
         self.stays = False
         """Whether it ignores mere suspicions and stays where it is."""
-        self._unread = unread
+        self._unread, self._holder = unread, holder or name
         self.arrived = self.began
         """When the output that was taken last had come."""
         self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
@@ -81,7 +82,7 @@ class Attempt:
         attempt fails and its queue is dropped."""
         if self.lost:
             return
-        if output.failure is not None or self._unread.take(self.name, size_of(output)):
+        if output.failure is not None or self._unread.take(self._holder, size_of(output)):
             self._send.send_nowait((trio.current_time(), output))
         else:
             log.warning("request %s ends: its client reads too slowly", self.name)
@@ -106,7 +107,7 @@ class Attempt:
     def _took(self, arrived: float, output: Output) -> Output:
         self.arrived = arrived
         if output.failure is None:
-            self._unread.give_back(self.name, size_of(output))
+            self._unread.give_back(self._holder, size_of(output))
         return output
 
     def close(self) -> None:
@@ -266,19 +267,21 @@ class Dispatch:
         return self._suspects.setdefault(model, trio.Semaphore(1))
 
     def choose(
-        self, name: str, model: ModelPlan, wish: Wish, tokens: int
+        self, name: str, model: ModelPlan, wish: Wish, tokens: int, holder: str
     ) -> tuple[Attempt, PipelinePlan]:
         """Open an attempt at the best pipeline for a request that needs `tokens` positions.
         Raises `NotReady`."""
         members, now = self.cluster.members, trio.current_time()
         router = self.router(model.name)
         pipeline = pick_pipeline(router, model, members, wish, tokens=tokens, now=now)
-        return self.open(name, model.name, pipeline, tokens), pipeline
+        return self.open(name, model.name, pipeline, tokens, holder), pipeline
 
-    def open(self, name: str, model: str, pipeline: PipelinePlan, tokens: int) -> Attempt:
+    def open(
+        self, name: str, model: str, pipeline: PipelinePlan, tokens: int, holder: str = ""
+    ) -> Attempt:
         """Start to receive the output of the request `name` from `pipeline`, until `close`."""
         members = self.cluster.members
-        attempt = Attempt(name, model, pipeline, tokens, members, self.unread)
+        attempt = Attempt(name, model, pipeline, tokens, members, self.unread, holder)
         self._attempts[name] = attempt
         return attempt
 

@@ -126,6 +126,17 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     constraint: Constraint | None = None
 
 
+class Tenant(msgspec.Struct, frozen=True):
+    """Whose shares a request uses. `id` names an API key in at most 32 characters, and is empty
+    without one. Only requests with the same `cache_salt` find each other's prompts cached."""
+
+    id: str = ""
+    cache_salt: bytes = b""
+
+
+NO_KEY = Tenant()
+
+
 class ScoredPiece(msgspec.Struct, frozen=True):
     """A token's bytes, which need not be whole characters, and its log probability. The first token
     of a prompt has none."""

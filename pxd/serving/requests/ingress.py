@@ -24,6 +24,7 @@ from pxd.serving.models.source import ModelSource
 from pxd.serving.plan.readiness import Members, context_of, readiness
 from pxd.serving.requests.dispatch import Dispatch, find_model, pipeline_states, refuse_stopped
 from pxd.serving.requests.generation import (
+    NO_KEY,
     ContextExceeded,
     Generation,
     GenerationFailed,
@@ -31,6 +32,7 @@ from pxd.serving.requests.generation import (
     Message,
     NotReady,
     Prompt,
+    Tenant,
 )
 from pxd.serving.requests.recovery import PATIENCE_S, ChatAnswer, Terms
 from pxd.serving.requests.validation import Validation
@@ -86,6 +88,7 @@ class ChatIngress:
         generation: Generation,
         client: str = "",
         session: str = "",
+        tenant: Tenant = NO_KEY,
     ) -> ChatAnswer:
         """Tokenise and route a prompt. Model None means the model being served.
 
@@ -93,12 +96,14 @@ class ChatIngress:
         `session` go to the same pipeline if that makes sense. Raises `UnknownModel`,
         `InvalidRequest`, `NotReady`, `Overloaded`, `DeadlineExceeded`.
         """
-        terms = Terms(generation, client, self._request_timeout, session)
+        terms = Terms(generation, client, self._request_timeout, session, tenant)
         with trio.move_on_at(terms.deadline):
             return await self._begin(model, prompt, generation, terms)
         raise terms.over(terms.obstacle)
 
-    async def count(self, model: str | None, prompt: Prompt, generation: Generation) -> int:
+    async def count(
+        self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
+    ) -> int:
         """Return how many tokens a prompt has, even if they are too many. Raises the same."""
         planned = find_model(self.cluster.plan, model, self.cluster.choice.sources)
         chat = await self._tokenizer(planned)

@@ -42,6 +42,7 @@ from pxd.serving.requests.generation import (
     Overloaded,
     RequestError,
     ScoredPiece,
+    Tenant,
     TokenLogprobs,
 )
 from pxd.serving.requests.output_text import AnswerText, named
@@ -70,11 +71,12 @@ class Terms:
     """Holds the priority, client and deadline of a request."""
 
     def __init__(
-        self, generation: Generation, client: str, limit: float, session: str = ""
+        self, generation: Generation, client: str, limit: float, session: str, tenant: Tenant
     ) -> None:
         self.priority = generation.priority
         self.client = client
         self.session = session
+        self.tenant = tenant
         self.patient = generation.timeout is not None
         """Whether the client set its own time limit. Then it waits that long for a pipeline."""
         self.obstacle = "no pipeline had taken it"
@@ -134,8 +136,9 @@ class ChatAnswer:
         if generation.score_prompt:
             first = ScoredPiece(vocabulary.piece(prompt[0]), None)
             self.prompt_logprobs.append(TokenLogprobs(first, ()))
-        self._held = 0
-        self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS)
+        self._holder, self._held = terms.tenant.id or self.id, 0
+        salt = terms.tenant.cache_salt
+        self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS, salt)
         self._fingerprint = model.fingerprint
         self._terms = terms
         self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), terms.began)
@@ -186,7 +189,7 @@ class ChatAnswer:
         failed = isinstance(error, RequestError)
         self._times.end(self.id, self._pipeline, self.recoveries, failed=failed)
         if self._held:
-            self._dispatch.unread.give_back(self.id, self._held)
+            self._dispatch.unread.give_back(self._holder, self._held)
             self._held = 0
 
     def _drop_attempt(self, *, cancel: bool) -> None:
@@ -266,7 +269,7 @@ class ChatAnswer:
             raise ContextExceeded(known, context, model.context, None)
         self._attempts += 1
         name = f"{self.id}.{self._attempts}"
-        self._attempt, pipeline = self._dispatch.choose(name, model, wish, known + 1)
+        self._attempt, pipeline = self._dispatch.choose(name, model, wish, known + 1, self._holder)
         self._attempt.stays = self._moves >= MAX_MOVES
         self._pipeline = pipeline.id
         return self._attempt
@@ -286,7 +289,9 @@ class ChatAnswer:
             eos=self._eos,
             priority=self._terms.priority,
             timeout=timeout,
+            tenant=self._terms.tenant.id,
             client=self._terms.client,
+            cache_salt=self._terms.tenant.cache_salt,
             suspect=bool(self._deaths),
         )
         try:
@@ -465,7 +470,7 @@ class ChatAnswer:
     ) -> None:
         """Keep the log probabilities of the prompt, which come long before the answer ends."""
         size = size_of(output)
-        if not self._dispatch.unread.take(self.id, size):
+        if not self._dispatch.unread.take(self._holder, size):
             raise Overloaded("this node holds too many log probabilities; send fewer prompts")
         self._held += size
         scored = zip(tokens, logprobs, strict=True)
