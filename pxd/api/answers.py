@@ -6,10 +6,11 @@ last event. A client that disconnects leaves its answers, which cancels them on 
 """
 
 import hashlib
+import math
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -19,12 +20,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from pxd.api.api_keys import permitted
+from pxd.api.callers import BYTE_S, REQUEST_S, Caller, caller_of, permitted
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError, from_request_error, json_response
 from pxd.api.request_body import read_json_body
 from pxd.serving.operations.leave import Clients
 from pxd.serving.requests.generation import (
+    DeadlineExceeded,
     Delta,
     Generation,
     GenerationFailed,
@@ -43,12 +45,10 @@ BEGIN_S = 40.0
 REQUEST_ID = "x-request-id"
 """A response's header with the name that its first answer has in the daemon's log."""
 
-Begin = Callable[[], Awaitable[ChatAnswer]]
-Spend = Callable[[int], None]
-"""Counts the tokens of prompts and answers, also of those that break off."""
-
 MOST_ANSWERS = 1024
 """To one request."""
+SCORE_BYTES = 256
+"""What one log probability takes until it is sent."""
 
 _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
@@ -68,27 +68,24 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     stream: bool = False
     user: str = ""
     """Who the client says is asking."""
-
-
-class _Queued:
-    """Stands for an answer that no pipeline has accepted yet."""
-
-    prompt = ""
-    prompt_logprobs = embedding = ()
-    prompt_tokens = cached_tokens = recoveries = 0
-
-    def __init__(self, model: str) -> None:
-        self.id, self.model = secrets.token_hex(12), model
+    referenced_bytes: int = 0
+    """The size of what the request only refers to, such as a stored response."""
 
 
 class Answer:
-    """One answer as far as it is known."""
+    """One answer as far as it is known. It exists before a pipeline has accepted it."""
 
-    def __init__(self, started: ChatAnswer | _Queued, index: int) -> None:
+    def __init__(self, index: int, model: str) -> None:
         self.index = index
-        self.id, self.model = started.id, started.model
-        self.prompt_tokens = started.prompt_tokens
-        self._started = started
+        self.id, self.model = secrets.token_hex(12), model
+        self.prompt = ""
+        """The prompt's text, if the reply echoes it."""
+        self.prompt_tokens = 0
+        self.cached_tokens = 0
+        """Of the prompt, whose KV was there already."""
+        self.prompt_logprobs: Sequence[TokenLogprobs] = ()
+        self.embedding: Sequence[float] = ()
+        """The prompt's, if that was asked for."""
         self.text = self.thought = ""
         self.calls: list[ToolCall] = []
         self.logprobs: list[TokenLogprobs] = []
@@ -101,30 +98,14 @@ class Answer:
         """Whether it has gone on after a failure since the piece before."""
         self._recoveries = 0
 
-    @property
-    def prompt(self) -> str:
-        return self._started.prompt
-
-    @property
-    def prompt_logprobs(self) -> Sequence[TokenLogprobs]:
-        return self._started.prompt_logprobs
-
-    @property
-    def embedding(self) -> Sequence[float]:
-        """The prompt's, if that was asked for."""
-        return self._started.embedding
-
-    @property
-    def cached_tokens(self) -> int:
-        """Of the prompt, whose KV was there already."""
-        return self._started.cached_tokens
-
-    def add(self, delta: Delta) -> None:
-        self.recovered = self._started.recoveries > self._recoveries
-        self._recoveries = self._started.recoveries
+    def add(self, delta: Delta, source: ChatAnswer) -> None:
+        """Take the next piece, except its log probabilities, and what `source` knows by now."""
+        self.cached_tokens, self.embedding = source.cached_tokens, source.embedding
+        self.prompt_logprobs = source.prompt_logprobs
+        self.recovered = source.recoveries > self._recoveries
+        self._recoveries = source.recoveries
         self.text += delta.text
         self.thought += delta.thought
-        self.logprobs += delta.logprobs
         self.tokens += delta.tokens
         self.thought_tokens += delta.tokens if delta.thought else 0
         for piece in delta.calls:
@@ -143,6 +124,10 @@ class Reply(ABC):
     """Puts the answers to one request into a dialect."""
 
     media_type = "text/event-stream; charset=utf-8"
+    echoes = False
+    """Whether it needs the text of prompts."""
+    keeps_logprobs = False
+    """Whether a stream keeps log probabilities after it has sent them."""
 
     @abstractmethod
     def whole(self, answers: Sequence[Answer]) -> Any:
@@ -172,7 +157,8 @@ class Reply(ABC):
         return event(error.body())
 
 
-Read = Callable[[bytes], tuple[Call, Reply | Callable[[int], Any]]]
+Reading = tuple[Call, Reply | Callable[[int], Any]]
+Read = Callable[[bytes], Reading]
 """Makes a call and its reply of a request's body. If the call only asks for the length of its
 prompt in tokens, it makes a function that puts that number into the dialect instead of a reply."""
 
@@ -185,6 +171,8 @@ class Dialect(msgspec.Struct, frozen=True):
     begin: str = ""
     """How the paths begin whose errors `error_body` writes. Others have OpenAI's shape."""
     error_body: Callable[[ApiError], Any] = ApiError.body
+    private_routes: dict[str, Callable[[bytes, str], Reading]] = {}
+    """Routes that keep something for each API key. They get its id after the body."""
 
 
 def event(content: object, name: str = "") -> bytes:
@@ -193,51 +181,113 @@ def event(content: object, name: str = "") -> bytes:
     return head + b"data: " + msgspec.json.encode(content) + b"\n\n"
 
 
-async def _collect(
-    begin: Sequence[Begin],
-    began: Callable[[list[Answer]], Awaitable[None]],
-    take: Callable[[Answer, Delta], Awaitable[None]],
-    spend: Spend,
-) -> list[Answer]:
-    """Run all answers to their ends. `began` is called once all have been accepted."""
-    async with AsyncExitStack() as stack:
-        started = [await stack.enter_async_context(await start()) for start in begin]
-        answers = [Answer(each, index) for index, each in enumerate(started)]
-        stack.callback(lambda: spend(sum(each.prompt_tokens + each.tokens for each in answers)))
-        await began(answers)
+class _Work:
+    """Computes the answers to one request, within the shares of its caller."""
 
-        async def follow(index: int) -> None:
-            answer = answers[index]
-            async for delta in started[index]:
-                answer.add(delta)
-                await take(answer, delta)
+    def __init__(
+        self, daemon: Daemon, caller: Caller, call: Call, reply: Reply, client: str
+    ) -> None:
+        self.reply, self.clients = reply, daemon.clients
+        self.answers = [
+            Answer(index, call.model or "") for index in range(len(call.prompts) * call.choices)
+        ]
+        self.request_id = ""
+        """The first answer's name in the daemon's log."""
+        self.is_named = False
+        """Whether the client knows the answers' ids already."""
+        self._daemon, self._caller, self._call, self._client = daemon, caller, call, client
+        self._slots = caller.sequences()
+        self._deadline = trio.current_time() + (call.generation.timeout or math.inf)
+        self._accepted = trio.Event()
+        self._failure: RequestError | None = None
+
+    async def run(self, take: Callable[[Answer, Delta], Awaitable[None]]) -> None:
+        """Run all answers to their ends. Raises the first `RequestError` of any.
+
+        `take` gets no piece until all answers that may run at once are accepted, so that a bad
+        prompt among them is still an HTTP error.
+        """
+        try:
+            async with trio.open_nursery() as nursery:
+                for answer in self.answers:
+                    if answer.index and not self._slots.value:
+                        self._accepted.set()
+                    await nursery.start(self._run_one, answer, take, nursery.cancel_scope)
+                self._accepted.set()
+        finally:
+            if self._caller.key is not None:
+                tokens = sum(answer.prompt_tokens + answer.tokens for answer in self.answers)
+                self._daemon.api_keys.spend(self._caller.key, tokens)
+        if self._failure is not None:
+            raise self._failure
+
+    async def _run_one(
+        self,
+        answer: Answer,
+        take: Callable[[Answer, Delta], Awaitable[None]],
+        everything: trio.CancelScope,
+        *,
+        task_status: "trio.TaskStatus[None]",
+    ) -> None:
+        try:
+            async with self._slot(), await self._start(answer) as source:
+                self._note_start(answer, source)
+                task_status.started()
+                await self._accepted.wait()
+                async for delta in source:
+                    self._note_piece(answer, delta, source)
+                    await take(answer, delta)
             if not answer.finish:
                 raise GenerationFailed("the answer broke off")
+        except RequestError as error:
+            self._failure = self._failure or error
+            everything.cancel()
+            await trio.lowlevel.checkpoint()
 
-        if len(started) == 1:
-            await follow(0)
-        else:
-            await _all_of([partial(follow, index) for index in range(len(started))])
-    return answers
+    @asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        with trio.move_on_at(self._deadline) as waiting:
+            await self._slots.acquire()
+        if waiting.cancelled_caught:
+            raise DeadlineExceeded("the request's time was over while other answers of its key ran")
+        try:
+            yield
+        finally:
+            self._slots.release()
 
+    async def _start(self, answer: Answer) -> ChatAnswer:
+        await self._caller.compute(REQUEST_S if answer.index else 0)
+        call = self._call
+        prompt, choice = divmod(answer.index, call.choices)
+        generation = _seeded(call.generation, choice)
+        if generation.timeout is not None and (left := self._deadline - trio.current_time()) > 0:
+            generation = msgspec.structs.replace(
+                generation, timeout=min(generation.timeout, math.ceil(left))
+            )
+        tenant = self._caller.tenant(generation.cache_salt)
+        return await self._daemon.ingress.answer(
+            call.model, call.prompts[prompt], generation, self._client, call.session, tenant
+        )
 
-async def _all_of(works: Sequence[Callable[[], Awaitable[None]]]) -> None:
-    """Run them side by side. Raises the first `RequestError` of any."""
-    failure: RequestError | None = None
-    async with trio.open_nursery() as nursery:
+    def _note_start(self, answer: Answer, source: ChatAnswer) -> None:
+        self.request_id = self.request_id or source.id
+        if not self.is_named:
+            answer.id = source.id
+        answer.model, answer.prompt_tokens = source.model, source.prompt_tokens
+        if self.reply.echoes:
+            answer.prompt = source.prompt
+            self._caller.hold(len(answer.prompt))
+        if self._call.generation.score_prompt:
+            self._hold_logprobs(answer.prompt_tokens)
 
-        async def run(work: Callable[[], Awaitable[None]]) -> None:
-            nonlocal failure
-            try:
-                await work()
-            except RequestError as error:
-                failure = failure or error
-                nursery.cancel_scope.cancel()
+    def _note_piece(self, answer: Answer, delta: Delta, source: ChatAnswer) -> None:
+        answer.add(delta, source)
+        if delta.logprobs and (self.reply.keeps_logprobs or not self._call.stream):
+            self._hold_logprobs(len(delta.logprobs))
+            answer.logprobs += delta.logprobs
 
-        for work in works:
-            nursery.start_soon(run, work)
-    if failure is not None:
-        raise failure
+    def _hold_logprobs(self, tokens: int) -> None:
+        self._caller.hold(tokens * (1 + (self._call.generation.logprobs or 0)) * SCORE_BYTES)
 
 
 async def _while_connected(
@@ -285,44 +335,39 @@ async def _while_connected(
 class _Whole(Response):
     """Answers in one piece once everything is there."""
 
-    def __init__(
-        self, reply: Reply, begin: Sequence[Begin], clients: Clients, spend: Spend
-    ) -> None:
+    def __init__(self, work: _Work) -> None:
         super().__init__()
-        self._reply, self._begin, self._clients, self._spend = reply, begin, clients, spend
-        self._whole = Response()
+        self._work = work
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        # The response is sent outside: at its end the server says "disconnect", too.
-        if await _while_connected(self._clients, receive, self._compute):
-            await self._whole(scope, receive, send)
-
-    async def _compute(self) -> None:
         async def nothing(*_: object) -> None:
             pass
 
-        answers = await _collect(self._begin, nothing, nothing, self._spend)
-        # Bytes take far less while they wait for the client than what they are made from.
-        headers = {REQUEST_ID: answers[0].id}
-        self._whole = json_response(self._reply.whole(answers), headers=headers)
+        work = self._work
+        # The response is sent outside: at its end the server says "disconnect", too.
+        if await _while_connected(work.clients, receive, partial(work.run, nothing)):
+            whole = json_response(
+                work.reply.whole(work.answers), headers={REQUEST_ID: work.request_id}
+            )
+            # Bytes take far less while they wait for the client than what they are made from.
+            work.answers.clear()
+            await whole(scope, receive, send)
 
 
 class _Stream(Response):
     """Answers piece by piece."""
 
-    def __init__(
-        self, reply: Reply, begin: Sequence[Begin], clients: Clients, spend: Spend, model: str
-    ) -> None:
+    def __init__(self, work: _Work) -> None:
         super().__init__()
-        self._answers = [Answer(_Queued(model), 0)]
-        self._opened = False
-        self._reply, self._begin, self._clients, self._spend = reply, begin, clients, spend
+        self._work, self._reply = work, work.reply
 
     async def __call__(self, _: Scope, receive: Receive, send: Send) -> None:
         body = _Body(send, self._reply.media_type)
-        work = partial(body.keep_alive, self._keep_alive, partial(self._relay, body))
+        relay = partial(
+            body.keep_alive, partial(self._keep_alive, body), partial(self._relay, body)
+        )
         try:
-            if not await _while_connected(self._clients, receive, work, body.turn):
+            if not await _while_connected(self._work.clients, receive, relay, body.turn):
                 return
         except RequestError as error:
             if not body.began:
@@ -330,29 +375,26 @@ class _Stream(Response):
             await body.write(self._reply.failure(from_request_error(error)))
         await body.end()
 
-    def _opening(self) -> bytes:
+    def _opening(self, body: "_Body") -> bytes:
         """What comes first, unless it was sent. It waits for a piece or a keep-alive event: until
         then a failure can be an HTTP error, and nobody knows how much of the prompt was cached."""
-        opened, self._opened = self._opened, True
-        return b"" if opened else self._reply.begin(self._answers)
+        if self._work.is_named:
+            return b""
+        self._work.is_named = True
+        if self._work.request_id:
+            body.headers[REQUEST_ID] = self._work.request_id
+        return self._reply.begin(self._work.answers)
 
-    def _keep_alive(self) -> bytes:
-        answer = next((answer for answer in self._answers if not answer.finish), None)
-        return self._opening() + self._reply.keep_alive(answer) if answer else b""
+    def _keep_alive(self, body: "_Body") -> bytes:
+        answer = next((answer for answer in self._work.answers if not answer.finish), None)
+        return self._opening(body) + self._reply.keep_alive(answer) if answer else b""
 
     async def _relay(self, body: "_Body") -> None:
-        async def began(answers: list[Answer]) -> None:
-            body.headers[REQUEST_ID] = answers[0].id
-            if self._opened:
-                # The client knows the response by this id already.
-                answers[0].id = self._answers[0].id
-            self._answers = answers
-
         async def take(answer: Answer, delta: Delta) -> None:
-            await body.write(self._opening() + self._reply.piece(answer, delta))
+            await body.write(self._opening(body) + self._reply.piece(answer, delta))
 
-        answers = await _collect(self._begin, began, take, self._spend)
-        await body.write(self._reply.end(answers))
+        await self._work.run(take)
+        await body.write(self._reply.end(self._work.answers))
 
 
 class _Body:
@@ -419,43 +461,35 @@ class _Body:
 
 
 class Answering:
-    """An endpoint whose dialect `read` knows."""
+    """The endpoint of one route of a dialect."""
 
-    def __init__(self, daemon: Daemon, read: Read, salt: bytes) -> None:
-        self._daemon, self._read, self._salt = daemon, read, salt
+    def __init__(self, daemon: Daemon, dialect: Dialect, path: str, salt: bytes) -> None:
+        self._daemon, self._dialect, self._path, self._salt = daemon, dialect, path, salt
 
     async def __call__(self, request: Request) -> Response:
-        call, reply = self._read(await read_json_body(request))
+        caller = caller_of(request)
+        call, reply = self._read(await read_json_body(request), caller)
+        caller.hold(call.referenced_bytes)
+        await caller.compute(call.referenced_bytes * BYTE_S)
         model = permitted(request, self._daemon, call.model)
         if not isinstance(reply, Reply):
             [prompt] = call.prompts
-            tokens = await self._daemon.ingress.count(model, prompt, call.generation)
+            tokens = await self._daemon.ingress.count(
+                model, prompt, call.generation, caller.tenant()
+            )
             return json_response(reply(tokens))
         if len(call.prompts) * call.choices > MOST_ANSWERS:
             raise InvalidRequest(f"One request gets {MOST_ANSWERS} answers at most")
         headers = (request.headers.get(name, "") for name in _SESSIONS)
         session = next(filter(None, headers), "") or call.session or call.user
-        key = request.state.api_key
+        call = msgspec.structs.replace(call, model=model, session=session)
+        work = _Work(self._daemon, caller, call, reply, self._client(request, call.user))
+        return _Stream(work) if call.stream else _Whole(work)
 
-        def spend(tokens: int) -> None:
-            if key is not None:
-                self._daemon.api_keys.spend(key, tokens)
-
-        begin = [
-            partial(
-                self._daemon.ingress.answer,
-                model,
-                prompt,
-                _seeded(call.generation, choice),
-                self._client(request, call.user),
-                session,
-            )
-            for prompt in call.prompts
-            for choice in range(call.choices)
-        ]
-        if call.stream:
-            return _Stream(reply, begin, self._daemon.clients, spend, model or "")
-        return _Whole(reply, begin, self._daemon.clients, spend)
+    def _read(self, body: bytes, caller: Caller) -> Reading:
+        if read := self._dialect.private_routes.get(self._path):
+            return read(body, caller.tenant().id)
+        return self._dialect.routes[self._path](body)
 
     def _client(self, request: Request, user: str) -> str:
         """A name for whoever takes turns with others; other nodes learn nothing else from it."""

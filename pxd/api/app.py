@@ -6,11 +6,10 @@ from collections.abc import Collection
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
-from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pxd.api.answers import Answering
-from pxd.api.api_keys import AskForKey
+from pxd.api.callers import Identify
 from pxd.api.control_routes import control_routes
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import chat_completions, completions, embeddings, messages, ollama, responses
@@ -18,7 +17,8 @@ from pxd.api.dialects.models import Models
 from pxd.api.errors import HANDLERS, Boundary
 from pxd.api.known_hosts import KnownHosts, known_names
 from pxd.api.pull import Pull
-from pxd.api.request_body import BodyRoom
+from pxd.api.request_body import UnreadBody
+from pxd.api.rules import GENERATE, PUBLIC, PULL, READ, RENDER, RuledRoute
 from pxd.api.sign_in import SignIn
 from pxd.api.status_routes import StatusRoutes
 from pxd.page.routes import Page
@@ -32,19 +32,19 @@ def create_app(daemon: Daemon) -> Starlette:
     status, sign_in = StatusRoutes(daemon), SignIn(daemon.control_token)
     routes = [
         *(
-            Route(path, Answering(daemon, read, salt).__call__, methods=["POST"])
+            RuledRoute(path, Answering(daemon, dialect, path, salt).__call__, GENERATE, "POST")
             for dialect in dialects
-            for path, read in dialect.routes.items()
+            for path in (*dialect.routes, *dialect.private_routes)
         ),
         *Models(daemon).routes(),
-        Route("/api/pull", Pull(daemon).__call__, methods=["POST"]),
+        RuledRoute("/api/pull", Pull(daemon).__call__, PULL, "POST"),
         *Page(daemon, sign_in).routes(status.healthz),
-        Route("/health", status.healthz),
-        Route("/healthz", status.healthz),
-        Route("/readyz", status.readyz),
-        Route("/metrics", status.metrics),
-        Route("/cluster/status", status.status),
-        Route("/cluster/planning", status.planning),
+        RuledRoute("/health", status.healthz, PUBLIC),
+        RuledRoute("/healthz", status.healthz, READ),
+        RuledRoute("/readyz", status.readyz, READ),
+        RuledRoute("/metrics", status.metrics, RENDER),
+        RuledRoute("/cluster/status", status.status, RENDER),
+        RuledRoute("/cluster/planning", status.planning, RENDER),
         *control_routes(daemon, sign_in),
     ]
     below_v1 = {route.path.split("/")[2] for route in routes if route.path.startswith("/v1/")}
@@ -56,16 +56,17 @@ def create_app(daemon: Daemon) -> Starlette:
     app = Starlette(
         routes=routes,
         middleware=[
+            Middleware(Identify, daemon=daemon, sign_in=sign_in),
+            Middleware(UnreadBody),
             Middleware(Boundary),
             Middleware(AnyBase, below_v1=below_v1),
             *([cors] if origins else []),
-            Middleware(AskForKey, daemon=daemon, sign_in=sign_in, asks=asks),
             *([] if asks else [Middleware(KnownHosts, names=known_names(daemon.settings))]),
-            Middleware(BodyRoom),
         ],
         exception_handlers=HANDLERS,
     )
     app.router.redirect_slashes = False
+    app.state.daemon, app.state.sign_in = daemon, sign_in
     app.state.error_bodies = {
         dialect.begin: dialect.error_body for dialect in dialects if dialect.begin
     }

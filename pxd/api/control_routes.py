@@ -10,11 +10,11 @@ import msgspec
 from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, ApiError, json_response
 from pxd.api.request_body import read_json_body
+from pxd.api.rules import CONTROL, RuledRoute
 from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.identity import IdentityError, Ticket
@@ -56,6 +56,7 @@ class CreateKeyBody(KeyBody):
     models: KeyModels = ()
     parallel: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     """The most requests at once on each node; 0 for no limit."""
+    shares_cache: bool = False
 
 
 class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -87,26 +88,24 @@ class StopBody(msgspec.Struct, forbid_unknown_fields=True):
     now: bool = False
 
 
-def control_routes(daemon: Daemon, sign_in: SignIn) -> list[Route]:
-    def read(path: str, answer: Callable[[], Awaitable[object]]) -> Route:
-        async def respond(request: Request) -> Response:
-            sign_in.require(request)
+def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
+    def read(path: str, answer: Callable[[], Awaitable[object]]) -> RuledRoute:
+        async def respond(_: Request) -> Response:
             return json_response(await answer(), headers=NOT_STORED)
 
-        return Route(f"/cluster/{path}", respond)
+        return RuledRoute(f"/cluster/{path}", respond, CONTROL)
 
     def change(
         path: str,
         kind: type[BodyT],
         answer: Callable[[BodyT], Awaitable[object]],
         status: int = 200,
-    ) -> Route:
+    ) -> RuledRoute:
         async def respond(request: Request) -> Response:
-            sign_in.require(request)
             body = parse_body(await read_json_body(request) or b"{}", kind)
             return json_response(await answer(body), status, NOT_STORED)
 
-        return Route(f"/cluster/{path}", respond, methods=["POST"])
+        return RuledRoute(f"/cluster/{path}", respond, CONTROL, "POST")
 
     async def ticket() -> object:
         return {"ticket": daemon.ticket()}
@@ -135,8 +134,9 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[Route]:
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
 
     async def create_key(body: CreateKeyBody) -> object:
-        keys = daemon.api_keys
-        return await keys.create(body.name, body.expires_in, body.models, body.parallel)
+        return await daemon.api_keys.create(
+            body.name, body.expires_in, body.models, body.parallel, shares_cache=body.shares_cache
+        )
 
     async def use(body: UseBody) -> object:
         return await daemon.choices.use(

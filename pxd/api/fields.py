@@ -172,6 +172,7 @@ class SamplingFields(msgspec.Struct, kw_only=True):
     seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
     priority: Priority | None = None
     timeout: Timeout | None = None
+    cache_salt: Name | None = None
     chat_template_kwargs: (
         Annotated[dict[Name, Any], Meta(max_length=MAX_TEMPLATE_OPTIONS)] | None
     ) = None
@@ -234,6 +235,7 @@ class SamplingFields(msgspec.Struct, kw_only=True):
             seed=None if seed is None else seed % (1 << _SEED_BITS),
             priority=self.priority or 0,
             timeout=self.timeout,
+            cache_salt=self.cache_salt or "",
             template_options={**(options or {}), **(self.chat_template_kwargs or {})},
             constraint=self._constraint(constraint),
             **more,

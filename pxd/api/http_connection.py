@@ -1,6 +1,7 @@
 """Serves one HTTP/1.1 connection with hypercorn, and drops clients that stop reading."""
 
 import ssl
+from dataclasses import dataclass
 
 import trio
 from h11 import IDLE, SEND_BODY, Request
@@ -13,8 +14,19 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ConnectionState
 from hypercorn.utils import parse_socket_addr
 
+MAX_CONNECTIONS = 1024
 SEND_TIMEOUT_S = 30.0
 PIECE_BYTES = 64 << 10
+
+
+@dataclass
+class Usage:
+    """What the app says of a connection's latest request, in `scope["state"]["usage"]`."""
+
+    key: str = ""
+    """Names the API key that it had."""
+    is_admitted: bool = False
+    """Whether it is within its caller's share of connections."""
 
 
 class _Http11(H11Protocol):
@@ -41,15 +53,20 @@ class Connection(TCPServer):
         tls: ssl.SSLContext | None = None,
     ) -> None:
         spoken = stream if tls is None else _over_tls(stream, tls)
-        super().__init__(app, config, context, ConnectionState({}), spoken)  # type: ignore[arg-type]
+        self.usage = Usage()
+        self.cancel_scope = trio.CancelScope()
+        state = ConnectionState({"usage": self.usage})
+        super().__init__(app, config, context, state, spoken)  # type: ignore[arg-type]
         self._tcp, self._tls = stream, tls is not None
         self.waits_since = trio.current_time()
         self._http: _Http11 | None = None
 
     @property
-    def waits_for_client(self) -> bool:
-        """Whether the next request has not arrived in full."""
-        return self._http is None or self._http.connection.their_state in (IDLE, SEND_BODY)
+    def may_give_way(self) -> bool:
+        """Whether its next request has not arrived in full, or was not admitted."""
+        if self._http is None or not self.usage.is_admitted:
+            return True
+        return self._http.connection.their_state in (IDLE, SEND_BODY)
 
     async def run(self) -> None:
         try:

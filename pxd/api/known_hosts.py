@@ -29,7 +29,7 @@ def known_names(settings: Settings) -> frozenset[str]:
 
 
 class KnownHosts:
-    """Middleware behind `AskForKey`, for nodes that ask for no key."""
+    """Middleware behind `Identify`, for nodes that ask for no key."""
 
     def __init__(self, app: ASGIApp, names: frozenset[str]) -> None:
         self._app, self._names = app, names
@@ -39,7 +39,7 @@ class KnownHosts:
             request = Request(scope)
             name = host_name(request)
             # Every browser sends one.
-            if name and request.state.api_key is None and not self._knows(name):
+            if name and request.state.caller.key is None and not self._knows(name):
                 error = forbidden(
                     f"this node does not know that it is called {name!r}; if it is, start it with "
                     "`pxd start --known-hosts NAME`, or send an API key"

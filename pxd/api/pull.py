@@ -10,7 +10,7 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from pxd.api.api_keys import permitted
+from pxd.api.callers import permitted
 from pxd.api.control_token import require_here
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError, forbidden, json_response

@@ -1,52 +1,25 @@
 """Reads request bodies within limits of size and time, and discards what the app did not read."""
 
+import numpy as np
 import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from pxd.api.callers import BYTE_S, MAX_MEMORY, caller_of
 from pxd.api.errors import ApiError
-from pxd.serving.requests.generation import Overloaded
 
 MAX_BODY = 16 << 20
-MAX_BODIES = 4 * MAX_BODY
+MAX_DECODED = MAX_MEMORY // 2
+"""Bytes that a body may take once it is decoded: the whole share of one caller."""
+VALUE_BYTES = 64
 BODY_TIMEOUT_S = 60.0
 LINGER_S = 3.0
 LINGER_BYTES = 64 << 20
 
 
-class BodyRoom:
-    """Middleware that limits the total size of the bodies of all running requests.
-
-    A conversation stays in memory until its answer has ended. Beyond `MAX_BODIES` bytes, reading a
-    body raises `Overloaded`.
-    """
-
-    def __init__(self, app: ASGIApp) -> None:
-        self._app = app
-        self._held = 0
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        held = 0
-
-        async def counted() -> Message:
-            nonlocal held
-            message = await receive()
-            size = len(message.get("body", b""))
-            if size and self._held + size > MAX_BODIES:
-                raise Overloaded("this node is busy with other long requests; try again later")
-            held += size
-            self._held += size
-            return message
-
-        try:
-            await self._app(scope, counted, send)
-        finally:
-            self._held -= held
-
-
-def _too_large() -> ApiError:
-    message = f"The request body is larger than {MAX_BODY >> 20} MiB"
-    return ApiError(413, message, code="request_too_large")
+def _too_large(max_body: int) -> ApiError:
+    size = f"{max_body >> 20} MiB" if max_body >> 20 else f"{max_body >> 10} KiB"
+    return ApiError(413, f"The request body is larger than {size}", code="request_too_large")
 
 
 def _check_headers(request: Request) -> None:
@@ -62,27 +35,52 @@ def _check_headers(request: Request) -> None:
             code="unsupported_media_type",
         )
     length = request.headers.get("content-length", "")
-    if length.isdecimal() and int(length) > MAX_BODY:
-        raise _too_large()
+    if length.isdecimal() and int(length) > request.state.max_body:
+        raise _too_large(request.state.max_body)
+
+
+def decoded_size(body: bytes) -> int:
+    """Estimate the bytes that a JSON text takes as Python objects, without making them.
+
+    `[[],[],…]` grows twentyfold, and one emoji makes all characters of its string four bytes wide.
+    """
+    wide = any(mark in body for mark in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD"))
+    width = 4 if wide else 1 if body.isascii() and b"\\u" not in body else 2
+    text, values, quoted = body.replace(b"\\\\", b"").replace(b'\\"', b""), 0, False
+    for begin in range(0, len(text), 1 << 20):
+        part = np.frombuffer(text, np.uint8)[begin : begin + (1 << 20)]
+        in_string = np.logical_xor.accumulate(part == ord('"')) ^ quoted
+        counts, quoted = np.bincount(part[~in_string], minlength=256), in_string[-1]
+        values += int(counts[ord(",")] + counts[ord(":")] + counts[ord("[")] + 3 * counts[ord("{")])
+    return width * len(body) + VALUE_BYTES * values
 
 
 async def read_json_body(request: Request) -> bytes:
-    """The raw JSON body, at most `MAX_BODY` bytes.
+    """The raw JSON body, within the size that the route's rule allows. Its decoded size counts for
+    the caller's share of memory until the request ends.
 
-    Raises `ApiError` (408, 413, 415), and `ClientDisconnect` when the client leaves.
+    Raises `ApiError` (408, 413, 415), `Overloaded`, and `ClientDisconnect` when the client leaves.
     """
     _check_headers(request)
-    body = bytearray()
+    caller, received = caller_of(request), bytearray()
     try:
         with trio.fail_after(BODY_TIMEOUT_S):
             async for chunk in request.stream():
-                if len(body) + len(chunk) > MAX_BODY:
-                    raise _too_large()
-                body += chunk
+                if len(received) + len(chunk) > request.state.max_body:
+                    raise _too_large(request.state.max_body)
+                caller.hold(len(chunk))
+                received += chunk
     except trio.TooSlowError:
         message = f"The request body did not arrive within {BODY_TIMEOUT_S:g} s"
         raise ApiError(408, message, code="request_timeout") from None
-    return bytes(body)
+    body = bytes(received)
+    del received
+    if (size := decoded_size(body)) > MAX_DECODED:
+        message = f"The request body takes more than {MAX_DECODED >> 20} MiB once it is decoded"
+        raise ApiError(413, message, code="request_too_large")
+    caller.hold(size - len(body))
+    await caller.compute((size - len(body)) * BYTE_S)
+    return body
 
 
 class UnreadBody:

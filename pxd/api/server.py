@@ -1,29 +1,25 @@
 """Serves the API on hypercorn's trio worker, as a task of the daemon."""
 
-import contextlib
 import ipaddress
 import logging
 import ssl
+from collections import defaultdict
+from collections.abc import Iterable
 from functools import partial
 
-import msgspec
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.trio.worker_context import WorkerContext
 from starlette.types import ASGIApp
 
-from pxd.api.errors import OVERLOADED, ApiError
-from pxd.api.http_connection import Connection
-from pxd.api.request_body import UnreadBody
+from pxd.api.http_connection import MAX_CONNECTIONS, Connection
 from pxd.openfiles import connections_allowed
 from pxd.p2p.transport.tcp import COMMON, limit_segments
 
 log = logging.getLogger("pxd.api")
 
-MAX_CONNECTIONS = 1024
-MAX_TURNED_AWAY = 64
-TURN_AWAY_S = 1.0
+KEYLESS_WEIGHT = 8
 BACKLOG = 256
 IDLE_TIMEOUT_S = 30.0
 GRACE_S = 3.0
@@ -70,63 +66,44 @@ def _config() -> Config:
     return config
 
 
-def _full() -> bytes:
-    """The response to a connection beyond the limit."""
-    error = ApiError(503, "Too many connections are open", type=OVERLOADED, code="overloaded")
-    body = msgspec.json.encode(error.body())
-    return (
-        b"HTTP/1.1 503 Service Unavailable\r\n"
-        b"content-type: application/json\r\n"
-        b"content-length: %d\r\n"
-        b"retry-after: 5\r\n"
-        b"connection: close\r\n\r\n"
-    ) % len(body) + body
-
-
 class _Server:
     def __init__(self, app: ASGIApp, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
-        self._app = ASGIWrapper(UnreadBody(app))  # type: ignore[arg-type]
+        self._app = ASGIWrapper(app)  # type: ignore[arg-type]
         self._config = _config()
         self.context = WorkerContext(None)
         self._connections: set[Connection] = set()
-        self._turned_away = 0
 
     async def handle(self, stream: trio.SocketStream) -> None:
         """Serve one connection. Its errors must not reach the others or the daemon."""
-        if len(self._connections) >= connections_allowed(MAX_CONNECTIONS):
-            waiting = [each for each in self._connections if each.waits_for_client]
-            if not waiting:
-                log.warning("refusing a connection: %d are in use", len(self._connections))
-                await self._turn_away(stream)
-                return
-            # An honest client sends its request at once, and reconnects when it has another.
-            longest = min(waiting, key=lambda each: each.waits_since)
-            self._connections.discard(longest)
-            await trio.aclose_forcefully(longest.stream)
         connection = Connection(self._app, self._config, self.context, stream, self._tls)
         self._connections.add(connection)
+        if len(self._connections) > connections_allowed(MAX_CONNECTIONS):
+            victim = _gives_way(self._connections)
+            self._connections.discard(victim)
+            victim.cancel_scope.cancel()
         try:
-            await connection.run()
+            with connection.cancel_scope:
+                await connection.run()
         except* Exception:
             log.exception("a connection failed; this is a bug in pxd or hypercorn")
         finally:
             self._connections.discard(connection)
 
-    async def _turn_away(self, stream: trio.SocketStream) -> None:
-        """Answer that too many connections are open, unless many clients are being told already."""
-        if self._turned_away < MAX_TURNED_AWAY:
-            self._turned_away += 1
-            try:
-                with trio.move_on_after(TURN_AWAY_S), contextlib.suppress(trio.BrokenResourceError):
-                    await stream.send_all(_full())
-                    await stream.send_eof()
-                    # Closing with unread bytes resets the connection, which can lose the answer.
-                    while await stream.receive_some(65536):
-                        pass
-            finally:
-                self._turned_away -= 1
-        await trio.aclose_forcefully(stream)
+
+def _gives_way(connections: Iterable[Connection]) -> Connection:
+    """The connection to close when there are too many; at least one must be new.
+
+    Those without a key go first. But every connection begins as one of them, so the last few are
+    spared while a key has many that it does not use.
+    """
+    by_key = defaultdict(list)
+    for connection in connections:
+        if connection.may_give_way:
+            by_key[connection.usage.key].append(connection)
+    key = max(by_key, key=lambda key: len(by_key[key]) * (1 if key else KEYLESS_WEIGHT))
+    # An honest client sends its request at once, and reconnects when it has another.
+    return min(by_key[key], key=lambda connection: connection.waits_since)
 
 
 async def serve(

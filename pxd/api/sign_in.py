@@ -74,6 +74,14 @@ class SignIn:
         """Whether the request comes from a browser that is signed in."""
         return self._session(request) is not None
 
+    def controls(self, request: Request) -> bool:
+        """Whether the request is the owner's, as `require` demands."""
+        try:
+            self.require(request)
+        except ApiError:
+            return False
+        return True
+
     def require(self, request: Request) -> None:
         """Raises `ApiError` 403 unless the request may control the daemon: the `pxd` command's
         have the control token, the page's both secrets of a browser that is signed in."""

@@ -16,7 +16,7 @@ CREATE_HELP = with_examples(
     "Clients need one where the API can be reached from other machines.",
     ("pxd key create laura", "for all models, until it is revoked"),
     ("pxd key create guest --expires 7d", "for a week"),
-    ("pxd key create phone --models demo --parallel 2", "for one model, 2 requests at once"),
+    ("pxd key create phone --models demo --parallel 2", "for one model, 2 answers at once"),
 )
 LIST_HELP = with_examples(
     "Show the valid API keys, with the requests and tokens that the nodes have counted since they "
@@ -45,9 +45,17 @@ def create(
     parallel: Annotated[
         int,
         typer.Option(
-            metavar="N", min=0, help="At most N requests at once on each node; 0 is no limit."
+            metavar="N", min=0, help="At most N answers at once on each node; 0 is the default."
         ),
     ] = 0,
+    share_cache: Annotated[
+        bool,
+        typer.Option(
+            "--share-cache",
+            help="Share cached prompts with you and with other such keys. That saves time, but "
+            "lets them test what the others have asked.",
+        ),
+    ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
@@ -57,6 +65,7 @@ def create(
         raise BadUse("--expires: a key has to work for some time")
     chosen = [model.strip() for model in models.split(",") if model.strip()]
     body = {"name": name, "expires_in": lasts, "models": chosen, "parallel": parallel}
+    body["shares_cache"] = share_cache
     made = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
     words = f"{made.key}\n\nKeep it: it is not shown again. {told(made.told)}"
     say(made, words, as_json=as_json)
@@ -77,6 +86,7 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 Column("expires", [_date(key.expires) for key in keys]),
                 Column("models", [clean(", ".join(key.models)) or "all" for key in keys]),
                 Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
+                Column("cache", ["shared" if key.shares_cache else "own" for key in keys]),
             )
         )
     else:

@@ -35,7 +35,9 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     models: KeyModels = ()
     """The only models that it may use; empty for all."""
     parallel: Count = 0
-    """The most requests at once on each node; 0 for no limit."""
+    """The max requests, and answers, at once on each node; 0 for no limit of its own."""
+    shares_cache: bool = False
+    """Whether it shares cached prompts with the owner, and with all keys that do."""
 
 
 ApiKeyList = Annotated[tuple[ApiKey, ...], msgspec.Meta(max_length=MAX_API_KEYS)]

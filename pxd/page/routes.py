@@ -16,12 +16,12 @@ import trio
 from jinja2 import DictLoader, Environment, StrictUndefined
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from starlette.routing import Route
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, ApiError, json_response
 from pxd.api.fields import decode_body
 from pxd.api.request_body import read_json_body
+from pxd.api.rules import CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn, cookie_name
 from pxd.cli.invite import spelled
 from pxd.cli.output import clean, rate
@@ -53,9 +53,6 @@ HEADERS = {
 _TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
-Endpoint = Callable[[Request], Awaitable[Response]]
-
-
 class MarkdownText(msgspec.Struct):
     text: Annotated[str, msgspec.Meta(max_length=128 << 10)]
 
@@ -81,25 +78,25 @@ class Page:
         self._seen: object = None
         self._looked_at = -FRESH_S
 
-    def routes(self, others: Endpoint) -> list[Route]:
+    def routes(self, others: Endpoint) -> list[RuledRoute]:
         """`others` answers clients at `/` that are no browsers."""
 
         async def root(request: Request) -> Response:
             browser = "text/html" in request.headers.get("accept", "") and request.method == "GET"
             return await (self.page if browser else others)(request)
 
-        files = STATIC.iterdir()
+        files = [file for file in STATIC.iterdir() if file.suffix in _TYPES]
         return [
-            Route("/", root),
-            Route("/page/cluster", self.cluster),
-            Route("/page/markdown", self.markdown, methods=["POST"]),
-            Route("/page/enter", self.enter),
-            Route("/page/doctor", self._private("doctor.html", self._daemon.doctor)),
-            Route("/page/advice", self._private("advice.html", self._advice)),
-            Route("/page/invite", self._private("invite.html", self._invitation)),
-            Route("/page/proposals", self._private("proposals.html", self._daemon.proposals)),
-            Route("/page/keys", self._private("keys.html", self._daemon.api_keys.views)),
-            *(Route(f"/page/{file.name}", _file(file)) for file in files if file.suffix in _TYPES),
+            RuledRoute("/", root, READ),
+            RuledRoute("/page/cluster", self.cluster, READ),
+            RuledRoute("/page/markdown", self.markdown, RENDER, "POST"),
+            RuledRoute("/page/enter", self.enter, PUBLIC),
+            self._private("doctor", self._daemon.doctor),
+            self._private("advice", self._advice),
+            self._private("invite", self._invitation),
+            self._private("proposals", self._daemon.proposals),
+            self._private("keys", self._daemon.api_keys.views),
+            *(RuledRoute(f"/page/{file.name}", _file(file), READ) for file in files),
         ]
 
     async def page(self, request: Request) -> Response:
@@ -132,15 +129,14 @@ class Page:
         )
         return answer
 
-    def _private(self, template: str, find: Callable[[], Awaitable[object]]) -> Endpoint:
+    def _private(self, name: str, find: Callable[[], Awaitable[object]]) -> RuledRoute:
         """A part of the page for browsers that are signed in."""
 
-        async def respond(request: Request) -> Response:
-            self._sign_in.require(request)
-            shown = self._templates.get_template(template).render(found=await find())
+        async def respond(_: Request) -> Response:
+            shown = self._templates.get_template(f"{name}.html").render(found=await find())
             return Response(shown, headers=HEADERS | NOT_STORED, media_type="text/html")
 
-        return respond
+        return RuledRoute(f"/page/{name}", respond, CONTROL)
 
     async def _advice(self) -> object:
         async with self._advising:

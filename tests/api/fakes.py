@@ -24,10 +24,12 @@ from pxd.serving.operations.keys_and_bans import MAX_GRACE_S, DoorError
 from pxd.serving.operations.leave import Clients
 from pxd.serving.operations.types import Chosen, Drained, Kick, NodeRef, Removed, Rotation, Told
 from pxd.serving.requests.generation import (
+    NO_KEY,
     Delta,
     Generation,
     Message,
     Prompt,
+    Tenant,
     TokenLogprobs,
     UnknownModel,
 )
@@ -113,6 +115,7 @@ class FakeIngress:
         self.calls: list[tuple[str | None, tuple[Message, ...], Generation]] = []
         self.clients: list[str] = []
         self.sessions: list[str] = []
+        self.tenants: list[Tenant] = []
         self.answers: list[FakeAnswer] = []
         self.scripts: deque[list[Step]] = deque()
         self.refusals: deque[Exception] = deque()
@@ -120,7 +123,9 @@ class FakeIngress:
         self.cached = 0
         """Tokens of each prompt that are cached."""
 
-    async def count(self, model: str | None, prompt: Prompt, generation: Generation) -> int:
+    async def count(
+        self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant
+    ) -> int:
         return len((await self.answer(model, prompt, generation)).prompt.split())
 
     async def answer(
@@ -130,11 +135,13 @@ class FakeIngress:
         generation: Generation,
         client: str = "",
         session: str = "",
+        tenant: Tenant = NO_KEY,
     ) -> FakeAnswer:
         await trio.lowlevel.checkpoint()
         self.calls.append((model, prompt, generation))
         self.clients.append(client)
         self.sessions.append(session)
+        self.tenants.append(tenant)
         if model not in (None, "demo"):
             raise UnknownModel(f"The model {model!r} is not served by this cluster")
         if self.refusals:

@@ -7,7 +7,6 @@ import httpx
 import pytest
 import trio
 
-from pxd.api.api_keys import OPEN_PATHS
 from pxd.api.app import create_app
 from pxd.serving.requests.generation import Delta
 
@@ -40,7 +39,11 @@ def test_without_a_key_there_is_only_health(asking: LiveServer) -> None:
     with httpx.Client(base_url=asking.url, headers=wrong) as client:
         assert client.get("/health").status_code == 200
         for route in create_app(asking.daemon).routes:
-            for method in {"GET", "POST"} & route.methods if route.path not in OPEN_PATHS else ():
+            for method in (
+                {"GET", "POST"} & route.methods
+                if route.path not in ("/health", "/page/enter")
+                else ()
+            ):
                 path = route.path.replace("{id:path}", "demo")
                 answer = client.request(method, path)
                 assert answer.status_code == 401, path

@@ -28,7 +28,7 @@ UNNOTICED = {
     *("MAX_PREFIXES", "LONGEST_PREFIX", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
     "SUBMIT_TIMEOUT_S",
     # Another way gives the same result.
-    *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_TURNED_AWAY"),
+    *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
     # Nothing real comes near them.
     *("MAX_ENDS", "_LONGEST_MARKER", "MOST_EXPIRES_S"),
 }

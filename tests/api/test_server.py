@@ -14,16 +14,15 @@ import httpx
 import pytest
 import trio
 import trio.testing
-from starlette.types import Message, Receive, Scope, Send
 
 import pxd.api.http_connection
 import pxd.api.request_body
 import pxd.api.server
 from pxd.api.app import create_app
-from pxd.api.request_body import MAX_BODIES, MAX_BODY, BodyRoom
+from pxd.api.request_body import MAX_BODY, UnreadBody
 from pxd.api.server import BindError, serve
 from pxd.p2p.data_channel.tls import server_context
-from pxd.serving.requests.generation import Delta, Overloaded
+from pxd.serving.requests.generation import Delta
 
 from .fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, live_server
 
@@ -153,31 +152,6 @@ def test_a_body_that_is_too_large(server: LiveServer, path: str, declared: bool)
     assert server.daemon.ingress.calls == []
 
 
-async def test_all_bodies_together_are_bounded() -> None:
-    release = trio.Event()
-
-    async def app(scope: Scope, receive: Receive, send: Send) -> None:
-        await receive()
-        await release.wait()
-
-    async def receive() -> Message:
-        return {"type": "http.request", "body": bytes(MAX_BODIES // 2)}
-
-    async def send(message: Message) -> None:
-        raise AssertionError(message)
-
-    room = BodyRoom(app)
-    for _ in range(2):
-        async with trio.open_nursery() as nursery:
-            for _ in range(2):
-                nursery.start_soon(room, {"type": "http"}, receive, send)
-            await trio.testing.wait_all_tasks_blocked()
-            with pytest.raises(Overloaded, match="other long requests"):
-                await room({"type": "http"}, receive, send)
-            release.set()
-        release = trio.Event()
-
-
 def test_the_largest_body_is_taken(server: LiveServer) -> None:
     body = json.dumps({"messages": [{"role": "user", "content": "hi"}]}).encode()
     response = httpx.post(
@@ -200,7 +174,7 @@ async def test_an_app_that_does_not_read_does_not_hang_the_connection(
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": b"enough"})
 
-    url = await nursery.start(serve, app, "127.0.0.1", 0)
+    url = await nursery.start(serve, UnreadBody(app), "127.0.0.1", 0)
     stream = await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2]))
     head = f"POST / HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {size}\r\n\r\n"
     with trio.fail_after(DEADLINE_S):
@@ -248,28 +222,6 @@ def test_garbage_costs_only_its_own_connection(
         assert connection.recv(65536).startswith(b"HTTP/1.1 4")
     assert httpx.get(f"{server.url}/healthz").status_code == 200
     assert "bug" not in caplog.text
-
-
-def test_surplus_connections_are_refused(
-    server: LiveServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pxd.api.server, "MAX_CONNECTIONS", 2)
-    with connect(server) as first, connect(server) as second:
-        server.daemon.ingress.scripts += [[Delta("a", 1), trio.Event()]] * 2
-        for connection in (first, second):
-            connection.sendall(request_bytes(True))
-            read_until(connection, b'"content":"a"')
-        monkeypatch.setattr(pxd.api.server, "MAX_TURNED_AWAY", 1)
-        monkeypatch.setattr(pxd.api.server, "TURN_AWAY_S", DEADLINE_S)
-        with connect(server) as third:
-            read_until(third, b"503")
-            with connect(server) as fourth:
-                assert fourth.recv(1) == b"", "while one is being told, others are not"
-        monkeypatch.setattr(pxd.api.server, "MAX_TURNED_AWAY", 64)
-        response = httpx.post(f"{server.url}/v1/chat/completions", json={"messages": []})
-        assert response.status_code == 503
-        assert response.headers["retry-after"] == "5"
-        assert response.json()["error"]["code"] == "overloaded"
 
 
 @pytest.mark.parametrize(

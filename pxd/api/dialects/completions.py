@@ -77,7 +77,7 @@ def prompts_of(given: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
 class CompletionReply(Reply):
     def __init__(self, *, choices: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
         self._choices = choices
-        self._echo, self._only_echo, self._include_usage = echo, only_echo, include_usage
+        self.echoes, self._only_echo, self._include_usage = echo, only_echo, include_usage
         # How long the text of each answer is so far.
         self._written: dict[int, int] = {}
         self._head: dict[str, Any] = {}
@@ -107,7 +107,7 @@ class CompletionReply(Reply):
         """A piece of the answer with its prompt, as far as the client wants to see them."""
         if self._only_echo:
             text, scored = "", ()
-        if self._echo and first:
+        if self.echoes and first:
             text, scored = answer.prompt + text, [*answer.prompt_logprobs, *scored]
         return text, scored
 

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.ollama import VERSION
 from pxd.api.errors import json_response
 from pxd.api.fields import decode_body
 from pxd.api.request_body import read_json_body
+from pxd.api.rules import READ, RuledRoute
 from pxd.cluster.model_names import split_adapter
 from pxd.models.catalogue import asked_for
 from pxd.serving.requests.dispatch import not_served
@@ -34,14 +34,14 @@ class Models:
         self._daemon = daemon
         self._created = int(time.time())
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[RuledRoute]:
         return [
-            Route("/v1/models", self.list),
-            Route("/v1/models/{id:path}", self.get),
-            Route("/api/version", self.version),
-            Route("/api/tags", self.tags),
-            Route("/api/ps", self.tags),
-            Route("/api/show", self.show, methods=["POST"]),
+            RuledRoute("/v1/models", self.list, READ),
+            RuledRoute("/v1/models/{id:path}", self.get, READ),
+            RuledRoute("/api/version", self.version, READ),
+            RuledRoute("/api/tags", self.tags, READ),
+            RuledRoute("/api/ps", self.tags, READ),
+            RuledRoute("/api/show", self.show, READ, "POST"),
         ]
 
     def _models(self) -> list[ModelView]:

@@ -5,8 +5,8 @@ This node remembers the latest conversations, for `previous_response_id` and `it
 
 import re
 import time
-from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -15,6 +15,7 @@ from msgspec import Meta
 from pxd.api.answers import Answer, Call, Dialect, Reply, event
 from pxd.api.client_tools import custom_arguments
 from pxd.api.dialects.chat_completions import logprobs_object
+from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, Stored
 from pxd.api.dialects.responses_tools import (
     ClientTools,
     FlatChoice,
@@ -38,6 +39,7 @@ from pxd.api.fields import (
     refused,
     thinking_options,
 )
+from pxd.api.request_body import MAX_DECODED, decoded_size
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,
@@ -46,9 +48,6 @@ from pxd.serving.requests.generation import (
     ToolCall,
 )
 from pxd.wire import MAX_LOGPROBS, Name
-
-MOST_REMEMBERED = 256
-MOST_BYTES_REMEMBERED = 32 << 20
 
 LOGPROBS = "message.output_text.logprobs"
 SEALED = "reasoning.encrypted_content"
@@ -125,39 +124,6 @@ class ResponsesRequest(SamplingFields, kw_only=True):
     prompt_cache_key: str | None = None
 
 
-class Memory:
-    """The latest conversations of this node, by the responses that ended them."""
-
-    def __init__(self) -> None:
-        self._chats: OrderedDict[str, list[Item]] = OrderedDict()
-        self._bytes = 0
-
-    def chat(self, response: str) -> list[Item]:
-        """Raises `InvalidRequest` for a response that is forgotten."""
-        if response not in self._chats:
-            raise _forgotten("previous_response_id", response)
-        self._chats.move_to_end(response)
-        return self._chats[response]
-
-    def item(self, name: str, place: str) -> Item:
-        """A part of a response. Raises `InvalidRequest` if that is forgotten."""
-        chat = self._chats.get(f"resp_{name.partition('_')[2].partition('_')[0]}", [])
-        found = next((item for item in reversed(chat) if item.id == name), None)
-        if found is None:
-            raise _forgotten(place, name)
-        return found
-
-    def add(self, response: str, chat: list[Item]) -> None:
-        self._chats[response] = chat
-        self._bytes += _size(chat)
-        while len(self._chats) > MOST_REMEMBERED or self._bytes > MOST_BYTES_REMEMBERED:
-            self._bytes -= _size(self._chats.popitem(last=False)[1])
-
-
-def _size(chat: list[Item]) -> int:
-    return len(msgspec.json.encode(chat))
-
-
 def _forgotten(place: str, name: str) -> InvalidRequest:
     return InvalidRequest(
         f"{place}: this node does not remember {name[:64]!r}; send the whole conversation as "
@@ -167,28 +133,30 @@ def _forgotten(place: str, name: str) -> InvalidRequest:
     )
 
 
+def _too_long() -> InvalidRequest:
+    return InvalidRequest(
+        "input: with the items that it refers to, the conversation is too long",
+        param="input",
+        code="context_length_exceeded",
+    )
+
+
 def dialect() -> Dialect:
-    return Dialect({"/v1/responses": Responses().read}, "/v1/responses", error_body)
+    return Dialect({}, "/v1/responses", error_body, {"/v1/responses": Responses().read})
 
 
 class Responses:
-    """Reads requests; one for each node, as it has a memory."""
+    """Reads requests; one for each node, as it stores responses."""
 
     def __init__(self) -> None:
-        self._memory = Memory()
+        self._store = ResponseStore()
 
-    def read(self, body: bytes) -> tuple[Call, Reply]:
-        """Raises `InvalidRequest`."""
+    def read(self, body: bytes, owner: str = "") -> tuple[Call, Reply]:
+        """Only requests of the same `owner` find a stored response. Raises `InvalidRequest`."""
         request = decode_body(body, ResponsesRequest)
-        before, given = request.previous_response_id, request.input
+        given = request.input
         new = [Item(role="user", content=given)] if isinstance(given, str) else given or []
-        chat = [
-            *(self._memory.chat(before) if before else ()),
-            *(
-                self._memory.item(item.id or "", f"input[{number}]") if item.is_reference else item
-                for number, item in enumerate(new)
-            ),
-        ]
+        chat, referenced = self._expand(owner, request.previous_response_id, new)
         messages = _messages(chat, len(chat) - len(new))
         if not messages:
             raise InvalidRequest("input: there is nothing to answer", param="input")
@@ -213,9 +181,38 @@ class Responses:
             stream=bool(request.stream),
             user=request.user or "",
             session=request.prompt_cache_key or "",
+            referenced_bytes=referenced,
         )
-        memory = None if request.store is False else self._memory
-        return call, ResponsesReply(request, chat, memory, client_tools)
+        store = None if request.store is False else partial(self._keep, owner)
+        return call, ResponsesReply(request, chat, store, client_tools)
+
+    def _expand(self, owner: str, before: str | None, new: list[Item]) -> tuple[list[Item], int]:
+        """The whole conversation, and the bytes that its references add. They are measured before
+        they are decoded, since a short request can name one long item many times."""
+        stored = self._store.get(owner, before) if before else Stored([], {})
+        if stored is None:
+            raise _forgotten("previous_response_id", before or "")
+        parts = list(stored.items)
+        for number, item in enumerate(new):
+            if item.is_reference:
+                name = item.id or ""
+                stored = self._store.get(owner, f"resp_{name.partition('_')[2].partition('_')[0]}")
+                if stored is None or name not in stored.named:
+                    raise _forgotten(f"input[{number}]", name)
+                parts.append(stored.named[name])
+        if sum(map(len, parts)) > MAX_STORED_BYTES or len(parts) > MAX_MESSAGES:
+            raise _too_long()
+        text = b"[%b]" % b",".join(parts)
+        if (size := decoded_size(text)) > MAX_DECODED:
+            raise _too_long()
+        old = iter(msgspec.json.decode(text, type=list[Item]))
+        earlier = [next(old) for _ in range(len(parts) - sum(item.is_reference for item in new))]
+        return [*earlier, *(next(old) if item.is_reference else item for item in new)], size
+
+    def _keep(self, owner: str, response: str, chat: list[Item]) -> None:
+        items = [msgspec.json.encode(item) for item in chat]
+        named = {item.id: text for item, text in zip(chat, items, strict=True) if item.id}
+        self._store.add(owner, response, Stored(items, named))
 
 
 def _messages(chat: Sequence[Item], before: int) -> list[Message]:
@@ -304,11 +301,17 @@ def _joined(turn: list[Message]) -> Message:
 class ResponsesReply(Reply):
     """Builds the items of a response as they grow. The last one is open while it may."""
 
+    keeps_logprobs = True
+
     def __init__(
-        self, request: ResponsesRequest, chat: list[Item], memory: Memory | None, tools: ClientTools
+        self,
+        request: ResponsesRequest,
+        chat: list[Item],
+        store: Callable[[str, list[Item]], None] | None,
+        tools: ClientTools,
     ) -> None:
         self._tools = tools
-        self._request, self._chat, self._memory = request, chat, memory
+        self._request, self._chat, self._store = request, chat, store
         self._created = int(time.time())
         self._number = 0
         self._items: list[dict[str, Any]] = []
@@ -354,7 +357,7 @@ class ResponsesReply(Reply):
             "parallel_tool_calls": request.parallel_tool_calls is not False,
             "previous_response_id": request.previous_response_id,
             "reasoning": {"effort": None, "summary": None},
-            "store": self._memory is not None,
+            "store": self._store is not None,
             "temperature": request.temperature,
             "text": {"format": _shown(request.text.format if request.text else None)},
             "tool_choice": request.tool_choice or "auto",
@@ -463,9 +466,9 @@ class ResponsesReply(Reply):
         data = b"" if self._items else self._turn_to("message", answer)
         status = "incomplete" if answer.finish == "length" else "completed"
         data += self._close(status)
-        if self._memory is not None:
+        if self._store is not None:
             said = msgspec.convert(self._items, list[Item])
-            self._memory.add(f"resp_{answer.id}", [*self._chat, *said])
+            self._store(f"resp_{answer.id}", [*self._chat, *said])
         return data + self._event(f"response.{status}", response=self._response(answer))
 
     def failure(self, error: ApiError) -> bytes:

@@ -68,7 +68,13 @@ class ApiKeys:
         self._tokens[key.hash] += tokens
 
     async def create(
-        self, name: str, expires_in: float | None, models: tuple[str, ...], parallel: int
+        self,
+        name: str,
+        expires_in: float | None,
+        models: tuple[str, ...],
+        parallel: int,
+        *,
+        shares_cache: bool = False,
     ) -> NewApiKey:
         """Make a key. Raises `DoorError`."""
         now, table = self._cluster.now(), self._door.api_keys
@@ -87,6 +93,7 @@ class ApiKeys:
             expires=0 if expires_in is None else int(now + expires_in),
             models=models,
             parallel=parallel,
+            shares_cache=shares_cache,
         )
         return NewApiKey(name=name, key=secret, told=await self._door.change_api_keys(key))
 
@@ -125,6 +132,7 @@ class ApiKeys:
                 expires=key.expires or None,
                 models=key.models,
                 parallel=key.parallel or None,
+                shares_cache=key.shares_cache,
                 requests=requests[key.hash],
                 tokens=tokens[key.hash],
             )

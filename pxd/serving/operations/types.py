@@ -75,6 +75,7 @@ class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
     models: tuple[str, ...]
     """Empty for all."""
     parallel: int | None
+    shares_cache: bool = False
     requests: int
     tokens: int
 

@@ -110,6 +110,8 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     seed: int | None = None
     priority: int = 0
     timeout: float | None = None
+    cache_salt: str = ""
+    """Only requests with the same one share cached prompts, as in vLLM."""
     template_options: dict[str, Any] = {}
     ignore_eos: bool = False
     score_prompt: bool = False

@@ -3,7 +3,6 @@
 import openai
 import pytest
 
-from pxd.api.dialects import responses
 from pxd.serving.requests.generation import (
     Delta,
     GenerationFailed,
@@ -64,7 +63,7 @@ def test_log_probabilities(server: LiveServer, client: openai.OpenAI) -> None:
 
 
 def test_what_is_forgotten(client: openai.OpenAI, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responses, "MOST_REMEMBERED", 1)
+    monkeypatch.setattr("pxd.api.dialects.response_store.MAX_STORED_BYTES", 1200)
     first = client.responses.create(model="demo", input="one")
     client.responses.create(model="demo", input="not kept", store=False)
     client.responses.create(model="demo", input="two", previous_response_id=first.id)

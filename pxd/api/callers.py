@@ -1,0 +1,209 @@
+"""Finds out who sends a request, and keeps each caller within its share of this node.
+
+A caller is an API key, or without one an address. The owner, who has the control token or a
+browser that is signed in, has no limits and needs nothing that others could use up.
+"""
+
+import base64
+import hashlib
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+from weakref import WeakValueDictionary
+
+import trio
+from starlette.requests import Request
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from pxd.api.daemon import Daemon
+from pxd.api.errors import ApiError
+from pxd.api.http_connection import MAX_CONNECTIONS, Usage
+from pxd.api.sign_in import SignIn
+from pxd.cluster.api_keys import ApiKey
+from pxd.models.catalogue import asked_for
+from pxd.openfiles import connections_allowed
+from pxd.serving.pipeline.quota import Quota
+from pxd.serving.requests.generation import Overloaded, Tenant
+
+MAX_MEMORY = 64 << 20
+"""Bytes that the running requests of all callers may hold. One caller gets half at most."""
+MAX_SEQUENCES = 64
+"""A key's answers that run at once, unless it has a limit of its own. Further ones wait."""
+
+REQUEST_S, BYTE_S = 1e-3, 1e-8
+"""About how long a request, and each byte of it, keep the event loop busy."""
+CPU_SHARE, CPU_BURST_S = 0.1, 0.5
+"""A caller may use this share of the event loop, and this much at once. Then it has to wait."""
+MAX_CHARGE_S = 0.25
+"""The process's time includes the work of others, so one request is charged this much at most."""
+
+
+class Shares:
+    """What the callers of this node use of it."""
+
+    def __init__(self) -> None:
+        # Some connections stay free, so that the owner always gets one.
+        self.connections = Quota(connections_allowed(MAX_CONNECTIONS) * 7 // 8)
+        self.memory = Quota(MAX_MEMORY)
+        self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
+        self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._paid_until: dict[str, float] = {}
+
+    def charge(self, caller: str, seconds: float) -> float:
+        """Charge seconds of the event loop. Returns when the caller may go on, by the generic cell
+        rate algorithm."""
+        now = trio.current_time()
+        if caller not in self._paid_until:
+            self._paid_until = {name: at for name, at in self._paid_until.items() if at > now}
+        paid = max(self._paid_until.get(caller, now), now) + seconds / CPU_SHARE
+        self._paid_until[caller] = paid
+        return paid - CPU_BURST_S / CPU_SHARE
+
+
+class Caller:
+    """The sender of one request, and what that request holds of its shares.
+
+    `name` is the same for all its requests. A client has a key, or needs none.
+    """
+
+    def __init__(
+        self, name: str, key: ApiKey | None, shares: Shares, *, owner: bool, asks: bool
+    ) -> None:
+        self.name, self.key, self.is_owner = name, key, owner
+        self.is_client = owner or key is not None or not asks
+        self.is_admitted = owner or (self.is_client and shares.connections.take(name, 1))
+        self._shares = shares
+        self._held = 0
+
+    def close(self) -> None:
+        """Give back all that the request holds."""
+        if self.is_admitted and not self.is_owner:
+            self._shares.connections.give_back(self.name, 1)
+        if self._held:
+            self._shares.memory.give_back(self.name, self._held)
+
+    def tenant(self, cache_salt: str = "") -> Tenant:
+        """Who it is to the cluster. A request's own `cache_salt` divides the cache further."""
+        salt = b"" if self.key is None or self.key.shares_cache else self.key.hash
+        if cache_salt:
+            salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
+        return Tenant(self.name if self.key else "", salt)
+
+    async def compute(self, seconds: float) -> None:
+        """Wait until it may keep the event loop busy for so long."""
+        if self.is_owner or (due := self._shares.charge(self.name, seconds)) <= trio.current_time():
+            return
+        try:
+            await trio.sleep_until(due)
+        except trio.Cancelled:
+            self._shares.charge(self.name, -seconds)
+            raise
+
+    @asynccontextmanager
+    async def exclusive(self) -> AsyncIterator[None]:
+        """Wait for its other such requests, and charge the processor time that this one takes."""
+        if self.is_owner:
+            yield
+            return
+        async with self._shares.locks.setdefault(self.name, trio.Lock()):
+            await self.compute(0)
+            began = time.process_time()
+            try:
+                yield
+            finally:
+                self._shares.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
+
+    def hold(self, size: int) -> None:
+        """Count `size` bytes until the request ends. Raises `Overloaded`."""
+        if size <= 0 or self.is_owner:
+            return
+        if not self._shares.memory.take(self.name, size):
+            raise Overloaded(
+                "your requests hold their share of this node's memory; send fewer at once, or ask "
+                "for fewer log probabilities"
+            )
+        self._held += size
+
+    def sequences(self) -> trio.Semaphore:
+        """Limits the answers that run at once: those of a key, or else of this request."""
+        limit = trio.Semaphore((self.key.parallel if self.key else 0) or MAX_SEQUENCES)
+        return self._shares.sequences.setdefault(self.name, limit) if self.key else limit
+
+
+def caller_of(request: Request) -> Caller:
+    caller: Caller = request.state.caller
+    return caller
+
+
+class Identify:
+    """Middleware that finds the caller of each request, for `caller_of`, and slows down one that
+    sends more than its share. It refuses nothing: the rules of the routes do.
+
+    A valid key counts also where none is needed.
+    """
+
+    def __init__(self, app: ASGIApp, daemon: Daemon, sign_in: SignIn) -> None:
+        self._app, self._daemon, self._sign_in = app, daemon, sign_in
+        self._shares, self._asks = Shares(), daemon.settings.asks_for_key
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        request = Request(scope)
+        caller = request.state.caller = self._caller(request)
+        usage: Usage = scope["state"].get("usage") or Usage()
+        usage.key, usage.is_admitted = caller.name if caller.key else "", caller.is_admitted
+
+        async def paced() -> Message:
+            message = await receive()
+            if size := len(message.get("body", b"")):
+                await caller.compute(size * BYTE_S)
+            return message
+
+        with closing(caller):
+            await caller.compute(REQUEST_S)
+            await self._app(scope, paced, send)
+
+    def _caller(self, request: Request) -> Caller:
+        key, owner = self._key(request), self._sign_in.controls(request)
+        name = key.hash[:16].hex() if key else f"@{request.client.host if request.client else ''}"
+        return Caller(name, key, self._shares, owner=owner, asks=self._asks)
+
+    def _key(self, request: Request) -> ApiKey | None:
+        scheme, _, told = request.headers.get("authorization", "").partition(" ")
+        told = told.strip()
+        if scheme.lower() == "basic":
+            # A browser asks for a name and a password. The password is the key.
+            with suppress(ValueError):
+                told = base64.b64decode(told).decode().partition(":")[2]
+        shown = (
+            told if scheme.lower() in ("basic", "bearer") else "",
+            request.headers.get("x-api-key", ""),
+        )
+        found = (self._daemon.api_keys.find(secret) for secret in shown if secret)
+        return next(filter(None, found), None)
+
+
+def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:
+    """The name of the model that a request gets if it asks for `asked`. Raises `ApiError` if its
+    key is for other models."""
+    key = caller_of(request).key
+    if key is None or not key.models:
+        return asked
+    served = {model.name: model.source for model in daemon.status().models}
+    allowed = {name for each in key.models if (name := asked_for(each, served))}
+    names = (asked,) if asked else key.models
+    found = next(filter(None, (asked_for(each, served) for each in names)), None)
+    if found is None and asked in key.models:
+        # The ingress says why it is not served, and when to ask again.
+        return asked
+    if found not in allowed:
+        raise ApiError(
+            403,
+            f"The API key {key.name} is for {', '.join(key.models)} only",
+            type="permission_error",
+            param="model",
+            code="model_not_allowed",
+        )
+    return found

@@ -1,0 +1,97 @@
+"""Gives every route a rule: who may use it, how large a body may be, and how long it may take."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Literal
+
+import msgspec
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import Message, Receive, Scope, Send
+
+from pxd.api.callers import caller_of
+from pxd.api.errors import SERVER, ApiError
+from pxd.api.request_body import MAX_BODY
+from pxd.serving.requests.generation import Overloaded
+from pxd.wire import MAX_TIMEOUT_S
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+
+
+class Rule(msgspec.Struct, frozen=True, kw_only=True):
+    who: Literal["anybody", "clients", "owner"]
+    """Clients need a key if the node asks for one."""
+    max_body: int
+    """In bytes."""
+    timeout_s: float
+    costly: bool = False
+    """Whether a caller's requests run one at a time, and are charged the time that they take."""
+    counted: bool = False
+    """Whether it counts as a request of its key, also for `--parallel`."""
+
+
+PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
+READ = Rule(who="clients", max_body=64 << 10, timeout_s=60)
+RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, costly=True)
+# The request's own timeout comes first, and says why the time did not suffice.
+GENERATE = Rule(who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120, counted=True)
+PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S, counted=True)
+CONTROL = Rule(who="owner", max_body=64 << 10, timeout_s=3600)
+
+
+class RuledRoute(Route):
+    """A route that enforces its rule. Its app must have `daemon` and `sign_in` in its state."""
+
+    def __init__(self, path: str, endpoint: Endpoint, rule: Rule, method: str = "GET") -> None:
+        super().__init__(path, endpoint, methods=[method])
+        self.rule = rule
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request, began = Request(scope), False
+        self._check_access(request)
+        request.state.max_body = self.rule.max_body
+
+        async def tracked(message: Message) -> None:
+            nonlocal began
+            began = True
+            await send(message)
+
+        with trio.move_on_after(self.rule.timeout_s) as timeout:
+            async with AsyncExitStack() as stack:
+                caller = caller_of(request)
+                if self.rule.counted and caller.key is not None and request.method == "POST":
+                    stack.enter_context(request.app.state.daemon.api_keys.request(caller.key))
+                if self.rule.costly:
+                    await stack.enter_async_context(caller.exclusive())
+                await super().handle(scope, receive, tracked)
+        if timeout.cancelled_caught and not began:
+            message = f"The request was not done within {self.rule.timeout_s:g} s"
+            raise ApiError(504, message, type=SERVER, code="deadline_exceeded")
+
+    def _check_access(self, request: Request) -> None:
+        """Raises `ApiError` 401 or 403, and `Overloaded`."""
+        caller, sign_in = caller_of(request), request.app.state.sign_in
+        if self.rule.who == "anybody":
+            return
+        # The browser itself asks for the page and its files, without the page's header.
+        page = request.method == "GET" and (self.path == "/" or self.path.startswith("/page/"))
+        if not (caller.is_client or (page and sign_in.may_look(request))):
+            raise _needs_key(request)
+        if self.rule.who == "owner" and request.method in (self.methods or ()):
+            sign_in.require(request)
+        if caller.is_client and not caller.is_admitted:
+            raise Overloaded("you have your share of this node's connections in use")
+
+
+def _needs_key(request: Request) -> ApiError:
+    browser = "text/html" in request.headers.get("accept", "")
+    way = 'Basic realm="pxd: the password is an API key"' if browser else "Bearer"
+    return ApiError(
+        401,
+        "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`; "
+        "`pxd key create NAME` makes one on any machine of the cluster",
+        code="invalid_api_key",
+        headers={"www-authenticate": way},
+    )

@@ -1,0 +1,181 @@
+"""No caller can use up what others, or the owner, need of a node."""
+
+import json
+import socket
+import tracemalloc
+from contextlib import ExitStack, suppress
+
+import httpx
+import msgspec
+import pytest
+import trio
+
+from pxd.api import callers
+from pxd.api.app import create_app
+from pxd.api.request_body import MAX_BODY, decoded_size
+from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
+
+from .fakes import TOKEN, FakeDaemon, LiveServer, live_server
+from .test_api_keys import CHAT, chat, make
+from .test_server import connect, read_until
+
+OWNER = {"X-Pxd-Control": TOKEN}
+
+
+def begin(
+    stack: ExitStack, server: LiveServer, key: str, body: bytes, length: int
+) -> socket.socket:
+    connection = stack.enter_context(connect(server))
+    head = f"POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\nx-api-key: {key}\r\n"
+    with suppress(ConnectionError):
+        connection.sendall(f"{head}content-length: {length}\r\n\r\n".encode() + body)
+    return connection
+
+
+def others_get_through(server: LiveServer) -> None:
+    assert chat(server, make(server, "laura")).status_code == 200
+    url = f"{server.url}/cluster/api-keys/revoke"
+    assert httpx.post(url, headers=OWNER, json={"name": "guest"}).status_code == 200
+
+
+def running(stack: ExitStack, server: LiveServer, key: str, padding: int = 0) -> None:
+    """Start an answer that never ends."""
+    server.daemon.ingress.scripts.append([Delta("a", 1), trio.Event()])
+    body = json.dumps(CHAT | {"stream": True}).encode() + b" " * padding
+    read_until(begin(stack, server, key, body, len(body)), b'"content":"a"')
+
+
+def test_a_key_gets_its_share_of_memory(server: LiveServer) -> None:
+    guest = make(server, "guest")
+    with ExitStack() as stack:
+        for _ in range(2):
+            running(stack, server, guest, padding=MAX_BODY - 2000)
+        assert chat(server, guest, user="x" * 4000).status_code == 429
+        others_get_through(server)
+
+
+def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("callers", "server"):
+        monkeypatch.setattr(f"pxd.api.{module}.MAX_CONNECTIONS", 16)
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server, ExitStack() as stack:
+        guest = make(server, "guest")
+        for _ in range(7):
+            running(stack, server, guest)
+        assert chat(server, guest).status_code == 429
+        for key in (guest, "wrong") * 20:
+            begin(stack, server, key, b"{", 100)
+        others_get_through(server)
+        assert not any(answer.left.is_set() for answer in server.daemon.ingress.answers[:7])
+
+
+async def test_a_flood_slows_down_only_its_sender(autojump_clock: trio.testing.MockClock) -> None:
+    daemon = FakeDaemon()
+    guest, laura = [(await daemon.api_keys.create(name, None, (), 0)).key for name in "ab"]
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(create_app(daemon))) as client:
+
+        async def seconds(key: str, requests: int) -> float:
+            began = trio.current_time()
+            for _ in range(requests):
+                await client.get("http://localhost/nowhere", headers={"x-api-key": key})
+            return trio.current_time() - began
+
+        burst = round(callers.CPU_BURST_S / callers.REQUEST_S)
+        assert await seconds(guest, burst + 100) == pytest.approx(1, abs=0.1)
+        assert await seconds(laura, 10) == 0
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [[]] * 9000,
+        [{"a": {}}] * 9000,
+        list(range(9000)),
+        ["x" * 90_000 + "🙂"],
+        ['"\\', [[]] * 9000],
+    ],
+    ids=["arrays", "objects", "numbers", "emoji", "escapes"],
+)
+@pytest.mark.parametrize("ensure_ascii", [True, False])
+def test_the_decoded_size_is_what_python_takes(value: object, ensure_ascii: bool) -> None:
+    body = json.dumps(value, ensure_ascii=ensure_ascii).encode()
+    tracemalloc.start()
+    try:
+        _kept = msgspec.json.decode(body)
+        taken, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 0.9 * taken < decoded_size(body) < 3 * taken
+
+
+def test_a_small_body_that_would_grow_too_much_is_not_decoded(server: LiveServer) -> None:
+    url = f"{server.url}/v1/chat/completions"
+    assert httpx.post(url, json=CHAT | {"x": [[]] * 300_000}).status_code == 413
+    assert httpx.post(url, json=CHAT | {"x": "[]," * 300_000}).status_code == 200
+
+
+async def test_parallel_counts_answers(autojump_clock: trio.testing.MockClock) -> None:
+    daemon, ends = FakeDaemon(), [trio.Event() for _ in range(6)]
+    daemon.ingress.scripts += [[end, Delta("a", 1, "stop")] for end in ends]
+    guest = {"x-api-key": (await daemon.api_keys.create("guest", None, (), 2)).key}
+
+    async def let_them_end() -> None:
+        for ended, end in enumerate(ends):
+            await trio.testing.wait_all_tasks_blocked()
+            assert len(daemon.ingress.answers) == min(ended + 2, 6)
+            end.set()
+
+    async with (
+        httpx.AsyncClient(transport=httpx.ASGITransport(create_app(daemon))) as client,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(let_them_end)
+        body = {"prompt": ["a", "b", "c"], "n": 2}
+        response = await client.post("http://localhost/v1/completions", json=body, headers=guest)
+    assert [choice["index"] for choice in response.json()["choices"]] == list(range(6))
+
+
+def test_log_probabilities_count_for_the_share_of_memory(
+    server: LiveServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.api.answers.SCORE_BYTES", callers.MAX_MEMORY // 8)
+    scored = Delta("a", 1, logprobs=(TokenLogprobs(ScoredPiece(b"a", -1.0), ()),))
+    for stream, status in ((False, 429), (True, 200)):
+        server.daemon.ingress.scripts.append([*[scored] * 5, Delta("", 0, "stop")])
+        response = chat(server, "none", logprobs=True, stream=stream)
+        assert (response.status_code, "error" in response.text) == (status, not stream)
+
+
+def test_keys_share_a_cache_only_if_the_owner_says_so(server: LiveServer) -> None:
+    def key(name: str, *, shares: bool) -> str:
+        body = {"name": name, "shares_cache": shares}
+        url = f"{server.url}/cluster/api-keys/create"
+        return httpx.post(url, headers=OWNER, json=body).json()["key"]
+
+    apart = [key("guest", shares=False), key("laura", shares=False)]
+    for each in (*apart, key("anna", shares=True), key("ben", shares=True), "none"):
+        chat(server, each)
+    chat(server, apart[0], cache_salt="x")
+    chat(server, apart[1], cache_salt="x")
+    salts = [tenant.cache_salt for tenant in server.daemon.ingress.tenants]
+    assert [salts.index(salt) for salt in salts] == [0, 1, 2, 2, 2, 5, 6]
+
+
+def test_stored_responses_have_an_owner_and_a_share(
+    server: LiveServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def respond(key: str, **body: object) -> httpx.Response:
+        return httpx.post(f"{server.url}/v1/responses", headers={"x-api-key": key}, json=body)
+
+    for module in ("response_store", "responses"):
+        monkeypatch.setattr(f"pxd.api.dialects.{module}.MAX_STORED_BYTES", 100_000)
+    laura, guest = make(server, "laura"), make(server, "guest")
+    first = respond(laura, input="x" * 1000).json()
+    reference = {"id": first["output"][0]["id"]}
+    for key in (guest, "none"):
+        assert respond(key, input="Hi", previous_response_id=first["id"]).status_code == 400
+        assert respond(key, input=[reference]).status_code == 400
+    for _ in range(4):
+        assert respond(guest, input="x" * 20_000).status_code == 200
+    assert respond(laura, input="Hi", previous_response_id=first["id"]).status_code == 200
+    assert respond(laura, input=[reference] * 2).status_code == 200
+    assert "too long" in respond(laura, input=[reference] * 200).text
