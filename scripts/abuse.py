@@ -3,36 +3,43 @@
 import shutil
 import sys
 import tempfile
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 import trio
 import typer
 
 from scripts.benchmarks.errors import BenchError, messages
-from scripts.disorder.abuse import Abuse, Wanted, lines, run
+from scripts.disorder import abuse, hostile_key
+from scripts.disorder.abuse import Wanted
 from scripts.disorder.cluster import NAMES
-from scripts.disorder.ground import ground
+from scripts.disorder.ground import Ground, ground
 from scripts.disorder.stopping import until_stopped
 
 EXAMPLES = """
 Examples
 
-  scripts/abuse                       half a minute of each kind of client
+  scripts/abuse                       half a minute of each kind of client, two of a hostile key
+
+  scripts/abuse --seconds 0           only the hostile key
 
   scripts/abuse --seconds 180 --memory 0.01
 
 Exit code 0: all got what they should, and all was given back; 1: not; 2: there was no cluster.
 """
 
+ResultT = TypeVar("ResultT", abuse.Abuse, hostile_key.Attacked)
+
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
 
 @app.command(epilog=EXAMPLES)
 def main(
-    seconds: Annotated[float, typer.Option(min=1, help="How long each kind goes on.")] = 30.0,
+    seconds: Annotated[float, typer.Option(min=0, help="How long each kind goes on.")] = 30.0,
+    hostile: Annotated[float, typer.Option(min=0, help="Seconds of the hostile key.")] = 120.0,
     seed: Annotated[int, typer.Option()] = 0,
     leavers: Annotated[int, typer.Option(help="How many leave before the end.")] = 16,
     sippers: Annotated[int, typer.Option(help="How many take a byte a second.")] = 50,
@@ -44,7 +51,9 @@ def main(
 ) -> None:
     """Three daemons, and clients that abuse them: some leave before their answer ends, some take a
     byte of it a second, many come at once, and one asks so much that others may have to wait. Tells
-    what they got, how much memory it took, and what is left over."""
+    what they got, how much memory it took, and what is left over. Then one daemon, and a key holder
+    who sends every route inputs that expand, recurse or never end. Tells what that costs another
+    key."""
     wanted = Wanted(
         seed=seed,
         seconds=seconds,
@@ -54,26 +63,40 @@ def main(
         tokens=tokens,
         memory=memory,
     )
+    results: dict[str, abuse.Abuse | hostile_key.Attacked] = {}
+    if seconds:
+        results["clients"] = _run(partial(abuse.run, wanted), abuse.lines, keep=keep)
+    if hostile:
+        results["hostile_key"] = _run(
+            partial(hostile_key.run, hostile), hostile_key.lines, keep=keep
+        )
+    if json:
+        json.write_bytes(msgspec.json.format(msgspec.json.encode(results), indent=1))
+    raise typer.Exit(0 if all(result.passed for result in results.values()) else 1)
+
+
+def _run(
+    run: Callable[[Ground, Path], Awaitable[ResultT]],
+    lines: Callable[[ResultT], list[str]],
+    *,
+    keep: bool,
+) -> ResultT:
+    """Run one part on nodes of its own and print its report. Raises `typer.Exit` without one."""
     root = Path(tempfile.mkdtemp(prefix="pxd-abuse-"))
-    code = 2
+    result, code = None, 2
     try:
         with ground(root, NAMES[:3]) as found:
-            result = trio.run(until_stopped, partial(run, wanted, found, root))
-        code = 130 if result is None else _tell(result, json)
+            result, code = trio.run(until_stopped, partial(run, found, root)), 130
     except* BenchError as group:
         print("\n".join(messages(group)), file=sys.stderr)
-    if code == 0 and not keep:
+    if result is not None and result.passed and not keep:
         shutil.rmtree(root)
     else:
         print(f"logs are in {root}", file=sys.stderr)
-    raise typer.Exit(code)
-
-
-def _tell(result: Abuse, json: Path | None) -> int:
+    if result is None:
+        raise typer.Exit(code)
     print("\n".join(lines(result)))
-    if json:
-        json.write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=1))
-    return 0 if result.passed else 1
+    return result
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import trio
 from pxd.api.app import create_app
 from pxd.api.rules import RuledRoute
 from pxd.wire import MAX_TIMEOUT_S
+from scripts.disorder.attacks import attacks
 
 from .fakes import TOKEN, FakeDaemon
 
@@ -49,3 +50,13 @@ def test_only_status_and_planning_below_cluster_are_for_clients() -> None:
         "/cluster/status",
         "/cluster/planning",
     }
+
+
+def test_the_hostile_key_of_scripts_abuse_tries_every_route_that_it_may_use() -> None:
+    tried = {attack.path for attack in attacks()}
+    missed = {
+        route.path
+        for route in ROUTES
+        if route.rule.who != "owner" and not any(map(route.path_regex.match, tried))
+    }
+    assert all("." in path for path in missed), "only further files of the page"
