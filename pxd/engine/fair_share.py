@@ -1,14 +1,44 @@
-"""Chooses which running sequences to preempt when slots or KV blocks run out.
+"""Shares slots, KV blocks and steps among the sources of requests.
 
 Sources get max-min fair shares: a source that holds more gives way to one that holds less. It
 always keeps its first sequence, since computing a long prompt again costs more than the wait.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from collections.abc import Sequence as Items
 
+from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import Sequence
+
+SHARED_DECODES = 16
+"""The max decodes of one source in a step, while others use the pipeline."""
+
+
+def for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
+    """The sequences that the next step may serve while several sources use the pipeline.
+
+    A source's only sequence gets steps of its own for its first token, if its prompt is short.
+    Otherwise no source may make the step long with its decodes. Keeps the order of `running`.
+    """
+    sequences = list(running)
+    counts = Counter(each.request.source for each in sequences)
+    if first := [each for each in sequences if counts[each.request.source] == 1 and _is_new(each)]:
+        return first
+    decodes: Counter[str] = Counter()
+    served = []
+    for each in sequences:
+        decodes[each.request.source] += each.can_decode
+        if not each.can_decode or decodes[each.request.source] <= SHARED_DECODES:
+            served.append(each)
+    return served
+
+
+def _is_new(sequence: Sequence) -> bool:
+    """Whether it is ready to run, and at most two short steps from its first token."""
+    if len(sequence.tokens) > len(sequence.request.tokens) or sequence.given or not sequence.blocks:
+        return False
+    return sequence.can_decode or 0 < sequence.prefill_left <= BLOCK_TOKENS
 
 
 def rank(sequence: Sequence) -> tuple[int, int]:

@@ -85,9 +85,10 @@ class Continuous:
     """Decides for a `Scheduler` which requests to admit and what each step holds.
 
     These may change at any time: `budget`, the work up to which prompts fill a step, counted in
-    first positions of a prompt; `max_in_flight`; `guesses`, the most tokens that a request may take
-    from its earlier text as guesses per step; and `draft`, which guesses where that text has
-    nothing or was less often right.
+    first positions of a prompt; `max_in_flight`; `shared`, whether steps are to be short because
+    several sources use them; `guesses`, the most tokens that a request may take from its earlier
+    text as guesses per step; and `draft`, which guesses where that text has nothing or was less
+    often right.
 
     Requests guess only while each step carries a single decode, so that guesses delay no other
     decode. The stages must be able to take positions back. Requests with penalties never guess,
@@ -117,6 +118,7 @@ class Continuous:
         self._pressure = Pressure(config.step_tokens, config.max_running)
         self.max_in_flight = config.max_in_flight
         self.budget = math.inf
+        self.shared = False
 
     def hashes(self, salt: bytes) -> BlockHashes:
         return BlockHashes(self.config.root, BLOCK_TOKENS, salt)
@@ -198,7 +200,10 @@ class Continuous:
             # However many requests decode, prompts get their part of each step.
             room -= room // 2
         share = min(-(-decoding // self.max_in_flight), room)
-        for sequence in list(running.values()):
+        served = list(running.values())
+        if self.shared:
+            served = fair_share.for_shared_step(each for each in served if not self._waits(each))
+        for sequence in served:
             if len(step.rows) >= share:
                 break
             if sequence in preempted or not sequence.can_decode or not step.accepts(sequence):
@@ -212,7 +217,7 @@ class Continuous:
                 self._take(sequence, 1, running, step, guesses)
         prompts = [
             sequence
-            for sequence in running.values()
+            for sequence in served
             if sequence not in preempted and not self._waits(sequence) and _unread(sequence) > 0
         ]
         work = self.budget - work_of(step.rows)

@@ -46,7 +46,7 @@ def _chat(text: str = "Tell me a story.", **more: Any) -> dict[str, Any]:
 
 
 def attacks() -> list[Attack]:
-    endless = {"ignore_eos": True, "priority": -10}
+    endless: dict[str, Any] = {"ignore_eos": True, "priority": -10}
     tool = {"type": "function", "function": {"name": "f", "description": "x" * 100_000}}
     allowed = {"mode": "auto", "tools": [{"type": "function", "function": {"name": "f"}}] * 10_000}
     doubling = "".join(f"A{number}: A{number + 1} A{number + 1}\n" for number in range(18))

@@ -106,6 +106,10 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.prompts[number] = [], 0, None
         self.ended[number] = "refused"
 
+    @rule(shared=st.booleans())
+    def keys_come_and_go(self, shared: bool) -> None:
+        self.policy.shared = shared
+
     @rule(most=st.sampled_from([0, 1, 4, MAX_GUESSES]))
     def guesses_are_made(self, most: int) -> None:
         self.policy.guesses = most

@@ -8,7 +8,7 @@ forget a session when they see the next one.
 import logging
 import math
 import secrets
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Annotated
 
@@ -57,6 +57,8 @@ STEP_DEADLINE_S = 300.0
 """The session ends if a step, or a copy of KV blocks, takes longer than this."""
 PACE_S = 0.5
 """How long the prompts in one step may occupy all stages together, which delays other requests."""
+SHARED_S = 10.0
+"""Steps stay short for so long after another key's request, as its next one often follows."""
 FIRST_PREFILL = BLOCK_TOKENS
 """Prompt positions per step until the stages' pace is known."""
 
@@ -106,11 +108,11 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
 class _Client:
     """Where a request's tokens go, and what it counts for in the head's quota."""
 
-    __slots__ = ("index", "ingress", "request", "source", "tokens", "waits_since")
+    __slots__ = ("index", "ingress", "request", "source", "tenant", "tokens", "waits_since")
 
     def __init__(self, ingress: str, submission: Submission, now: float) -> None:
         self.ingress, self.request = ingress, submission.request
-        self.source = submission.tenant or ingress
+        self.tenant, self.source = submission.tenant, submission.tenant or ingress
         self.waits_since: float | None = now
         """None once a step has had it."""
         self.index = submission.generated
@@ -145,6 +147,9 @@ class Head:
         self._clients: dict[int, _Client] = {}
         self._numbers: dict[tuple[str, str], int] = {}
         self._quota = Quota(MAX_TOKENS)
+        # By tenant: how many requests it has, and when its latest one ended.
+        self._tenants: Counter[str] = Counter()
+        self._ended: dict[str, float] = {}
         self._suspect: int | None = None
         self._oldest_copy: tuple[int | None, float] = None, 0.0
         self._deaths: deque[float] = deque(maxlen=MOST_CAUTION)
@@ -225,8 +230,10 @@ class Head:
         policy.guesses, policy.draft = self._most_guesses(), None
         if self._may_guess():
             policy.draft = self._drafter.at_pace(self._timings.lone)
-        pace = PACE_S / len(self.pipeline.stages)
-        policy.budget = self._timings.work_within(pace) or FIRST_PREFILL
+        policy.shared = self._is_shared()
+        # Prompts then get as much time as a decode, so that they at most halve the others' speed.
+        pace = min(self._timings.token.value, PACE_S) if policy.shared else PACE_S
+        policy.budget = self._timings.work_within(pace / len(self.pipeline.stages)) or FIRST_PREFILL
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
         steps = policy.config.max_in_flight
         policy.max_in_flight = steps + 1 if steps > 1 and self._scheduler.only_prefills else steps
@@ -241,6 +248,12 @@ class Head:
                 self._waited(now - client.waits_since)
                 client.waits_since = None
         return step.frame(self.pipeline.id, self._session)
+
+    def _is_shared(self) -> bool:
+        """Whether several API keys have requests here, or had one just now."""
+        now = trio.current_time()
+        self._ended = {tenant: at for tenant, at in self._ended.items() if now < at + SHARED_S}
+        return len(self._tenants.keys() | self._ended.keys()) > 1
 
     def _most_guesses(self) -> int:
         """How many tokens a request may guess at once from its earlier text.
@@ -296,6 +309,8 @@ class Head:
         if client is not None:
             del self._numbers[client.ingress, client.request]
             self._quota.give_back(client.source, client.tokens)
+            self._tenants -= Counter([client.tenant])
+            self._ended[client.tenant] = trio.current_time()
             if self._drafter.draft is not None:
                 self._drafter.draft.release(number)
         return client
@@ -367,6 +382,7 @@ class Head:
         alone = not (self._clients or submission.sampling.given)
         self._timings.submitted(number, prompt, now, alone=alone)
         self._clients[number] = client
+        self._tenants[client.tenant] += 1
         self._numbers[ingress, submission.request] = number
         if submission.suspect:
             self._suspect = number

@@ -4,10 +4,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.serving.requests.generation import Generation, Tenant
 from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
-from tests.serving.test_serving import NAMES, ask, expected
+from tests.serving.test_serving import NAMES, ask, expected, prompt
 
 LONG = "x" * 2400
 POSITION_S = 0.002
@@ -85,3 +86,30 @@ async def test_a_node_that_dies_during_a_long_prompt_costs_a_pause(clock: MockCl
 
         nursery.start_soon(kill)
         assert (await ask(cluster.nodes["a"], LONG, 5))[0] == expected(LONG, 5, 2)
+
+
+async def test_a_key_that_keeps_a_pipeline_full_hardly_delays_another(clock: MockClock) -> None:
+    async def seconds(tenant: str, text: str, tokens: int) -> float:
+        began, generation = trio.current_time(), Generation(max_tokens=tokens, ignore_eos=True)
+        ingress = cluster.nodes["a"].ingress
+        answer = await ingress.answer("sums", prompt(text), generation, tenant=Tenant(tenant))
+        async with answer:
+            assert sum([delta.tokens async for delta in answer]) == tokens
+        return trio.current_time() - began
+
+    async def again(text: str, tokens: int) -> None:
+        while True:
+            await seconds("guest", text, tokens)
+
+    cluster = slow_cluster()
+    cluster.nodes["a"].kv_tokens = 1 << 16
+    async with cluster.running(), trio.open_nursery() as nursery:
+        await cluster.ready(cluster.publish("a"))
+        quiet = await seconds("laura", "x" * 50, 1)
+        for text, tokens in [(LONG, 1)] * 2 + [("hello", 100)] * 100:
+            nursery.start_soon(again, text, tokens)
+        for _ in range(10):
+            await trio.sleep(1.3)
+            # It waits for one step at most, with one block of a prompt and 16 decodes.
+            assert await seconds("laura", "x" * 50, 1) < quiet + 0.4
+        nursery.cancel_scope.cancel()
