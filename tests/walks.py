@@ -4,6 +4,7 @@ Run `python -m tests.walks` to see them.
 """
 
 import contextlib
+import gc
 import inspect
 import sys
 import tempfile
@@ -41,6 +42,8 @@ def modules_entered() -> Iterator[set[str]]:
         if runs and not isinstance(frame.f_locals.get("self"), Exception):
             files.add(frame.f_code.co_filename)
 
+    # Finalizers of what earlier tests have left are no part of the walk.
+    gc.collect()
     sys.setprofile(called)
     try:
         yield entered

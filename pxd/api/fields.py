@@ -14,6 +14,7 @@ from msgspec import Meta
 from pxd.serving.requests.generation import Constraint, Generation, InvalidRequest, Tool
 from pxd.wire import MAX_BIASES, Name, Priority, Timeout, TokenId
 
+_MAX_ERROR = 1000
 _SEED_BITS = 63
 _PLACE = re.compile(r" - at `\$\.?(?P<path>[^`]*)`$")
 # No leading zeros: one token has one name, so no two keys mean the same.
@@ -26,8 +27,14 @@ MAX_TOOLS, MAX_TOOL_NAME = 1024, 256
 MAX_STOPS, MAX_STOP_LENGTH = 64, 1024
 """Each token of an answer is compared with all of them."""
 MAX_TEMPLATE_OPTIONS = 32
+MAX_LABEL = 4096
+MAX_TOOLS_BYTES = 2 << 20
+MAX_CONSTRAINT = 1 << 19
+"""Characters of a schema, a regular expression, a grammar, or all choices."""
 
 StopString = Annotated[str, Meta(max_length=MAX_STOP_LENGTH)]
+Label = Annotated[str, Meta(max_length=MAX_LABEL)]
+"""The name of a user or a session, which is hashed for every answer."""
 TokenCount = Annotated[int, Meta(ge=-1, lt=1 << 31)]
 Count = Annotated[int, Meta(ge=0, lt=1 << 31)]
 Penalty = Annotated[float, Meta(ge=-2, le=2)]
@@ -129,7 +136,7 @@ def _invalid(error: msgspec.ValidationError, within: str) -> InvalidRequest:
     place = _PLACE.search(text)
     # An entry of a map has no name of its own there.
     path = place["path"].removesuffix("[...]") if place else ""
-    text = _PLACE.sub("", text)
+    text = _PLACE.sub("", text)[:_MAX_ERROR]
     if missing := _MISSING.search(text):
         path = f"{path}.{missing['field']}" if path else missing["field"]
     path = within + path if path else within.rstrip(".")
@@ -253,9 +260,9 @@ class SamplingFields(msgspec.Struct, kw_only=True):
             *([own] if own else ()),
             *(json_schema(schema) for schema in schemas if schema is not None),
             *([ANY_OBJECT] if wanted.json_object else ()),
-            *(Constraint("regex", t) for t in (self.guided_regex, self.regex, wanted.regex) if t),
+            *(_bounded("regex", t) for t in (self.guided_regex, self.regex, wanted.regex) if t),
             *(_one_of(texts) for texts in (self.guided_choice, wanted.choice) if texts),
-            *(Constraint("gbnf", text) for text in grammars if text),
+            *(_bounded("gbnf", text) for text in grammars if text),
         ]
         if len(found) > 1:
             raise InvalidRequest("Say in one way what the answer must look like, not in several")
@@ -264,6 +271,15 @@ class SamplingFields(msgspec.Struct, kw_only=True):
 
 def stop_strings(stop: str | list[str] | None) -> tuple[str, ...]:
     return tuple(text for text in ([stop] if isinstance(stop, str) else stop or ()) if text)
+
+
+def _bounded(kind: Literal["json_schema", "regex", "gbnf"], text: str) -> Constraint:
+    if len(text) > MAX_CONSTRAINT:
+        raise InvalidRequest(
+            f"response_format: it has {len(text)} characters, and {MAX_CONSTRAINT} are allowed",
+            param="response_format",
+        )
+    return Constraint(kind, text)
 
 
 _ENVELOPE = {"description", "name", "schema", "strict"}
@@ -277,7 +293,7 @@ def json_schema(schema: str | dict[str, Any]) -> Constraint:
     elif isinstance(schema, dict) and schema.get("schema") is not None:
         raise InvalidRequest("json_schema.schema: it must be an object", param="json_schema.schema")
     text = schema if isinstance(schema, str) else msgspec.json.encode(schema).decode()
-    return Constraint("json_schema", text)
+    return _bounded("json_schema", text)
 
 
 ANY_OBJECT = json_schema({"type": "object"})
@@ -306,6 +322,8 @@ class ResponseFormat(msgspec.Struct):
 
 
 def _one_of(texts: list[str]) -> Constraint:
+    # Before escaping, which is slow.
+    _bounded("regex", "|".join(texts))
     return Constraint("regex", "|".join(re.escape(text) for text in texts))
 
 
@@ -349,13 +367,18 @@ def offered(
     for tool in tools:
         if known.setdefault(tool.name, tool) != tool:
             raise InvalidRequest(f"tools: two are named {tool.name[:64]!r}; rename one", "tools")
-    names = tuple(known if only is None else only)
+    names = dict.fromkeys(known if only is None else only)
     for name in names:
         if name not in known:
-            raise InvalidRequest(f"tool_choice: no tool is named {name!r}", param="tool_choice")
+            raise InvalidRequest(f"tool_choice: no tool is named {name[:256]!r}", "tool_choice")
     if choice == "required" and not names:
         raise InvalidRequest("tool_choice: there is no tool to call", param="tool_choice")
-    return tuple(known[name] for name in names), choice == "required"
+    chosen = tuple(known[name] for name in names)
+    if len(msgspec.json.encode(chosen)) > MAX_TOOLS_BYTES:
+        raise InvalidRequest(
+            f"tools: they take more than {MAX_TOOLS_BYTES >> 20} MiB; offer fewer", param="tools"
+        )
+    return chosen, choice == "required"
 
 
 class ContentPart(msgspec.Struct):

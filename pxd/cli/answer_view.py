@@ -1,6 +1,9 @@
 """Shows an answer on a terminal while it arrives: Markdown rendered, thoughts dimmed and folded."""
 
+import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import ClassVar, Self
 
 from markdown_it import MarkdownIt
@@ -20,6 +23,8 @@ from pxd.doctor.words import seconds
 
 EVERY_S = 0.1
 THOUGHTS_SHOWN = 400
+RENDER_S = 2.0
+"""Processor time for one block. Some of Pygments' lexers take exponential time."""
 
 # Inline code has a black background otherwise, which a light terminal turns into bars.
 THEME = Theme(
@@ -88,6 +93,25 @@ def _trimmed(line: list[Segment]) -> list[Segment]:
     return [*line[:-1], Segment(line[-1].text.rstrip(), line[-1].style)] if line else []
 
 
+class _TooSlow(BaseException):
+    """No `Exception`, which libraries might catch."""
+
+
+@contextmanager
+def _time_limit(seconds: float) -> Iterator[None]:
+    """Raise `_TooSlow` after so much processor time, even within `re`. For the main thread."""
+
+    def interrupt(*_: object) -> None:
+        raise _TooSlow
+
+    signal.signal(signal.SIGVTALRM, interrupt)
+    signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+
+
 class AnswerView:
     """While it is entered, the end of the answer is redrawn. What leaves the screen stays as it is,
     so that a person can scroll back to it."""
@@ -100,6 +124,10 @@ class AnswerView:
         self._printed = 0
         """Lines of `_text` that are printed for good."""
         self._first = True
+        self._is_plain = False
+        """Whether Markdown has taken too long, so that the rest is shown as it is."""
+        self._end: list[list[Segment]] = []
+        """The lines that are redrawn. The thread that draws them could not be interrupted."""
         self._live = Live(
             console=self._console,
             get_renderable=self._changing,
@@ -134,14 +162,17 @@ class AnswerView:
         lines = self._lines()
         # The last lines may change, for example while a table grows.
         if (over := len(lines) - self._room) > self._printed:
+            self._end = lines[over:]
             self._print(lines[self._printed : over])
             self._printed = over
+        self._end = lines[self._printed :]
         self._drawn = time.monotonic()
 
     def _keep_finished(self, text: str) -> None:
         """Print all blocks of `text`, with which the answer begins, for good, except the last."""
         for block in blocks(text)[:-1]:
             lines, self._text = self._lines(block), self._text[len(block) + 1 :]
+            self._end = []
             self._print(lines[self._printed :])
             self._printed, self._first = 0, False
 
@@ -150,11 +181,20 @@ class AnswerView:
         return max(1, self._console.height - 2)
 
     def _lines(self, text: str | None = None) -> list[list[Segment]]:
-        markdown = _Markdown(self._text if text is None else text)
-        lines = [_trimmed(line) for line in self._console.render_lines(markdown)]
+        lines = [_trimmed(line) for line in self._render(self._text if text is None else text)]
         full = [at for at, line in enumerate(lines) if line]
         lines = lines[full[0] : full[-1] + 1] if full else []
         return lines if self._first or not lines else [[], *lines]
+
+    def _render(self, text: str) -> list[list[Segment]]:
+        if not self._is_plain:
+            try:
+                with _time_limit(RENDER_S):
+                    return self._console.render_lines(_Markdown(text))
+            except _TooSlow:
+                # Plain text has other lines, so this block begins again.
+                self._is_plain, self._printed = True, 0
+        return self._console.render_lines(Text(text))
 
     def _print(self, lines: list[list[Segment]]) -> None:
         if lines:
@@ -168,7 +208,7 @@ class AnswerView:
 
     def _changing(self) -> RenderableType:
         if self._text:
-            return SegmentLines(self._lines()[self._printed :][-self._room :], new_lines=True)
+            return SegmentLines(self._end, new_lines=True)
         self._spinner.update(text=Text("thinking" if self._thoughts else self._words, GREY))
         thoughts = Text(" ".join(self._thoughts.split()), f"{GREY} italic")
         return Group(self._spinner, thoughts) if self._thoughts else self._spinner

@@ -25,6 +25,11 @@ class TokenBucket:
         self._left -= amount
         return True
 
+    def charge(self, now: float, amount: float) -> None:
+        """Take `amount` even if it is not there. `ready_at(0)` says when that debt is paid."""
+        self.has(now)
+        self._left -= amount
+
     def take_up_to(self, now: float, amount: int) -> int:
         """Take as much of `amount` as there is; return how much that was."""
         self.has(now)

@@ -61,7 +61,9 @@ def _own_memory() -> int:
     own = psutil.Process()
     for process in (own, *own.children(recursive=True)):
         with suppress(psutil.Error):  # It may have just ended.
-            total += process.memory_info().rss
+            # A forked worker shares the memory of its parent.
+            if process == own or process.cmdline() != psutil.Process(process.ppid()).cmdline():
+                total += process.memory_info().rss
     return total
 
 

@@ -32,6 +32,7 @@ _MARGIN = 1e-9
 """Larger than the rounding error of a logarithm."""
 
 STUCK = "constraint"
+GRAMMAR_FAILED = "the grammar cannot be followed"
 
 
 class TokenCounts:
@@ -75,6 +76,13 @@ class Stuck(Exception):
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"{STUCK}: {reason}")
+
+
+class GrammarFailed(Stuck):
+    """The request's own grammar is at fault: it is too expensive, or leads nowhere."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"{GRAMMAR_FAILED}: {reason}")
 
 
 class Pool:

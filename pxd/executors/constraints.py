@@ -1,17 +1,24 @@
-"""Masks the tokens of constrained answers, with llguidance."""
+"""Masks the tokens of constrained answers. `pxd.executors.mask_worker` computes the masks."""
 
+import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
+import msgspec
 import numpy as np
-from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 from numpy.typing import NDArray
 
-from pxd.engine.sampling import Sampler, Stuck
+from pxd.engine.sampling import GrammarFailed, Sampler, Stuck
+from pxd.executors.fork_server import ForkServer
+from pxd.executors.mask_worker import FRAMES, Advance, Masked
+from pxd.executors.worker_socket import FrameSocket
 from pxd.models.chat import ChatTokenizer
 from pxd.models.detokenizer import Vocabulary
-from pxd.models.grammars import LIMITS
+from pxd.models.grammars import TOO_COMPLEX
 from pxd.wire import Opening
+
+_decoder = msgspec.msgpack.Decoder(Masked)
 
 
 class Samplers:
@@ -23,36 +30,56 @@ class Samplers:
 
     def __init__(self, path: Path, vocabulary: int) -> None:
         self._path, self._vocabulary = path, vocabulary
-        self._table: Future[LLTokenizer] | None = None
+        self._server: Future[ForkServer] | None = None
 
     def open(self, opening: Opening) -> Sampler:
         mask = None
         if opening.sampling.grammar:
-            if self._table is None:
-                self._table = ThreadPoolExecutor(1).submit(
-                    lambda: table_of(ChatTokenizer.load(self._path).vocabulary)
+            if self._server is None or _is_gone(self._server):
+                path = self._path
+                self._server = ThreadPoolExecutor(1).submit(
+                    lambda: mask_server(ChatTokenizer.load(path).vocabulary)
                 )
-            mask = GrammarMask(opening, self._table, self._vocabulary)
+            mask = GrammarMask(opening, self._server, self._vocabulary)
         return Sampler(opening.sampling, self._vocabulary, opening.history, mask)
 
 
-class GrammarMask:
-    """Implements `pxd.engine.sampling.Mask` for the request of `opening`."""
+def _is_gone(server: "Future[ForkServer]") -> bool:
+    return server.done() and (server.exception() is not None or server.result().ended)
 
-    def __init__(self, opening: Opening, table: "Future[LLTokenizer]", vocabulary: int) -> None:
+
+def mask_server(vocabulary: Vocabulary) -> ForkServer:
+    """Start the server and wait until it is ready. Raises `OSError` and `EOFError`."""
+    server = ForkServer("pxd.executors.mask_worker")
+    frames = FrameSocket(server.connection, msgspec.msgpack.Decoder(type(None)), FRAMES)
+    frames.send(vocabulary)
+    frames.receive()
+    return server
+
+
+class GrammarMask:
+    """Implements `pxd.engine.sampling.Mask` for the request of `opening`. Its worker computes the
+    next mask while the model computes the next logits."""
+
+    def __init__(self, opening: Opening, server: "Future[ForkServer]", vocabulary: int) -> None:
         self._grammar = opening.sampling.grammar
         self._tokens = list(opening.history.answer) if opening.history else []
-        self._table, self._vocabulary = table, vocabulary
-        self._matcher: LLMatcher | None = None
+        self._server, self._vocabulary = server, vocabulary
+        self._worker: FrameSocket[Masked] | None = None
+        self._masked, self._unread = Masked(b"", ""), 0
 
     def allowed(self) -> NDArray[np.bool_]:
-        if self._matcher is None:
-            self._matcher = self._begin()
-        self._matcher.consume_tokens(self._tokens)
-        self._tokens.clear()
-        bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
-        if self._matcher.is_error():
-            raise Stuck(self._matcher.get_error())
+        try:
+            worker = self._worker or self._begin()
+            while self._unread:
+                self._masked, _ = worker.receive()
+                self._unread -= 1
+        except (EOFError, OSError) as error:
+            self._masked, self._unread = Masked(b"", TOO_COMPLEX), 0
+            raise GrammarFailed(TOO_COMPLEX) from error
+        if self._masked.error:
+            raise GrammarFailed(self._masked.error)
+        bits = np.frombuffer(self._masked.bits, np.uint8)
         # The model may have logits for more tokens than its tokenizer, or for fewer.
         allowed = np.unpackbits(bits, count=self._vocabulary, bitorder="little").view(np.bool_)
         if not allowed.any():
@@ -60,36 +87,21 @@ class GrammarMask:
         return allowed
 
     def add(self, token: int) -> None:
-        self._tokens.append(token)
+        if self._worker is None:
+            self._tokens.append(token)
+            return
+        self._unread += 1
+        # `allowed` finds that the worker has ended.
+        with suppress(OSError):
+            self._worker.send(Advance([token]))
 
-    def _begin(self) -> LLMatcher:
+    def _begin(self) -> FrameSocket[Masked]:
         try:
-            table = self._table.result()
+            connection = self._server.result().fork()
         except Exception as error:
             # Tokenizers from any maker are read there.
             raise Stuck(f"the model's tokenizer cannot be used: {error}") from error
-        grammar = self._grammar.decode(errors="replace")
-        return LLMatcher(table, grammar, log_level=0, limits=LIMITS)
-
-
-class _Table(TokenizerWrapper):
-    """A vocabulary in the form that `LLTokenizer` reads."""
-
-    is_tokenizer_wrapper = True
-    bos_token_id = None
-
-    def __init__(self, vocabulary: Vocabulary) -> None:
-        self.tokens = [piece or b"" for piece in vocabulary.pieces]
-        self.eos_token_id = vocabulary.eos[0]
-        self.special_token_ids = [*vocabulary.control, *vocabulary.eos]
-
-    def __call__(self, text: str) -> list[int]:
-        """Tokenizing is only needed to force tokens, which `pxd.models.grammars` switches off."""
-        raise NotImplementedError
-
-
-def table_of(vocabulary: Vocabulary) -> LLTokenizer:
-    """Takes a second and 100 MiB for 150,000 tokens."""
-    if not vocabulary.eos:
-        raise ValueError("it has no token that ends an answer")
-    return LLTokenizer(_Table(vocabulary), eos_token=list(vocabulary.eos))
+        self._worker, self._unread = FrameSocket(connection, _decoder, FRAMES), 1
+        weakref.finalize(self, self._worker.close)
+        self._worker.send(Advance(self._tokens, self._grammar))
+        return self._worker

@@ -20,6 +20,7 @@ _MAX_STEPS = 20_000
 """For one call. What a schema says beyond them is ignored."""
 _PATTERN_STEPS = 200
 _PATTERN_TIMEOUT_S = 0.005
+_TIMEOUT_STEPS = 4000
 _MAX_PATTERN = 256
 _COSTLY = regex.compile(r"[)}]\{|\{\d{3}|\(\?[^:]")
 """Compiling has no timeout, and unrolls repeats. Flags could hide them."""
@@ -109,13 +110,17 @@ class _Walk:
     def of_key(self, parts: Sequence[Schema], key: str) -> list[Any]:
         """The schemas that an object's `parts` have for one key."""
         found = []
-        for part in parts:
+        self.steps -= len(parts)
+        for part in parts if self.steps > 0 else ():
             own = [_mapping(part.get("properties")).get(key)]
             for pattern, each in _mapping(part.get("patternProperties")).items():
                 self.steps -= _PATTERN_STEPS
                 if self.steps <= 0:
                     break
-                own += [each] if _matches(pattern, key) else []
+                try:
+                    own += [each] if _matches(pattern, key) else []
+                except TimeoutError:
+                    self.steps -= _TIMEOUT_STEPS
             own = [each for each in own if each is not None]
             found += own or [part.get("additionalProperties")]
         return found
@@ -149,7 +154,7 @@ def _matches(pattern: str, key: str) -> bool:
         return False
     try:
         return regex.search(pattern, key, timeout=_PATTERN_TIMEOUT_S) is not None
-    except (regex.error, TimeoutError):
+    except regex.error:
         return False
 
 

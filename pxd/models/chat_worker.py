@@ -1,25 +1,29 @@
 """Runs a model's tokenizer and chat template: the process `python -m pxd.models.chat_worker FD`.
 
-It answers each command from the socket FD with one reply, in order, and lives exactly as long as
-the daemon holds the other end.
+It loads the tokenizer, and is a fork server from then on, for exactly as long as the daemon holds
+the other end of the socket FD. Each of its workers answers each job with one reply, in order.
 """
 
 import logging
 import signal
 import socket
 import sys
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from llguidance import LLTokenizer
 
+from pxd.executors.fork_server import kill_after, serve_forks
 from pxd.executors.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.chat import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.models.conversation import Constraint, Message, Tool
 from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
-from pxd.models.grammars import Calls, write_grammar
+from pxd.models.grammars import Calls, trial_table, try_grammar, write_grammar
 from pxd.models.probes import Probes
 from pxd.models.schemas import violation
 from pxd.wire import Limits
@@ -34,8 +38,6 @@ REASON_CHARACTERS = 2000
 
 
 LOAD_S, CHAT_S = 60, 10
-CHARACTERS_PER_S = 250_000
-"""Long chats get another second of processor time for every this many characters."""
 
 
 class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
@@ -46,13 +48,15 @@ class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
 
 
 class Encode(msgspec.Struct, frozen=True, tag="encode"):
-    """See `ChatTokenizer.encode_chat`, and `encode_text` for a text."""
+    """See `ChatTokenizer.encode_chat`, and `encode_text` for a text. With `count`, the reply is
+    only the number of tokens."""
 
     prompt: tuple[Message, ...] | str
     options: dict[str, Any]
     most: int
     tools: tuple[Tool, ...] = ()
     whole: bool = False
+    count: bool = False
 
 
 class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
@@ -85,6 +89,12 @@ class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
 
 class Written(msgspec.Struct, frozen=True, tag="written"):
     grammar: bytes
+    seconds: float
+    """The processor time that its matcher took to build."""
+
+
+class Counted(msgspec.Struct, frozen=True, tag="counted"):
+    tokens: int
 
 
 class Valid(msgspec.Struct, frozen=True, tag="valid"):
@@ -104,58 +114,72 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     options: bool = False
 
 
-Command = LoadTokenizer | Encode | WriteGrammar | Validate | ReadProbes
-Reply = Loaded | Encoded | Written | Valid | Probed | TooLong | Refused
+Command = Encode | WriteGrammar | Validate | ReadProbes
+Reply = Loaded | Encoded | Counted | Written | Valid | Probed | TooLong | Refused
 
-command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
+
+class Job(msgspec.Struct, frozen=True):
+    command: Command
+    seconds: float
+    """Of processor time. The daemon enforces it; the worker does so later, if that is gone."""
+
+
 reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
-class Worker:
-    def __init__(self) -> None:
-        self._tokenizer: ChatTokenizer | None = None
+def _refusal(error: Exception) -> Reply:
+    if isinstance(error, PromptTooLong):
+        return TooLong(error.tokens)
+    if isinstance(error, ModelError):
+        return Refused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
+    log.error("a job failed", exc_info=error)
+    return Refused(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
 
-    def answer(self, command: Command) -> Reply:
-        """Answer a command. Never raises because of what a model or a chat contains."""
-        try:
-            return self._carry_out(command)
-        except PromptTooLong as error:
-            return TooLong(error.tokens)
-        except ModelError as error:
-            return Refused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
-        except Exception as error:
-            log.exception("%s failed", type(command).__name__)
-            return Refused(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
+
+class Worker:
+    def __init__(self, load: LoadTokenizer) -> None:
+        limit_time(LOAD_S)
+        self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
+        # Compile the template once for all workers. Each chat will get its own refusal.
+        limit_time(CHAT_S)
+        with suppress(ModelError):
+            self.tokenizer.encode_chat([Message("user", "Hello")])
+
+    def work(self, connection: socket.socket) -> None:
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
+        while True:
+            job, _ = frames.receive()
+            kill_after(job.seconds + 2)
+            try:
+                reply = self._carry_out(job.command)
+            except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
+                reply = _refusal(error)
+            frames.send(reply)
+
+    @cached_property
+    def _table(self) -> LLTokenizer:
+        return trial_table(self.tokenizer.vocabulary)
 
     def _carry_out(self, command: Command) -> Reply:
-        if isinstance(command, LoadTokenizer):
-            limit_time(LOAD_S)
-            self._tokenizer = ChatTokenizer.load(Path(command.path), run_code=command.run_code)
-            return Loaded(self._tokenizer.vocabulary)
-        if self._tokenizer is None:
-            raise ModelError("no tokenizer is loaded")
         if isinstance(command, ReadProbes):
-            limit_time(CHAT_S)
-            return Probed(self._tokenizer.probes())
+            return Probed(self.tokenizer.probes())
         if isinstance(command, Validate):
-            limit_time(CHAT_S)
             wrong = violation(command.schema, command.text)
             return Refused(wrong[:REASON_CHARACTERS]) if wrong else Valid()
         if isinstance(command, WriteGrammar):
-            limit_time(CHAT_S)
-            vocabulary = self._tokenizer.vocabulary
+            vocabulary = self.tokenizer.vocabulary
             if not command.chat:
                 vocabulary = vocabulary.without_chat()
-            return Written(
-                write_grammar(vocabulary, command.constraint, command.calls, thinks=command.thinks)
+            text = write_grammar(
+                vocabulary, command.constraint, command.calls, thinks=command.thinks
             )
-        length = len(msgspec.msgpack.encode(command))
-        limit_time(CHAT_S + length // CHARACTERS_PER_S)
+            return Written(text, try_grammar(self._table, text))
         prompt, most = command.prompt, command.most
         if isinstance(prompt, str):
-            return Encoded(self._tokenizer.encode_text(prompt, most, whole=command.whole))
-        chat = self._tokenizer.encode_chat(prompt, command.options, most, command.tools)
-        return Encoded(chat)
+            tokens = self.tokenizer.encode_text(prompt, most, whole=command.whole)
+        else:
+            tokens = self.tokenizer.encode_chat(prompt, command.options, most, command.tools)
+        return Counted(len(tokens)) if command.count else Encoded(tokens)
 
 
 def main(descriptor: int) -> None:
@@ -166,12 +190,16 @@ def main(descriptor: int) -> None:
     index_transformers()
     connection = socket.socket(fileno=descriptor)
     exit_with_parent(connection)
-    frames, worker = FrameSocket(connection, command_decoder, LIMITS), Worker()
-    try:
-        while True:
-            frames.send(worker.answer(frames.receive()[0]))
-    except (EOFError, ConnectionError):
-        return
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)
+    with suppress(EOFError, ConnectionError):
+        load, _ = frames.receive()
+        try:
+            worker = Worker(load)
+        except Exception as error:  # noqa: BLE001 - whatever a model contains
+            frames.send(_refusal(error))
+            return
+        frames.send(Loaded(worker.tokenizer.vocabulary))
+        serve_forks(connection, worker.work)
 
 
 if __name__ == "__main__":

@@ -6,11 +6,19 @@ first.
 
 import json
 import re
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
-from llguidance import LLMatcher, LLParserLimits, grammar_from, regex_to_lark
+from llguidance import (
+    LLMatcher,
+    LLParserLimits,
+    LLTokenizer,
+    TokenizerWrapper,
+    grammar_from,
+    regex_to_lark,
+)
 
 from pxd.models.conversation import Constraint, Tool
 from pxd.models.detokenizer import Vocabulary
@@ -20,7 +28,11 @@ from pxd.models.tool_formats import FORMATS, PLAIN, Form
 from pxd.wire import MAX_GRAMMAR
 
 LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
-"""A state takes one to two kB."""
+"""A state takes one to two kB. The fuel for each mask is llguidance's default."""
+
+TRIAL_S = 0.5
+"""Processor time for a matcher and its first mask, during which a step waits."""
+TOO_COMPLEX = "it is too complex or nested too deeply; simplify it"
 
 _HEAD = """%llguidance {"no_forcing": true}
 TEXT: /(?s:.*)/
@@ -82,6 +94,58 @@ def write_grammar(
     if len(text) > MAX_GRAMMAR:
         raise GrammarRefused(f"it takes {len(text)} bytes, and {MAX_GRAMMAR} are allowed")
     return text
+
+
+def try_grammar(table: LLTokenizer, grammar: bytes) -> float:
+    """Build a matcher and its first mask as the last stage will, and return the seconds of
+    processor time. May take any time and memory. Raises `GrammarRefused`."""
+    began = time.thread_time()
+    matcher = LLMatcher(table, grammar.decode(), log_level=0, limits=LIMITS)
+    matcher.compute_bitmask()
+    if error := error_of(matcher):
+        raise GrammarRefused(error)
+    if (seconds := time.thread_time() - began) > TRIAL_S:
+        raise GrammarRefused(TOO_COMPLEX)
+    return seconds
+
+
+def error_of(matcher: LLMatcher) -> str:
+    """Why a matcher cannot go on; empty if it can."""
+    error = " ".join(matcher.get_error().replace("<non-verbose/>", "").split())
+    return "it allows no further token" if error.startswith("NoExtension") else error
+
+
+class _Table(TokenizerWrapper):
+    """A vocabulary in the form that `LLTokenizer` reads."""
+
+    is_tokenizer_wrapper = True
+    bos_token_id = None
+
+    def __init__(self, vocabulary: Vocabulary) -> None:
+        self.tokens = [piece or b"" for piece in vocabulary.pieces]
+        self.eos_token_id = vocabulary.eos[0]
+        self.special_token_ids = [*vocabulary.control, *vocabulary.eos]
+
+    def __call__(self, text: str) -> list[int]:
+        """Tokenizing is only needed to force tokens, which these grammars switch off."""
+        raise NotImplementedError
+
+
+def table_of(vocabulary: Vocabulary) -> LLTokenizer:
+    """Takes a second and 100 MiB for 150,000 tokens."""
+    if not vocabulary.eos:
+        raise ValueError("it has no token that ends an answer")
+    return LLTokenizer(_Table(vocabulary), eos_token=list(vocabulary.eos))
+
+
+def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
+    """A small table for `try_grammar`: only control tokens and those of at most one character."""
+    kept = {*vocabulary.control, *vocabulary.eos}
+    pieces = [
+        piece if piece and (token in kept or len(piece.decode(errors="replace")) == 1) else None
+        for token, piece in enumerate(vocabulary.pieces)
+    ]
+    return table_of(msgspec.structs.replace(vocabulary, pieces=pieces))
 
 
 def _prose(vocabulary: Vocabulary, *, bare: bool) -> str:

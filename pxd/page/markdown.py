@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 from xml.etree.ElementTree import Element, tostring
 
-import msgspec
 from latex2mathml.converter import convert_to_element
 from markdown_it import MarkdownIt
 from markdown_it.renderer import RendererHTML
@@ -21,6 +20,8 @@ from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import get_lexer_by_name
 from pygments.util import ClassNotFound
+
+from pxd.page.markdown_worker import Rendered
 
 log = logging.getLogger("pxd.page")
 
@@ -46,23 +47,15 @@ _HARMLESS = {
 """Attributes of MathML that a formula may have. `href` would be a link."""
 
 
-class Rendered(msgspec.Struct, frozen=True):
-    """`done` is the HTML of the first `length` characters, as browsers count them, which more text
-    would not change; `rest` is that of the last block."""
-
-    done: str
-    rest: str
-    length: int
-
-
-def render(text: str) -> Rendered:
-    """Render an answer, of which more may follow."""
+def render(text: str, *, colours: bool = True) -> Rendered:
+    """Render an answer, of which more may follow. May take any time and memory, so the daemon
+    runs it in `pxd.page.markdown_worker`."""
     tokens = _MARKDOWN.parse(text)
     last = max((n for n, token in enumerate(tokens) if _begins_block(token)), default=0)
     lines = [0, *(end.end() for end in _LINE_END.finditer(text))]
     begin = lines[(tokens[last].map or [0])[0]] if tokens else 0
     done, rest = (
-        _MARKDOWN.renderer.render(part, _MARKDOWN.options, {})
+        _MARKDOWN.renderer.render(part, _MARKDOWN.options, {"colours": colours})
         for part in (tokens[:last], tokens[last:])
     )
     return Rendered(done, rest, len(text[:begin].encode("utf-16-le")) // 2)
@@ -117,8 +110,9 @@ class _Renderer(RendererHTML):
     def code_block(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         return _code(tokens[index].content, "")
 
-    def fence(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return _code(tokens[index].content, (tokens[index].info.split() or [""])[0][:40])
+    def fence(self, tokens: Sequence[Token], index: int, _: Any, env: Any) -> str:
+        language = (tokens[index].info.split() or [""])[0][:40]
+        return _code(tokens[index].content, language, colours=env["colours"])
 
     def table_open(self, *_: Any) -> str:
         return '<div class="table" tabindex="0" role="region" aria-label="Table"><table>'
@@ -141,9 +135,9 @@ class _Renderer(RendererHTML):
 _ELSEWHERE = 'target="_blank" rel="noopener noreferrer"'
 
 
-def _code(source: str, language: str) -> str:
+def _code(source: str, language: str, *, colours: bool = False) -> str:
     shown = html.escape(source)
-    if language and len(source) <= MOST_COLOURED:
+    if colours and language and len(source) <= MOST_COLOURED:
         try:
             lexer = get_lexer_by_name(language, stripnl=False, ensurenl=False)
             shown = highlight(source, lexer, HtmlFormatter(nowrap=True))

@@ -27,7 +27,7 @@ from pxd.cli.invite import spelled
 from pxd.cli.output import clean, rate
 from pxd.doctor.words import gib
 from pxd.page.advice import advice
-from pxd.page.markdown import render
+from pxd.page.markdown_worker import Renderer
 from pxd.page.picture import draw
 from pxd.serving.status.types import ClusterStatus
 
@@ -74,6 +74,7 @@ class Page:
         self._drawing, self._advising = trio.Lock(), trio.Lock()
         # Long texts take long, and others need threads, too.
         self._rendering = trio.CapacityLimiter(2)
+        self._renderer = Renderer()
         self._drawn: dict[str, str] = {}
         self._seen: object = None
         self._looked_at = -FRESH_S
@@ -108,7 +109,7 @@ class Page:
 
     async def markdown(self, request: Request) -> Response:
         text = decode_body(await read_json_body(request), MarkdownText).text
-        shown = await trio.to_thread.run_sync(render, text, limiter=self._rendering)
+        shown = await trio.to_thread.run_sync(self._renderer.render, text, limiter=self._rendering)
         return json_response(shown, headers=HEADERS)
 
     async def enter(self, request: Request) -> Response:

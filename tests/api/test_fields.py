@@ -34,6 +34,9 @@ def refused(fields: dict[str, Any]) -> InvalidRequest:
     ("fields", "param"),
     [
         ({"temperature": 2.1}, "temperature"),
+        ({"user": "x" * 5000}, "user"),
+        ({"guided_choice": ["x" * 1000] * 1000}, "response_format"),
+        ({"tools": [{"function": {"name": "f", "description": "x" * (2 << 20)}}]}, "tools"),
         ({"temperature": -0.1}, "temperature"),
         ({"temperature": "hot"}, "temperature"),
         ({"top_p": 1.5}, "top_p"),
@@ -306,3 +309,10 @@ def test_an_unexpected_exception_in_mid_stream_breaks_the_connection(
         assert httpx.get(f"{server.url}/healthz").status_code == 200
         server.__exit__()
     assert "boom" in caplog.text
+
+
+def test_a_tool_that_is_allowed_many_times_counts_once() -> None:
+    tool = {"type": "function", "function": {"name": "f"}}
+    choice = {"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": [tool] * 3}}
+    body = {"messages": [USER], "tools": [tool], "tool_choice": choice}
+    assert len(chat(json.dumps(body).encode()).generation.tools) == 1

@@ -29,6 +29,7 @@ UNNOTICED = {
     "SUBMIT_TIMEOUT_S",
     # Another way gives the same result.
     *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
+    *("MAX_SHORT", "_MAX_ERROR"),
     # Nothing real comes near them.
     *("MAX_ENDS", "_LONGEST_MARKER", "MOST_EXPIRES_S"),
 }

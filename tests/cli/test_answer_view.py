@@ -60,3 +60,10 @@ def test_more_lines_change_the_last_block_only(text: str, more: str) -> None:
     done = blocks(text)[:-1]
     assert blocks(f"{text}\n{more}")[: len(done)] == done
     assert not done or "\n".join(blocks(text)) == text
+
+
+def test_code_that_takes_for_ever_to_colour_is_shown_plain(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(answer_view, "RENDER_S", 0.2)
+    lines = seen(['```scala\n"', "\\" * 80, "\n```\n\nThe end"], monkeypatch)
+    assert "".join(lines).count("\\") == 80
+    assert lines[-1] == "The end"

@@ -13,11 +13,12 @@ import pytest
 import trio
 
 from pxd.executors.child_process import worker_environment
-from pxd.models import chat_process
+from pxd.models import chat_process, tokenizer_pool
 from pxd.models.chat import OptionRefused, PromptTooLong
 from pxd.models.chat_process import ChatProcess, ChatStopped
 from pxd.models.conversation import Constraint
 from pxd.models.errors import ModelError
+from pxd.models.grammars import GrammarRefused
 from pxd.serving.requests.generation import Message
 from tests.models.files import write_model
 from tests.tiny_models import CHAT_TEMPLATE, save_code_tokenizer, save_tokenizer
@@ -26,6 +27,13 @@ DEADLINE_S = 120
 MEMORY_HOG = (
     "{% if messages[0].content == 'hog' %}"
     "{{ ('x' * (messages | length * 10 ** 9)) | length }}{% endif %}"
+    "{% if messages[0].content == 'spin' %}{{ 9 ** (9 ** (messages | length + 9)) }}{% endif %}"
+)
+_DOUBLING = "".join(f"A{n}: A{n + 1} A{n + 1}\n" for n in range(18))
+_CHAIN = {f"d{n}": {"$ref": f"#/$defs/d{n + 1}"} for n in range(3000)} | {"d3000": {}}
+EXPENSIVE = (
+    Constraint("lark", f"start: A0\n{_DOUBLING}A18: /[a-z]?/"),
+    Constraint("json_schema", json.dumps({"$ref": "#/$defs/d0", "$defs": _CHAIN})),
 )
 
 
@@ -40,7 +48,7 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chat_process, "MEMORY", 500 << 20)
-    monkeypatch.setattr(chat_process, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(tokenizer_pool, "POLL_S", 0.01)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             chat: ChatProcess = await nursery.start(ChatProcess("greedy", directory).run)
@@ -65,6 +73,12 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
             with pytest.raises(ModelError, match="Unresolvable"):
                 await chat.validate(json.dumps({"$ref": (directory / "config.json").as_uri()}), "1")
 
+            assert await chat.count((Message("user", "hi"),), {}) == len(tokens)
+            monkeypatch.setattr(chat_process, "GRAMMAR_S", 0.5)
+            for constraint in EXPENSIVE:
+                with pytest.raises(GrammarRefused, match="too complex"):
+                    await chat.write_grammar(constraint, None, tokens, is_chat=True)
+
             async def hog() -> None:
                 with pytest.raises(ChatStopped, match=r"greedy took more than .* of memory"):
                     await chat.encode((Message("user", "hog"),), {}, 100)
@@ -78,21 +92,54 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
         await chat.encode((Message("user", "hi"),), {}, 100)
 
 
+async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tokenizer_pool, "CPU_BURST_S", 0.1)
+    monkeypatch.setattr(chat_process, "CHAT_S", DEADLINE_S)
+    hi, spin = (Message("user", "hi"),), (Message("user", "spin"),)
+
+    def demoted() -> list[psutil.Process]:
+        [server] = tokenizers()
+        return [each for each in server.children() if each.nice() == 19]
+
+    with trio.fail_after(DEADLINE_S):
+        async with trio.open_nursery() as nursery:
+            chat: ChatProcess = await nursery.start(ChatProcess("busy", directory).run)
+            async with trio.open_nursery() as guests:
+                guests.start_soon(partial(chat.count, spin, {}, tenant="a"))
+                long = (*spin, Message("user", "x" * chat_process.MAX_SHORT))
+                guests.start_soon(partial(chat.count, long, {}, tenant="b"))
+                while len(busy := demoted()) < 2:
+                    await trio.sleep(0.05)
+                # Neither another key's short chat waits, nor one of a key with a long chat.
+                for tenant in ("b", "c"):
+                    assert await chat.encode(hi, {}, 100, tenant=tenant)
+                guests.cancel_scope.cancel()
+            # Work ends when its client leaves.
+            while any(each.is_running() for each in busy):
+                await trio.sleep(0.05)
+            assert await chat.encode(hi, {}, 100, tenant="a")
+            chat.stop()
+
+
+def tokenizers() -> list[psutil.Process]:
+    children = psutil.Process().children()
+    return [child for child in children if "pxd.models.chat_worker" in child.cmdline()]
+
+
 async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             chat: ChatProcess = await nursery.start(ChatProcess("idle", directory).run)
             tokens = await chat.encode((Message("user", "hi"),), {}, 100)
-            [process] = [
-                child
-                for child in psutil.Process().children()
-                if "pxd.models.chat_worker" in child.cmdline()
-            ]
+            [process] = tokenizers()
             process.kill()
             # All its threads have to end, and the daemon is to reap it.
             ended = partial(os.waitid, os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
             await trio.to_thread.run_sync(ended)
-            assert await chat.encode((Message("user", "hi"),), {}, 100) == tokens
+            for tenant in ("", "new", ""):
+                assert await chat.encode((Message("user", "hi"),), {}, 100, tenant=tenant) == tokens
             chat.stop()
 
 

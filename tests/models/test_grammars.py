@@ -3,22 +3,25 @@
 import json
 import re
 from concurrent.futures import Future
+from functools import cache
 from random import Random
 from typing import Any
 
 import jsonschema
 import pytest
+from llguidance import LLMatcher, LLTokenizer
 from msgspec.structs import replace
 
 from pxd.engine.sampling import Stuck
-from pxd.executors.constraints import GrammarMask, table_of
+from pxd.executors.constraints import GrammarMask
 from pxd.models.conversation import Constraint, Tool
 from pxd.models.detokenizer import Vocabulary
-from pxd.models.grammars import Calls, GrammarRefused, write_grammar
+from pxd.models.grammars import LIMITS, Calls, GrammarRefused, table_of, write_grammar
 from pxd.models.thinking import KNOWN
 from pxd.models.tool_formats import FORMATS, PLAIN
 from pxd.serving.requests.output_text import AnswerText
 from pxd.wire import MAX_GRAMMAR, History, Opening, Sampling
+from tests.serving.requests.http_harness import masks_for
 
 END = "<|return|>"
 CONTROL = [END, "<|channel|>", "<|message|>", "<|end|>", "<|start|>"]
@@ -38,10 +41,14 @@ def vocabulary(markers: Any = None) -> Vocabulary:
     return Vocabulary(PIECES, markers=markers, eos=(256,), control=control)
 
 
+@cache
+def masks() -> Future[Any]:
+    return masks_for(vocabulary())
+
+
 def fits(grammar: bytes, text: str) -> bool:
     """Whether an answer can be `text` and end there, in the longest tokens and in single bytes."""
-    ready: Future[Any] = Future()
-    ready.set_result(table_of(vocabulary()))
+    ready = masks()
     found = set()
     for whole_words in (True, False):
         mask = GrammarMask(Opening(1, Sampling(grammar=grammar)), ready, len(PIECES) + 3)
@@ -148,19 +155,19 @@ LEARN = Tool("learn", parameters={"type": "object", "additionalProperties": Fals
 
 
 def write_at_random(
-    grammar: bytes, table: Future[Any], known: Vocabulary, random: Random
+    grammar: bytes, table: LLTokenizer, known: Vocabulary, random: Random
 ) -> tuple[list[int], bool]:
     """What a model without any idea could write, and whether it came to an end. It likes long
     tokens."""
-    mask = GrammarMask(Opening(1, Sampling(grammar=grammar)), table, len(known.pieces))
+    matcher = LLMatcher(table, grammar.decode(), limits=LIMITS)
     answer = list[int]()
     while len(answer) < 300:
-        tokens = mask.allowed().nonzero()[0].tolist()
+        tokens = [token for token, allowed in enumerate(matcher.compute_logit_bias()) if allowed]
         long = [token for token in tokens if len(known.piece(token)) > 1]
         token = random.choice(long if long and random.random() < 0.8 else tokens)
         if token in known.eos:
             return answer, True
-        mask.add(token)
+        matcher.consume_token(token)
         answer.append(token)
     return answer, False
 
@@ -180,10 +187,9 @@ def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool)
             continue
         known = Vocabulary(pieces, markers=markers, tool_format=key, eos=(256,), control=control)
         grammar = write_grammar(known, None, Calls((KNOW, LEARN), needed), thinks=False)
-        ready: Future[Any] = Future()
-        ready.set_result(table_of(known))
+        table = table_of(known)
         for _ in range(5):
-            tokens, ended = write_at_random(grammar, ready, known, random)
+            tokens, ended = write_at_random(grammar, table, known, random)
             answer = AnswerText(known, (), (), (KNOW, LEARN))
             delta = answer.add(tokens, (), "stop" if ended else "length")
             for call in delta.calls:
@@ -248,8 +254,7 @@ def test_what_only_describes_an_answer_refuses_none(schema: dict[str, Any], valu
 
 
 def test_an_answer_that_cannot_go_on_is_stuck() -> None:
-    ready: Future[Any] = Future()
-    ready.set_result(table_of(vocabulary()))
+    ready = masks()
     grammar = write_grammar(vocabulary(), YES, None, thinks=False)
     for opening in (
         Opening(1, Sampling(grammar=grammar), history=History(answer=tuple(b"maybe"))),

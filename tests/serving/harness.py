@@ -9,6 +9,7 @@ import math
 from array import array
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import trio
@@ -24,7 +25,8 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
-from pxd.models.chat import ChatTokenizer, PromptTooLong
+from pxd.models.chat import MOST_TOKENS, ChatTokenizer, PromptTooLong
+from pxd.models.chat_worker import Written
 from pxd.models.config import Defaults
 from pxd.models.errors import ModelError
 from pxd.models.grammars import Calls, write_grammar
@@ -109,6 +111,7 @@ class FakeTokenizer:
         options: dict[str, object],
         most: int,
         tools: object = (),
+        **_: object,
     ) -> list[int]:
         return self.encode_chat(messages, options, most)
 
@@ -154,10 +157,16 @@ class InThisProcess:
         tools: tuple[Tool, ...] = (),
         *,
         whole: bool = False,
+        tenant: str = "",
     ) -> list[int]:
         if isinstance(prompt, str):
             return self._tokenizer.encode_text(prompt, most)
         return self._tokenizer.encode_chat(prompt, options, most, tools)
+
+    async def count(
+        self, prompt: Any, options: Any, tools: tuple[Tool, ...], *, tenant: str
+    ) -> int:
+        return len(await self.encode(prompt, options, MOST_TOKENS, tools))
 
     async def write_grammar(
         self,
@@ -166,11 +175,13 @@ class InThisProcess:
         prompt: list[int],
         *,
         is_chat: bool,
-    ) -> bytes:
+        tenant: str,
+    ) -> Written:
         vocabulary = self.vocabulary if is_chat else self.vocabulary.without_chat()
-        return write_grammar(vocabulary, constraint, calls, thinks=vocabulary.thinks(prompt))
+        thinks = vocabulary.thinks(prompt)
+        return Written(write_grammar(vocabulary, constraint, calls, thinks=thinks), 0.0)
 
-    async def validate(self, schema: str, text: str) -> None:
+    async def validate(self, schema: str, text: str, *, tenant: str) -> None:
         if wrong := violation(schema, text):
             raise ModelError(wrong)
 

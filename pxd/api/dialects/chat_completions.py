@@ -20,6 +20,7 @@ from pxd.api.fields import (
     Content,
     Function,
     FunctionTool,
+    Label,
     ResponseFormat,
     SamplingFields,
     TokenCount,
@@ -154,9 +155,9 @@ class ChatRequest(SamplingFields, kw_only=True):
     enable_thinking: bool | None = None
     continue_final_message: bool | None = None
     add_generation_prompt: bool | None = None
-    user: str | None = None
-    prompt_cache_key: str | None = None
-    session_id: str | None = None
+    user: Label | None = None
+    prompt_cache_key: Label | None = None
+    session_id: Label | None = None
 
 
 def dialect() -> Dialect:

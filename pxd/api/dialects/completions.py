@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from pxd.api.answers import MOST_ANSWERS, Answer, Call, Dialect, Reply, event
 from pxd.api.dialects.chat_completions import StreamOptions, usage
-from pxd.api.fields import SamplingFields, decode_body
+from pxd.api.fields import Label, SamplingFields, decode_body
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name, TokenId
 
@@ -28,7 +28,7 @@ class CompletionRequest(SamplingFields, kw_only=True):
     echo: bool | None = None
     stream: bool | None = None
     stream_options: StreamOptions | None = None
-    user: str | None = None
+    user: Label | None = None
 
 
 def dialect() -> Dialect:

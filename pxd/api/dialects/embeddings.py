@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from pxd.api.answers import Answer, Call, Dialect, Reply
 from pxd.api.dialects.completions import Texts, prompts_of
-from pxd.api.fields import decode_body
+from pxd.api.fields import Label, decode_body
 from pxd.serving.requests.generation import Generation
 from pxd.wire import Name
 
@@ -23,7 +23,7 @@ class EmbeddingRequest(msgspec.Struct, kw_only=True):
     model: Name | None = None
     encoding_format: Literal["float", "base64"] | None = None
     dimensions: Dimensions | None = None
-    user: str | None = None
+    user: Label | None = None
 
 
 class EmbedRequest(msgspec.Struct, kw_only=True):

@@ -16,6 +16,7 @@ from pxd.api.fields import (
     MAX_TOOLS,
     Count,
     Probability,
+    StopString,
     arguments_text,
     decode_body,
     joined,
@@ -38,6 +39,8 @@ from pxd.wire import Name
 CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """Begins the system prompt of Claude Code, and is another line each time. With it, no prompt would
 begin like the one before, and each turn would compute the whole conversation."""
+
+_MAX_NESTING = 8
 
 
 class Source(msgspec.Struct):
@@ -133,7 +136,7 @@ class MessagesRequest(CountRequest, kw_only=True):
     temperature: Annotated[float, Meta(ge=0, le=1)] | None = None
     top_p: Probability | None = None
     top_k: Count | None = None
-    stop_sequences: Annotated[list[str], Meta(max_length=MAX_STOPS)] | None = None
+    stop_sequences: Annotated[list[StopString], Meta(max_length=MAX_STOPS)] | None = None
     output_format: OutputFormat | None = None
     stream: bool | None = None
 
@@ -238,6 +241,9 @@ def _turn(turn: Turn, place: str) -> list[Message]:
 def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
     if content is None or isinstance(content, str):
         return content or ""
+    if place.count(".content") > _MAX_NESTING:
+        # Each level would copy all text below it.
+        raise InvalidRequest(f"{place}: these blocks are nested too deeply", param=place)
     texts = []
     for number, block in enumerate(content, first):
         where, source = f"{place}[{number}]", block.source

@@ -29,6 +29,7 @@ from pxd.api.fields import (
     MAX_TOOLS,
     Arguments,
     ContentPart,
+    Label,
     ResponseFormat,
     SamplingFields,
     TokenCount,
@@ -120,8 +121,8 @@ class ResponsesRequest(SamplingFields, kw_only=True):
     previous_response_id: str | None = None
     store: bool | None = None
     stream: bool | None = None
-    user: str | None = None
-    prompt_cache_key: str | None = None
+    user: Label | None = None
+    prompt_cache_key: Label | None = None
 
 
 def _forgotten(place: str, name: str) -> InvalidRequest:

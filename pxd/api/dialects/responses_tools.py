@@ -1,5 +1,6 @@
 """Translates the tools of the Responses API to functions, and calls of these back to its items."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Annotated, Any, Literal
@@ -89,13 +90,18 @@ class ClientTools:
             if len(self._functions) > MAX_TOOLS:
                 raise InvalidRequest(f"tools: send {MAX_TOOLS} at most, in all namespaces", "tools")
         skip_server_tools(others, alone=not self._functions)
+        self._by_name, self._by_namespace = defaultdict(list), defaultdict(list)
+        for name, origin in self._origins.items():
+            self._by_name[origin.name].append(name)
+            self._by_namespace[origin.namespace].append(name)
 
     def offered(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
         """See `pxd.api.fields.offered`."""
         if not isinstance(choice, FlatChoice):
             return offered(self._functions.values(), choice)
-        chosen = [choice] if choice.tools is None else choice.tools
-        names = dict.fromkeys(name for each in chosen for name in self._names(each))
+        listed = [choice] if choice.tools is None else choice.tools
+        chosen = {(each.type, each.namespace, each.name): each for each in listed}
+        names = (name for each in chosen.values() for name in self._names(each))
         return offered(self._functions.values(), choice.mode or "required", names)
 
     def _names(self, choice: FlatChoice) -> list[str]:
@@ -103,8 +109,8 @@ class ClientTools:
         name = function_name(choice.namespace, choice.name or choice.type)
         if name in self._origins and choice.type != "namespace":
             return [name]
-        part = "namespace" if choice.type == "namespace" else "name"
-        return [key for key, each in self._origins.items() if getattr(each, part) == name] or [name]
+        found = self._by_namespace if choice.type == "namespace" else self._by_name
+        return found.get(name, [name])
 
     def item(self, function: str, arguments: str) -> dict[str, Any]:
         """The output item for a call, without ids and status."""

@@ -19,6 +19,7 @@ from pxd.serving.pipeline.quota import Quota
 from pxd.serving.plan.readiness import Members, Readiness, is_stalled, readiness, stage_report
 from pxd.serving.requests.choose_pipeline import Candidate, Router, Wish
 from pxd.serving.requests.generation import NotReady, UnknownModel
+from pxd.serving.requests.throttle import Throttle
 from pxd.wire import Cancel, Output
 
 log = logging.getLogger("pxd.serving.ingress")
@@ -249,6 +250,7 @@ class Dispatch:
         self._suspects: dict[str, trio.Semaphore] = {}
         self._attempts: dict[str, Attempt] = {}
         self.unread = Quota(MAX_UNREAD)
+        self.throttle = Throttle()
         self._refusing = 0
         self._silent: dict[str, float] = {}
 

@@ -3,7 +3,8 @@
 import logging
 import math
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import msgspec
@@ -107,14 +108,18 @@ class ChatIngress:
         """Return how many tokens a prompt has, even if they are too many. Raises the same."""
         planned = find_model(self.cluster.plan, model, self.cluster.choice.sources)
         chat = await self._tokenizer(planned)
-        return len(await _encode(chat, planned, prompt, generation, MOST_TOKENS))
+        if (text := _text_of(prompt)) is None:
+            return len(prompt)
+        with _prompt_errors(planned, _field(prompt, generation), MOST_TOKENS):
+            options, tools = generation.template_options, generation.tools
+            return await chat.count(text, options, tools, tenant=tenant.id)
 
     async def _begin(
         self, model: str | None, prompt: Prompt, generation: Generation, terms: Terms
     ) -> ChatAnswer:
         planned = await self._find(model, terms)
         chat = await self._tokenizer(planned)
-        is_chat = any(isinstance(part, Message) for part in prompt[:1])
+        is_chat = _is_chat(prompt)
         vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
         if is_chat and generation.constraint is None:
             vocabulary = vocabulary.with_think_tags()
@@ -125,13 +130,14 @@ class ChatIngress:
         if generation.embeds:
             _check_embedding(planned.name, vocabulary.embedding, generation.dimensions)
         context = context_of(planned, self.cluster.members)
-        tokens = await _encode(chat, planned, prompt, generation, context)
+        tenant = terms.tenant.id
+        tokens = await _encode(chat, planned, prompt, generation, context, tenant)
         if generation.score_prompt and len(tokens) > MAX_GIVEN:
             raise InvalidRequest(
                 f"echo: {MAX_GIVEN} tokens at most can have log probabilities, not {len(tokens)}",
                 param="echo",
             )
-        grammar = await _grammar(chat, generation, tokens, is_chat=is_chat)
+        grammar = await self._grammar(chat, generation, tokens, tenant, is_chat=is_chat)
         # Nothing can follow an answer that fits its grammar. lm-eval asks for one token after the
         # prompt, and counts on its log probability.
         endless = generation.ignore_eos or (generation.score_prompt and generation.max_tokens == 1)
@@ -143,7 +149,7 @@ class ChatIngress:
             self.dispatch, planned, vocabulary, tokens, generation, sampling, eos, terms, text
         )
         if grammar:
-            answer.check = Validation(chat, generation).check
+            answer.check = Validation(chat, generation, tenant).check
         try:
             await answer.place(PATIENCE_S if self._worth_waiting(planned) else 0.0, first=True)
         except BaseException as error:
@@ -151,6 +157,33 @@ class ChatIngress:
             await answer.__aexit__(type(error), error, None)
             raise
         return answer
+
+    async def _grammar(
+        self,
+        chat: ChatProcess,
+        generation: Generation,
+        prompt: list[int],
+        tenant: str,
+        *,
+        is_chat: bool,
+    ) -> bytes:
+        """Raises `InvalidRequest` for a constraint that is wrong or cannot be enforced."""
+        constraint, tools = generation.constraint, generation.tools
+        calls = None
+        if generation.must_call or (tools and constraint) or any(tool.strict for tool in tools):
+            calls = Calls(tools, generation.must_call, generation.one_call)
+        elif constraint is None:
+            return b""
+        try:
+            written = await chat.write_grammar(
+                constraint, calls, prompt, is_chat=is_chat, tenant=tenant
+            )
+        except ModelError as error:
+            field = "response_format" if constraint else "tools"
+            raise InvalidRequest(f"{field}: {error}", param=field) from error
+        # A step will wait as long for this grammar's matcher.
+        await self.dispatch.throttle.spend(tenant, written.seconds)
+        return written.grammar
 
     async def _tokenizer(self, model: ModelPlan) -> ChatProcess:
         try:
@@ -233,24 +266,52 @@ def _check_embedding(model: str, embedding: Embedding, dimensions: int | None) -
         )
 
 
+def _text_of(prompt: Prompt) -> tuple[Message, ...] | str | None:
+    """The chat or the text that a prompt is; None for token ids."""
+    if isinstance(prompt, str):
+        return prompt
+    return tuple(part for part in prompt if isinstance(part, Message)) if _is_chat(prompt) else None
+
+
+def _is_chat(prompt: Prompt) -> bool:
+    return any(isinstance(part, Message) for part in prompt[:1])
+
+
+def _field(prompt: Prompt, generation: Generation) -> str:
+    return "messages" if _is_chat(prompt) else "input" if generation.embeds else "prompt"
+
+
 async def _encode(
-    chat: ChatProcess, model: ModelPlan, prompt: Prompt, generation: Generation, context: int
+    chat: ChatProcess,
+    model: ModelPlan,
+    prompt: Prompt,
+    generation: Generation,
+    context: int,
+    tenant: str,
 ) -> list[int]:
     """Return a prompt's tokens. Raises `InvalidRequest` for none, or if they fill the `context`."""
-    most = context - 1
-    field = "input" if generation.embeds else "prompt"
-    try:
-        if isinstance(prompt, str):
-            tokens = await chat.encode(prompt, {}, most, whole=generation.embeds)
-        elif messages := tuple(part for part in prompt if isinstance(part, Message)):
-            field = "messages"
+    field = _field(prompt, generation)
+    with _prompt_errors(model, field, context):
+        if (text := _text_of(prompt)) is not None:
             options, tools = generation.template_options, generation.tools
-            tokens = await chat.encode(messages, options, most, tools)
+            tokens = await chat.encode(
+                text, options, context - 1, tools, whole=generation.embeds, tenant=tenant
+            )
+        elif len(prompt) >= context:
+            raise PromptTooLong(len(prompt))
         else:
             tokens = [part for part in prompt if isinstance(part, int)]
             _check_tokens(model.name, chat.vocabulary, field, tokens)
-            if len(tokens) > most:
-                raise PromptTooLong(len(tokens))
+    if not tokens:
+        raise InvalidRequest(f"{field}: it is empty", param=field)
+    return tokens
+
+
+@contextmanager
+def _prompt_errors(model: ModelPlan, field: str, context: int) -> Iterator[None]:
+    """Convert the tokenizer's errors to those of a request."""
+    try:
+        yield
     except OptionRefused as error:
         raise InvalidRequest(str(error), param="chat_template_kwargs") from error
     except PromptTooLong as error:
@@ -259,26 +320,6 @@ async def _encode(
         raise GenerationFailed(str(error)) from error
     except ModelError as error:
         raise InvalidRequest(str(error), param=field) from error
-    if not tokens:
-        raise InvalidRequest(f"{field}: it is empty", param=field)
-    return tokens
-
-
-async def _grammar(
-    chat: ChatProcess, generation: Generation, prompt: list[int], *, is_chat: bool
-) -> bytes:
-    """Raises `InvalidRequest` for a constraint that is wrong or cannot be enforced."""
-    constraint, tools = generation.constraint, generation.tools
-    calls = None
-    if generation.must_call or (tools and constraint) or any(tool.strict for tool in tools):
-        calls = Calls(tools, generation.must_call, generation.one_call)
-    elif constraint is None:
-        return b""
-    try:
-        return await chat.write_grammar(constraint, calls, prompt, is_chat=is_chat)
-    except ModelError as error:
-        field = "response_format" if constraint else "tools"
-        raise InvalidRequest(f"{field}: {error}", param=field) from error
 
 
 def _sampling(

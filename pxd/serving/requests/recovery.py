@@ -9,6 +9,7 @@ import contextlib
 import logging
 import math
 import secrets
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
@@ -16,7 +17,7 @@ import trio
 
 from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.engine.sampling import STUCK
+from pxd.engine.sampling import GRAMMAR_FAILED, STUCK
 from pxd.models.detokenizer import Vocabulary
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
@@ -38,6 +39,7 @@ from pxd.serving.requests.generation import (
     Delta,
     Generation,
     GenerationFailed,
+    InvalidRequest,
     NotReady,
     Overloaded,
     RequestError,
@@ -65,6 +67,8 @@ MAX_EXECUTOR_DEATHS = 2
 MAX_FRUITLESS = 15
 MAX_MOVES = 3
 """How often a request may leave silent nodes between two tokens. Then it waits."""
+FAILED_GRAMMAR_S = 0.25
+"""About how long a step has waited for a grammar that turned out to be too expensive."""
 
 
 class Terms:
@@ -99,7 +103,8 @@ class ChatAnswer:
 
     The answer goes on wherever its tokens so far fit. It ends with "length" at `max_tokens`, or
     when it fills the largest context that the cluster has. Iteration raises `GenerationFailed`,
-    `DeadlineExceeded`, and before the first token also `NotReady` and `ContextExceeded`.
+    `DeadlineExceeded`, `InvalidRequest` for a grammar that fails, and before the first token also
+    `NotReady` and `ContextExceeded`.
     """
 
     def __init__(
@@ -335,6 +340,9 @@ class ChatAnswer:
         code = reason.partition(":")[0]
         if code == "deadline" or self._terms.left <= 0:
             raise self._terms.over(f"{reason}, with {self._generated} tokens generated")
+        if reason.startswith(f"{STUCK}: {GRAMMAR_FAILED}"):
+            self._dispatch.throttle.charge(self._terms.tenant.id, FAILED_GRAMMAR_S)
+            raise InvalidRequest(reason.removeprefix(f"{STUCK}: "), code="invalid_grammar")
         if code in (TOO_SLOW, STUCK):
             raise GenerationFailed(reason)
         if code == SILENCE and self._moves < MAX_MOVES:
@@ -406,7 +414,11 @@ class ChatAnswer:
                 raise GenerationFailed("the answer was already closed")
             output = await self._next_output(attempt)
             if output.failure is None and output.index <= self._generated:
+                began = time.thread_time()
                 delta = self._take(attempt, output)
+                # With a grammar, a client can dictate calls that take long to parse.
+                seconds = time.thread_time() - began
+                await self._dispatch.throttle.spend(self._terms.tenant.id, seconds)
                 if self.check is not None:
                     await self.check(delta)
                 if delta.finish is not None:

@@ -11,10 +11,9 @@ from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 class Validation:
     """Checks the structured output and the calls of strict tools in one answer."""
 
-    def __init__(self, chat: ChatProcess, generation: Generation) -> None:
-        self._chat = chat
-        tools = {tool.name: json.dumps(tool.parameters) for tool in generation.tools if tool.strict}
-        self._tools = {name: schema for name, schema in tools.items() if needs_validation(schema)}
+    def __init__(self, chat: ChatProcess, generation: Generation, tenant: str) -> None:
+        self._chat, self._tenant = chat, tenant
+        self._strict = {tool.name: tool.parameters for tool in generation.tools if tool.strict}
         wanted = generation.constraint
         schema = wanted.text if wanted and wanted.kind == "json_schema" else ""
         self._schema = schema if needs_validation(schema) else ""
@@ -24,8 +23,9 @@ class Validation:
         """Call before a client gets `delta`. Raises `GenerationFailed`."""
         for call in delta.calls:
             self._schema = ""
-            if call.name in self._tools:
-                await self._validate(self._tools[call.name], call.arguments, f"call of {call.name}")
+            schema = json.dumps(self._strict.get(call.name))
+            if needs_validation(schema):
+                await self._validate(schema, call.arguments, f"call of {call.name}")
         if self._schema:
             self._text.append(delta.text)
             # An answer that the client's own limits cut short says so, and is no JSON.
@@ -34,7 +34,7 @@ class Validation:
 
     async def _validate(self, schema: str, text: str, what: str) -> None:
         try:
-            await self._chat.validate(schema, text)
+            await self._chat.validate(schema, text, tenant=self._tenant)
         except ModelError as error:
             raise GenerationFailed(
                 f"the model's {what} does not fit its schema ({error}); ask again, or state this "

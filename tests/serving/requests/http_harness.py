@@ -22,9 +22,11 @@ import trio
 from pxd.api.app import create_app
 from pxd.api.server import serve
 from pxd.engine.sampling import Sampler
-from pxd.executors.constraints import GrammarMask, table_of
+from pxd.executors.constraints import GrammarMask, mask_server
+from pxd.executors.fork_server import ForkServer
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.models.chat import ChatTokenizer
+from pxd.models.detokenizer import Vocabulary
 from pxd.wire import Buffer, Logprobs, Nack, Opening, Sampled, Step
 from tests.api.fakes import FakeDaemon
 from tests.serving.harness import (
@@ -110,6 +112,17 @@ class ScriptedExecutor(ArithmeticExecutor):
         return msgspec.structs.replace(result, tokens=tuple(tokens))
 
 
+def masks_for(vocabulary: Vocabulary) -> Future[ForkServer]:
+    server: Future[ForkServer] = Future()
+    server.set_result(mask_server(vocabulary))
+    return server
+
+
+@cache
+def demo_masks() -> Future[ForkServer]:
+    return masks_for(demo().vocabulary)
+
+
 class Babbler(ScriptedExecutor):
     """Draws at random what its requests' grammars allow."""
 
@@ -119,10 +132,8 @@ class Babbler(ScriptedExecutor):
 
     def open(self, step: Step) -> None:
         super().open(step)
-        table: Future[Any] = Future()
-        table.set_result(table_of(demo().vocabulary))
         for opening in step.openings:
-            mask = GrammarMask(opening, table, SIZE)
+            mask = GrammarMask(opening, demo_masks(), SIZE)
             self.samplers[opening.request] = Sampler(opening.sampling, SIZE, None, mask)
 
     def choose(self, request: int, place: int) -> int:

@@ -6,10 +6,17 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
+from pxd.engine.sampling import GrammarFailed, Stuck
 from pxd.executors.protocol import ExecutorError
 from pxd.serving.pipeline import outbox
 from pxd.serving.pipeline.head import SUBMIT, Submission
-from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady, RequestError
+from pxd.serving.requests.generation import (
+    Generation,
+    GenerationFailed,
+    InvalidRequest,
+    NotReady,
+    RequestError,
+)
 from pxd.serving.requests.recovery import HOPELESS_S, PATIENCE_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Sampling, Step
 from tests.serving import harness
@@ -85,7 +92,12 @@ async def test_a_prompt_has_the_same_log_probabilities_though_a_stage_dies(
         assert [each.token.logprob for each in answer.prompt_logprobs] == wanted
 
 
-async def test_an_answer_that_is_stuck_is_not_tried_again(clock: MockClock) -> None:
+@pytest.mark.parametrize(
+    ("stuck", "error"), [(Stuck("why"), GenerationFailed), (GrammarFailed("why"), InvalidRequest)]
+)
+async def test_an_answer_that_is_stuck_is_not_tried_again(
+    clock: MockClock, stuck: Stuck, error: type[Exception]
+) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         executor, tries = cluster.nodes["c"].executors[0], 0
@@ -95,11 +107,11 @@ async def test_an_answer_that_is_stuck_is_not_tried_again(clock: MockClock) -> N
             nonlocal tries
             sampled = await run(step, body)
             tries += bool(sampled.tokens)
-            tokens = tuple(replace(token, failure="constraint: why") for token in sampled.tokens)
+            tokens = tuple(replace(token, failure=str(stuck)) for token in sampled.tokens)
             return replace(sampled, tokens=tokens)
 
         executor.step = stick
-        with pytest.raises(GenerationFailed, match=r"^constraint: why$"):
+        with pytest.raises(error, match=r": why$"):
             await ask(cluster.nodes["a"], "hello")
         assert tries == 1
         executor.step = run

@@ -1,0 +1,75 @@
+"""Computes the token masks of grammars: the fork server `python -m pxd.executors.mask_worker FD`.
+
+llguidance's own limits bound neither its time nor its stack. So each constrained request has a
+worker, which is killed when its masks take too long.
+"""
+
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+from llguidance import LLMatcher, LLTokenizer
+
+from pxd.executors.fork_server import kill_after, serve_forks
+from pxd.executors.worker_socket import FrameSocket
+from pxd.models.detokenizer import Vocabulary
+from pxd.models.grammars import LIMITS, error_of, table_of
+from pxd.wire import Limits
+
+FRAMES = Limits(header=128 << 20, body=0)
+
+BUILD_S = 2.0
+"""Processor time for building a matcher. The ingress has tried that with less."""
+MASK_S, ENTRY_S = 0.5e-3, 0.2e-6
+"""Processor time that masks may take on average: each, and for each token of the vocabulary.
+That is several times what a mask takes that has to try every token."""
+BURST_S = 0.1
+"""What single masks may take beyond that."""
+
+
+class Advance(msgspec.Struct, frozen=True):
+    """Asks for the mask after more `tokens`. The first has the `grammar`."""
+
+    tokens: Sequence[int]
+    grammar: bytes = b""
+
+
+class Masked(msgspec.Struct, frozen=True):
+    """A bit for each token, or why there are none."""
+
+    bits: bytes
+    error: str
+
+
+def _work(table: LLTokenizer, connection: socket.socket) -> None:
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Advance), FRAMES)
+    average = MASK_S + ENTRY_S * table.vocab_size
+    credit = burst = BURST_S + 4 * average
+    command, _ = frames.receive()
+    kill_after(BUILD_S + MASK_S * len(command.tokens))
+    matcher = LLMatcher(table, command.grammar.decode(errors="replace"), log_level=0, limits=LIMITS)
+    matcher.consume_tokens(list(command.tokens))
+    tokens: Sequence[int] = ()
+    while credit > 0:
+        kill_after(credit)
+        began = time.thread_time()
+        matcher.consume_tokens(list(tokens))
+        masked = Masked(matcher.compute_bitmask(), error_of(matcher))
+        credit = min(credit + average - (time.thread_time() - began), burst)
+        frames.send(masked)
+        tokens = frames.receive()[0].tokens
+
+
+def main(descriptor: int) -> None:
+    connection = socket.socket(fileno=descriptor)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Vocabulary), FRAMES)
+    table = table_of(frames.receive()[0])
+    frames.send(None)
+    serve_forks(connection, partial(_work, table))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

@@ -1,0 +1,97 @@
+"""Renders Markdown with limits of time and size, in the fork server
+`python -m pxd.page.markdown_worker FD`. Some of Pygments' lexers take exponential time.
+"""
+
+import html
+import logging
+import os
+import resource
+import socket
+import sys
+import threading
+from contextlib import suppress
+
+import msgspec
+
+from pxd.executors.fork_server import ForkServer, kill_after, serve_forks
+from pxd.executors.worker_socket import FrameSocket
+from pxd.wire import Limits, WireError
+
+log = logging.getLogger("pxd.page")
+
+FRAMES = Limits(header=4 << 20, body=0)
+RENDER_S = 1.0
+CHARACTERS_PER_S = 100_000
+"""A long text gets another second of processor time for every this many characters."""
+MEMORY = 512 << 20
+NICE = 10
+
+
+class Rendered(msgspec.Struct, frozen=True):
+    """`done` is the HTML of the first `length` characters, as browsers count them, which more text
+    would not change; `rest` is that of the last block."""
+
+    done: str
+    rest: str
+    length: int
+
+
+class Renderer:
+    """Starts its processes when they are first needed. Threads may share it."""
+
+    def __init__(self) -> None:
+        self._server: ForkServer | None = None
+        self._starting = threading.Lock()
+        self._idle: list[FrameSocket[Rendered]] = []
+
+    def render(self, text: str) -> Rendered:
+        """See `pxd.page.markdown.render`. A text that exceeds the limits is rendered without
+        colours, or else shown as it is. Blocks."""
+        for colours in (True, False):
+            try:
+                return self._ask(text, colours=colours)
+            except (EOFError, OSError) as error:
+                log.debug("a text was not rendered: %r", error)
+        return Rendered("", f'<p class="plain">{html.escape(text)}</p>', 0)
+
+    def _ask(self, text: str, *, colours: bool) -> Rendered:
+        worker = self._worker()
+        try:
+            worker.send((text, colours))
+            rendered, _ = worker.receive()
+        except BaseException:
+            worker.close()
+            raise
+        self._idle.append(worker)
+        return rendered
+
+    def _worker(self) -> FrameSocket[Rendered]:
+        with self._starting:
+            if self._idle:
+                return self._idle.pop()
+            if self._server is None or self._server.ended:
+                self._server = ForkServer("pxd.page.markdown_worker")
+            return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAMES)
+
+
+def main(descriptor: int) -> None:
+    # The daemon does not need these libraries.
+    from pxd.page.markdown import render
+
+    def work(connection: socket.socket) -> None:
+        os.nice(NICE)
+        if sys.platform == "linux":
+            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, bool]), FRAMES)
+        # References to a long link can multiply a text's size.
+        with suppress(MemoryError, WireError):
+            while True:
+                (text, colours), _ = frames.receive()
+                kill_after(RENDER_S + len(text) / CHARACTERS_PER_S)
+                frames.send(render(text, colours=colours))
+
+    serve_forks(socket.socket(fileno=descriptor), work)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

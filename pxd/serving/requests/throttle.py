@@ -1,0 +1,29 @@
+"""Slows down a tenant whose requests keep others waiting, in a step or in the event loop."""
+
+from collections import defaultdict
+
+import trio
+
+from pxd.cluster.token_bucket import TokenBucket
+
+SHARE, BURST_S = 0.1, 0.5
+FREE_S = 0.002
+"""Ordinary work takes less, and never waits."""
+
+
+class Throttle:
+    """Allows each tenant a `SHARE` of the time, and `BURST_S` seconds at once."""
+
+    def __init__(self) -> None:
+        self._budgets: defaultdict[str, TokenBucket] = defaultdict(
+            lambda: TokenBucket(SHARE, BURST_S)
+        )
+
+    def charge(self, tenant: str, seconds: float) -> None:
+        self._budgets[tenant].charge(trio.current_time(), seconds)
+
+    async def spend(self, tenant: str, seconds: float) -> None:
+        """Charge `seconds`, and wait until the tenant is within its share again."""
+        self.charge(tenant, seconds if seconds > FREE_S else 0)
+        if seconds > FREE_S:
+            await trio.sleep_until(self._budgets[tenant].ready_at(0))

@@ -1,0 +1,19 @@
+"""A text that takes too much time or space is shown more simply, and the next one as usual."""
+
+import html
+
+import pytest
+
+from pxd.page.markdown import render
+from pxd.page.markdown_worker import Renderer
+
+
+@pytest.mark.slow
+def test_expensive_texts_fall_back() -> None:
+    renderer = Renderer()
+    exponential = '```scala\n"' + "\\" * 80
+    assert renderer.render(exponential) == render(exponential, colours=False)
+    expanding = f"[a]: http://{'x' * 2000}\n\n<b>" + "[a] " * 2500
+    assert renderer.render(expanding).rest == f'<p class="plain">{html.escape(expanding)}</p>'
+    usual = "*a*\n\n```python\nimport os\n```"
+    assert renderer.render(usual) == render(usual) != render(usual, colours=False)
