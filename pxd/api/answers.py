@@ -47,7 +47,7 @@ REQUEST_ID = "x-request-id"
 
 MOST_ANSWERS = 1024
 """To one request."""
-SCORE_BYTES = 256
+SCORE_BYTES = 160
 """What one log probability takes until it is sent."""
 
 _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")

@@ -25,7 +25,7 @@ from pxd.openfiles import connections_allowed
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import Overloaded, Tenant
 
-MAX_MEMORY = 64 << 20
+MAX_MEMORY = 48 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
 MAX_SEQUENCES = 64
 """A key's answers that run at once, unless it has a limit of its own. Further ones wait."""

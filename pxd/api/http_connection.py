@@ -1,6 +1,7 @@
 """Serves one HTTP/1.1 connection with hypercorn, and drops clients that stop reading."""
 
 import ssl
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
@@ -14,9 +15,11 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ConnectionState
 from hypercorn.utils import parse_socket_addr
 
-MAX_CONNECTIONS = 1024
+MAX_CONNECTIONS = 512
+"""One can take 100 KiB before its caller is charged."""
 SEND_TIMEOUT_S = 30.0
 PIECE_BYTES = 64 << 10
+RECEIVE_BYTES = 8 << 10
 
 
 @dataclass
@@ -93,6 +96,13 @@ class Connection(TCPServer):
             await self._read_data()
             # A client that hung up must not hold a connection until the idle timeout.
             await self.idle_task.stop()
+
+    async def _read_data(self) -> None:
+        with suppress(trio.ClosedResourceError, trio.BrokenResourceError):
+            while data := await self.stream.receive_some(RECEIVE_BYTES):
+                await self.protocol.handle(RawData(bytes(data)))
+            await self.protocol.handle(RawData(b""))
+        await self.protocol.handle(Closed())
 
     async def protocol_send(self, event: Event) -> None:
         """Drop a client that reads less than `PIECE_BYTES`, or less than the rest, in

@@ -62,6 +62,8 @@ def _config() -> Config:
     config.errorlog = log
     config.include_server_header = False
     config.h11_max_incomplete_size = 32 << 10
+    # With `RECEIVE_BYTES`, this bounds what a connection holds before its caller is charged.
+    config.max_app_queue_size = 2
     config.keep_alive_timeout = IDLE_TIMEOUT_S
     return config
 

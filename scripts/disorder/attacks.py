@@ -61,7 +61,7 @@ def attacks() -> list[Attack]:
         ),
         *(Attack("empty arrays", path, {"x": [[]] * 200_000}) for path in WRITE),
         *(Attack("unfinished body", path, b" " * (1 << 20), unfinished=True) for path in WRITE),
-        Attack("unfinished body", CHAT, b"{}", at_once=200, unfinished=True),
+        Attack("unfinished body", CHAT, b" " * (1 << 18), at_once=60, unfinished=True),
         Attack("huge body", CHAT, _chat("x" * 15_000_000)),
         Attack("wide characters", CHAT, _chat("x" * 7_000_000 + "🙂")),
         Attack("long count", "/v1/messages/count_tokens", _chat("a1 " * 1_400_000)),
@@ -97,28 +97,30 @@ def _request(attack: Attack, key: str) -> bytes:
 
 async def _repeat(place: str, request: bytes, statuses: Counter[str]) -> None:
     while True:
-        status = "none"
         with trio.move_on_after(LISTEN_S):
             try:
                 async with await connect(place) as connection:
                     await connection.send_all(request)
-                    status = bytes(await connection.receive_some())[9:12].decode() or "closed"
+                    statuses[bytes(await connection.receive_some())[9:12].decode() or "closed"] += 1
                     async for _ in connection:
                         pass
             except (OSError, trio.BrokenResourceError):
-                status = "closed" if status == "none" else status
-        statuses[status] += 1
+                statuses["closed"] += 1
         await trio.sleep(PAUSE_S)
 
 
 async def main(place: str, key: str, seconds: float) -> None:
     statuses: defaultdict[str, Counter[str]] = defaultdict(Counter)
     requests = [(attack, _request(attack, key)) for attack in attacks()]
-    with trio.move_on_after(seconds):
-        async with trio.open_nursery() as nursery:
-            for attack, request in requests:
-                for _ in range(attack.at_once):
-                    nursery.start_soon(_repeat, place, request, statuses[attack.name])
+    names = list(dict.fromkeys(attack.name for attack, _ in requests))
+    # One by one at first: together, most of them are refused as the key's share is used up.
+    waves = [([name], seconds / 2 / len(names)) for name in names] + [(names, seconds / 2)]
+    for chosen, lasts in waves:
+        with trio.move_on_after(lasts):
+            async with trio.open_nursery() as nursery:
+                for attack, request in requests:
+                    for _ in range(attack.at_once if attack.name in chosen else 0):
+                        nursery.start_soon(_repeat, place, request, statuses[attack.name])
     print(json.dumps(statuses))
 
 

@@ -12,7 +12,7 @@ import trio
 
 from pxd.api import callers
 from pxd.api.app import create_app
-from pxd.api.request_body import MAX_BODY, decoded_size
+from pxd.api.request_body import decoded_size
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 
 from .fakes import TOKEN, FakeDaemon, LiveServer, live_server
@@ -49,7 +49,7 @@ def test_a_key_gets_its_share_of_memory(server: LiveServer) -> None:
     guest = make(server, "guest")
     with ExitStack() as stack:
         for _ in range(2):
-            running(stack, server, guest, padding=MAX_BODY - 2000)
+            running(stack, server, guest, padding=callers.MAX_MEMORY // 4 - 2000)
         assert chat(server, guest, user="x" * 4000).status_code == 429
         others_get_through(server)
 
