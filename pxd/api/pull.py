@@ -1,8 +1,10 @@
 """Handles POST /api/pull, which lets Ollama clients add a model to the served models.
 
-Only programs on this machine may do it, as with the `pxd` command.
+Only programs on this machine may do it, as with the `pxd` command. Without the control token, they
+cannot choose files on this machine.
 """
 
+import re
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -10,13 +12,15 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from pxd.api.callers import permitted
+from pxd.api.callers import caller_of, permitted
 from pxd.api.control_token import require_here
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError, forbidden, json_response
 from pxd.api.fields import decode_body
 from pxd.api.request_body import read_json_body
 from pxd.cluster.model_names import without_marks
+from pxd.models.catalogue import repository_of
+from pxd.models.hugging_face import DEMO, is_hub_id
 from pxd.wire import Name
 
 LOOK_S = 0.5
@@ -43,12 +47,25 @@ class Pull:
         asked = decode_body(await read_json_body(request), PullRequest)
         name = without_marks(asked.model or asked.name)
         permitted(request, self._daemon, name)
-        chosen = await self._daemon.choices.use(name)
+        hub_only = not caller_of(request).is_owner
+        if hub_only and not self._is_public(name):
+            raise forbidden(
+                "without the control token, pull takes only the hub's models, as OWNER/NAME or "
+                "OWNER/NAME:QUANTISATION; choose files on this machine with `pxd models use`"
+            )
+        chosen = await self._daemon.choices.use(name, hub_only=hub_only)
         if asked.stream is False:
             async for _ in self._progress(chosen.model):
                 pass
             return json_response({"status": "success"})
         return StreamingResponse(self._lines(chosen.model), media_type="application/x-ndjson")
+
+    def _is_public(self, name: str) -> bool:
+        """Whether a name is one of the hub or of a served model; no file has a say in that."""
+        if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repository_of(name))):
+            return True
+        models = self._daemon.status().models
+        return any(model.name == name and model.state != "stopping" for model in models)
 
     async def _lines(self, name: str) -> AsyncIterator[bytes]:
         try:

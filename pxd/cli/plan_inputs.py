@@ -1,5 +1,6 @@
 """Reads the model and the cluster for `pxd plan`, from files or from a daemon."""
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -91,7 +92,7 @@ def _catalog_cost(name: str) -> ModelCost:
     from pxd.models.read_cost import read_cost
 
     try:
-        return read_cost(fetch_metadata(name))
+        return read_cost(fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name))
     except ModelError as error:
         raise BadUse(str(error)) from error
 

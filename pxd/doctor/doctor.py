@@ -29,6 +29,7 @@ from pxd.doctor.executor_check import executors
 from pxd.doctor.facts import gather, interfaces
 from pxd.doctor.findings import Finding, Report
 from pxd.doctor.firewall_rules import Port
+from pxd.doctor.sandbox_check import sandbox
 from pxd.executors.executor_choice import choose_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.p2p.libp2p_network import Libp2pNetwork
@@ -150,6 +151,7 @@ class Doctor:
             *judge(disk_and_memory.disk, machine),
             *judge(disk_and_memory.memory, machine, offered),
             *judge(executors, device, "", gpu or ""),
+            *judge(sandbox, self._settings.data_dir),
         ]
         return _report(self._settings.name, began, found, daemon=True)
 
@@ -182,6 +184,7 @@ async def examine_alone(settings: Settings, first: Finding, *, silent: bool = Fa
         *judge(disk_and_memory.disk, machine),
         *judge(disk_and_memory.memory, machine, None),
         *judge(executors, *(device or (None, "it took too long")), gpu or ""),
+        *judge(sandbox, settings.data_dir),
     ]
     return _report(settings.name, began, found, daemon=False)
 

@@ -24,7 +24,7 @@ READ_AHEAD = 64 << 10
 STDERR_LINES = 20
 STDERR_LINE_CHARACTERS = 1000
 
-
+_SECRETS = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "PXD_API_KEY", "PXD_JOIN")
 _HINTS: dict[int, str] = {
     signal.SIGKILL: " (out of memory?)",
     signal.SIGXCPU: " (it used too much processor time)",
@@ -173,13 +173,17 @@ def _exit_reason(code: int | None) -> str:
 
 
 def worker_environment() -> dict[str, str]:
-    """The daemon's environment, changed to find the same pxd package and never use the network."""
+    """The daemon's environment without its secrets, changed to find the same pxd package and never
+    use the network."""
     package_root = str(Path(pxd.__file__).resolve().parent.parent)
     search = [package_root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     return {
-        **os.environ,
+        **{name: value for name, value in os.environ.items() if name not in _SECRETS},
         "PYTHONPATH": os.pathsep.join(search),
         "HF_HUB_OFFLINE": "1",
+        "HF_TOKEN_PATH": os.devnull,
+        # tiktoken would keep vocabularies among the temporary files, by their paths alone.
+        "TIKTOKEN_CACHE_DIR": "",
         "TRANSFORMERS_VERBOSITY": "error",
         "TOKENIZERS_PARALLELISM": "false",
         # How long PyTorch's threads wait for each other at full speed. By default it is so long

@@ -1,6 +1,7 @@
 """Keeps an executor process ready for its next use: tensor libraries take seconds to import."""
 
 import logging
+import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
@@ -13,6 +14,7 @@ from pxd.executors.backends import KINDS
 from pxd.executors.executor_choice import releases
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.executors.worker_process import WorkerExecutor
+from pxd.models.containment import model_paths
 from pxd.models.fingerprint import fingerprint
 
 log = logging.getLogger("pxd.executors")
@@ -21,12 +23,20 @@ READY_S = 60.0
 """How long to keep a process that nobody uses."""
 DESCRIBE_TIMEOUT_S = 180.0
 
+Inodes = list[tuple[int, int]]
+
+
+def _inodes(model: Path) -> Inodes:
+    """The sandbox goes by these, so a directory that was replaced is another one."""
+    stats = (path.stat() for path in model_paths(model) if os.path.exists(path))
+    return [(stat.st_dev, stat.st_ino) for stat in stats]
+
 
 class ReadyExecutors:
     """Opens executors of one kind, whose processes run in `nursery`.
 
-    The process that has described a model is kept, to run a stage of it. It describes no other, as
-    each leaves something behind in its libraries.
+    The process that has described a model is kept, to run a stage of it. It is of no use for
+    another, as its sandbox holds only that model's files.
     """
 
     def __init__(
@@ -35,12 +45,15 @@ class ReadyExecutors:
         open_new: Callable[[], WorkerExecutor],
         known: Path,
         nursery: trio.Nursery,
+        tier_directory: str = "",
     ) -> None:
-        """Descriptions are kept in the directory `known`."""
+        """Descriptions are kept in the directory `known`. Stages offload their KV cache to
+        `tier_directory`, if any."""
         self._kind, self._open_new, self._known = kind, open_new, known
-        self._nursery = nursery
+        self._nursery, self._tier_directory = nursery, tier_directory
         self._ready: WorkerExecutor | None = None
-        self._has_described: WorkerExecutor | None = None
+        self._confined_to: Inodes | None = None
+        """The files of the model that the ready process has described, if any."""
         self._until = 0.0
 
     async def prepare(self) -> None:
@@ -52,9 +65,10 @@ class ReadyExecutors:
             await executor.memory()
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[WorkerExecutor]:
-        """Raises `ExecutorDied` if the system allows no process."""
-        executor = await self._take()
+    async def open(self, path: Path) -> AsyncIterator[WorkerExecutor]:
+        """Provide an executor for the model in `path`. Raises `ExecutorDied` if the system allows
+        no process, and `ModelError`."""
+        executor = await self._take(await trio.to_thread.run_sync(_inodes, path))
         try:
             yield executor
         finally:
@@ -72,16 +86,16 @@ class ReadyExecutors:
         key = f"{path}, {self._kind}, {releases()}"
         if description := hardware.load_cached(file, key, ModelDescription):
             return description
-        executor = await self._take(to_describe=True)
+        files = await trio.to_thread.run_sync(_inodes, path)
+        executor = await self._take()
         try:
             with trio.move_on_after(DESCRIBE_TIMEOUT_S):
-                description = await executor.describe(path)
+                description = await executor.describe(path, self._tier_directory)
         finally:
             if description is None or KINDS[self._kind].for_one_model:
                 await executor.aclose()
             else:
-                self._has_described = executor
-                self._keep(executor)
+                self._keep(executor, files)
         if description is None:
             raise ExecutorError(f"{path} could not be described in {DESCRIBE_TIMEOUT_S:g} s")
         try:
@@ -91,18 +105,19 @@ class ReadyExecutors:
             log.warning("%s is examined again at the next start: %s", path, error)
         return description
 
-    async def _take(self, *, to_describe: bool = False) -> WorkerExecutor:
+    async def _take(self, files: Inodes | None = None) -> WorkerExecutor:
         executor = self._ready
-        if executor is None or (to_describe and executor is self._has_described):
+        if executor is None or self._confined_to not in (None, files):
             executor = await self._nursery.start(self._run)
         else:
             self._ready = None
         return executor
 
-    def _keep(self, executor: WorkerExecutor) -> None:
+    def _keep(self, executor: WorkerExecutor, confined_to: Inodes | None = None) -> None:
         if self._ready is not None:
             self._nursery.start_soon(self._ready.aclose)
         self._ready, self._until = executor, trio.current_time() + READY_S
+        self._confined_to = confined_to
         self._nursery.start_soon(self._end_unused, executor)
 
     async def _end_unused(self, executor: WorkerExecutor) -> None:

@@ -28,6 +28,7 @@ from pxd.executors.protocol import (
     StageInfo,
     StepRejected,
 )
+from pxd.executors.sandbox import confine
 from pxd.executors.step_checks import draws_of
 from pxd.executors.worker_messages import (
     Command,
@@ -50,6 +51,7 @@ from pxd.executors.worker_messages import (
 )
 from pxd.executors.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.lean_imports import index_transformers, without_torch
+from pxd.models.containment import model_paths
 from pxd.wire import (
     Buffer,
     Nack,
@@ -134,6 +136,7 @@ class Worker:
         self._frames = frames
         self._backend, self._other = backend, other
         self._engine: Engine | None = None
+        self._is_confined = False
 
     def run(self) -> None:
         """Serve until the daemon closes the socket. Its bugs may raise `WireError` or
@@ -178,19 +181,27 @@ class Worker:
     def _carry_out(self, command: Load | ReadMemory | Describe | Measure | Quantize) -> Reply:
         match command:
             case Load(spec):
+                self._confine(spec.path, spec.tier_directory if spec.tier_bytes else "")
                 info = self._load(spec)
                 return Loaded(msgspec.structs.replace(info, doubt=self._doubt(spec)))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())
-            case Describe(path):
+            case Describe(path, tier_directory):
+                self._confine(path, tier_directory)
                 description = self._describe(Path(path))
                 _try_chat(Path(path))
                 return Described(description)
             case Measure():
                 return Measured(self._backend.measure())
             case Quantize(source, target, bits):
+                self._confine(source, target)
                 self._backend.quantize(Path(source), Path(target), bits, self._progress)
                 return Quantized()
+
+    def _confine(self, model: str, writable: str) -> None:
+        if not self._is_confined:
+            confine(model_paths(Path(model)), [Path(writable)] if writable else [], computes=True)
+            self._is_confined = True
 
     def _describe(self, path: Path) -> ModelDescription:
         try:

@@ -2,7 +2,8 @@
 
 The daemon sends commands. The worker runs them strictly in order and answers each with exactly one
 reply, except `SendAs` and `SkipTo`, which have none; `LoadProgress` frames may come before the
-reply to `Load` and `Quantize`, and `Copied` and `Stored` at any time.
+reply to `Load` and `Quantize`, and `Copied` and `Stored` at any time. The first command that names
+a model confines the worker to that model's files.
 """
 
 from typing import Annotated
@@ -36,6 +37,8 @@ class ReadMemory(msgspec.Struct, frozen=True, tag="read-memory"):
 
 class Describe(msgspec.Struct, frozen=True, tag="describe"):
     path: str
+    tier_directory: str = ""
+    """That of a later `Load`: the sandbox cannot be widened then."""
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):

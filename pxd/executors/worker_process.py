@@ -203,8 +203,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """Raises `ExecutorError`, after which another load may be tried, or `ExecutorDied`."""
         return (await self._ask(Load(spec), Loaded, progress)).info
 
-    async def describe(self, path: Path) -> ModelDescription:
-        return (await self._ask(Describe(str(path)), Described)).description
+    async def describe(self, path: Path, tier_directory: str = "") -> ModelDescription:
+        return (await self._ask(Describe(str(path), tier_directory), Described)).description
 
     async def measure(self) -> Device:
         return (await self._ask(Measure(), Measured)).device

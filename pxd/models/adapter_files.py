@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 from pxd.models.chat import TOKENIZERS
+from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import fetch_files, fetch_large, is_hub_id
 from pxd.models.template_files import NAMED
@@ -15,7 +16,7 @@ BESIDE = (*TOKENIZERS, "*token*.json", "merges.txt", "chat_template*", NAMED)
 
 def find_adapter(name: str) -> Path:
     """The directory of an adapter, fetched if it is on the hub. Raises `ModelError`."""
-    if os.path.isdir(name):
+    if os.path.isabs(name) and os.path.isdir(name):
         directory = Path(name)
     elif is_hub_id(name):
         directory = fetch_files(name, (CONFIG, *BESIDE))
@@ -23,6 +24,7 @@ def find_adapter(name: str) -> Path:
             fetch_large(name, directory, (PEFT, MLX))
     else:
         raise ModelError(f"there is no adapter {name!r}: it is neither a directory nor a hub id")
+    check_directory(directory)
     if not (directory / CONFIG).is_file():
         raise ModelError(f"{name} is no adapter: it has no {CONFIG}")
     return directory

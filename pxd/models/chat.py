@@ -26,6 +26,7 @@ from pxd.models.templates import (
 )
 from pxd.models.thinking import markers_of
 from pxd.models.token_pieces import decode_each, pieces_of
+from pxd.models.tokenizer_settings import safe_options
 from pxd.models.tool_calls import format_of
 
 log = logging.getLogger("pxd.models")
@@ -241,9 +242,11 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
     from huggingface_hub.errors import StrictDataclassError
     from transformers import AutoTokenizer, PreTrainedConfig
 
+    safe = safe_options(path)
+
     def load(**options: Any) -> Any:
         return AutoTokenizer.from_pretrained(
-            str(path), trust_remote_code=run_code, local_files_only=True, **options
+            str(path), trust_remote_code=run_code, local_files_only=True, **safe, **options
         )
 
     try:

@@ -17,9 +17,11 @@ import msgspec
 from llguidance import LLTokenizer
 
 from pxd.executors.fork_server import kill_after, serve_forks
+from pxd.executors.sandbox import confine
 from pxd.executors.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.chat import ChatTokenizer, OptionRefused, PromptTooLong
+from pxd.models.containment import model_paths
 from pxd.models.conversation import Constraint, Message, Tool
 from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
@@ -139,6 +141,8 @@ def _refusal(error: Exception) -> Reply:
 class Worker:
     def __init__(self, load: LoadTokenizer) -> None:
         limit_time(LOAD_S)
+        if not load.run_code:
+            confine(model_paths(Path(load.path)))
         self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
         # Compile the template once for all workers. Each chat will get its own refusal.
         limit_time(CHAT_S)

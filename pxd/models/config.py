@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from pxd.models.containment import check_directory
 from pxd.models.conversation import Message
 from pxd.models.errors import ModelError
 from pxd.models.safetensors import check_pointer
@@ -92,6 +93,14 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     return value
 
 
+def names_file(path: Path, setting: str) -> ModelError:
+    """The error for a setting in the file `path` that names another file."""
+    return ModelError(
+        f"{path} names a file in `{setting[:100]}`, and a model may not choose what is read: "
+        "remove that setting, or choose another model"
+    )
+
+
 class ModelConfig:
     """A model's configuration. Raises `ModelError` for impossible values.
 
@@ -107,7 +116,11 @@ class ModelConfig:
 
     @classmethod
     def read(cls, directory: Path) -> "ModelConfig":
+        """Whatever reads a model begins here, so this also checks that the files are its own."""
+        check_directory(directory)
         config = read_json(directory / "config.json")
+        if "configuration_files" in config:
+            raise names_file(directory / "config.json", "configuration_files")
         check_pointer(directory / "generation_config.json")
         try:
             generation = read_json(directory / "generation_config.json")

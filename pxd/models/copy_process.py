@@ -4,8 +4,10 @@ import os
 import resource
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.sandbox import confine
 from pxd.executors.worker_socket import limit_time
 from pxd.lean_imports import without_torch
 from pxd.models.errors import ModelError
@@ -16,14 +18,19 @@ NICENESS = 10
 """Lets running requests go first."""
 
 
-def make_copy(work: Iterator[float], size: int, memory: int | None = None) -> int:
-    """Do `work` on files of `size` bytes; `memory` limits the address space beside them. Print the
-    share that is done, a line each time, and at last an error if there is one."""
+def make_copy(
+    work: Iterator[float], sources: list[Path], target: Path, size: int, memory: int | None = None
+) -> int:
+    """Do `work`, which reads `size` bytes from `sources` and fills the directory `target`; `memory`
+    limits the address space beside them. Print the share that is done, a line each time, and at
+    last an error if there is one."""
     without_torch()
     os.nice(NICENESS)
     limit_time(START_S + size // BYTES_PER_S)
     if memory is not None and sys.platform == "linux":  # macOS refuses any such limit.
         resource.setrlimit(resource.RLIMIT_AS, (size + memory, size + memory))
+    os.environ["MLX_DISABLE_COMPILE"] = "1"  # The compiler could write no files.
+    confine(sources, [target])
     try:
         for done in work:
             print(f"{done:.3f}", flush=True)

@@ -4,6 +4,7 @@ Also works with only config.json and the index; byte counts are then estimates.
 """
 
 import hashlib
+import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -377,4 +378,11 @@ def _half(content: bytes) -> str:
 
 def revision_of(directory: Path) -> str:
     """The hub commit of a snapshot directory in the hub's cache; otherwise empty."""
-    return directory.name if directory.parent.name == "snapshots" else ""
+    if directory.parent.name != "snapshots":
+        return ""
+    from huggingface_hub.constants import HF_HUB_CACHE
+
+    # Anybody can give a directory elsewhere the name of a commit.
+    repository = directory.parent.parent
+    cached = os.path.realpath(Path(HF_HUB_CACHE, repository.name))
+    return directory.name if cached == os.path.realpath(repository) else ""

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, NotHere, digest_of
+from pxd.models.containment import check_file
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint
@@ -57,6 +58,10 @@ class ModelFiles:
             return self._weights[file].read(offset, size)
         if all(file != small.name for small in self.manifest.files):
             raise NotHere(f"{file} is not here")
+        try:
+            check_file(self.directory / file, self.directory)
+        except ModelError as error:
+            raise NotHere(f"{file} was replaced") from error
         with (self.directory / file).open("rb") as opened:
             opened.seek(offset)
             data = opened.read(size)

@@ -25,8 +25,8 @@ from gguf.quants import Q4_K
 
 from pxd.models.copy_process import make_copy
 from pxd.models.errors import ModelError
-from pxd.models.local_models import gguf_of, parts_of
-from pxd.models.model_store import check_room
+from pxd.models.local_models import gguf_of, layers_of, parts_of
+from pxd.models.model_store import check_room, make_empty
 from pxd.models.modelfile import generation_config
 from pxd.models.template_files import DEFAULT, write_templates
 
@@ -170,7 +170,7 @@ def convert(file: Path, target: Path) -> Iterator[float]:
         }
     generation, templates = generation_config(file, values, _templates(values))
     generation["eos_token_id"] = _mark_endings(values, f"{templates} {generation}")
-    target.mkdir(parents=True)
+    make_empty(target)
     _write_tokenizer(name, values, target)
     write_templates(target, templates)
     (target / "config.json").write_text(json.dumps(config, indent=2))
@@ -514,5 +514,7 @@ def _byte_level(own: dict[str, Any]) -> Any:
 
 if __name__ == "__main__":
     source, directory = map(Path, sys.argv[1:])
-    size = sum(part.stat().st_size for part in parts_of(gguf_of(source)))
-    sys.exit(make_copy(convert(source, directory), size, MEMORY))
+    parts = parts_of(gguf_of(source))
+    size = sum(part.stat().st_size for part in parts)
+    files = [path for path in (source, *parts, *layers_of(source).values()) if path.is_file()]
+    sys.exit(make_copy(convert(source, directory), files, directory, size, MEMORY))

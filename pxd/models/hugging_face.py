@@ -6,16 +6,19 @@ HF_ENDPOINT, HF_TOKEN, HF_HUB_OFFLINE.
 
 import errno
 import logging
+import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from pxd.cluster.model_names import quantization_of
+from pxd.models.chunks import SIDE_DIRECTORY
+from pxd.models.containment import check_directory
 from pxd.models.describe import describe_checkpoint, indexed_files, missing_numbered
 from pxd.models.errors import ModelError
 from pxd.models.hub_download import Progress, download
-from pxd.models.local_models import USUAL, is_model, parts_of
+from pxd.models.local_models import USUAL, is_model, part_names
 from pxd.models.manifest import METADATA
 
 log = logging.getLogger("pxd.models")
@@ -61,9 +64,13 @@ def fetch_files(name: str, patterns: Iterable[str], revision: str = "") -> Path:
         from huggingface_hub.utils import disable_progress_bars
 
         disable_progress_bars()
-        return Path(
-            snapshot_download(name, revision=revision or None, allow_patterns=list(patterns))
+        directory = snapshot_download(
+            name,
+            revision=revision or None,
+            allow_patterns=list(patterns),
+            ignore_patterns=[f"{SIDE_DIRECTORY}/*"],
         )
+        return _checked(Path(directory))
 
 
 def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
@@ -113,7 +120,7 @@ def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
         if not wanted and any(Path(file).match(_WEIGHTS) for file in files):
             return None
         file = choose_gguf(repository, [file for file in files if is_model(file)], wanted)
-        parts = list(map(str, parts_of(Path(file))))
+        parts = list(map(str, part_names(Path(file))))
         return _fetch_files(repository, str(found.sha), parts, progress)[0]
 
 
@@ -146,35 +153,48 @@ def cached_directory(name: str, revision: str = "") -> Path | None:
     # The hub client refuses some names that look like hub ids.
     with _hub_errors(name):
         config = try_to_load_from_cache(name, "config.json", revision=revision or None)
-    return Path(config).parent if isinstance(config, str) else None
+    return _checked(Path(config).parent) if isinstance(config, str) else None
 
 
 def is_hub_id(name: str) -> bool:
-    """Whether a name can be a hub id, if there is no such directory here."""
+    """Whether a name has the form of a hub id."""
     return name != DEMO and _HUB_ID.fullmatch(name) is not None and ".." not in name
 
 
 def local_directory(name: str) -> Path | None:
-    """The directory of a model that needs no hub; None for a hub id. Raises `ModelError`."""
+    """The directory of a model that needs no hub; None for a hub id. A relative path is no
+    directory: whoever may give only names could choose one with it. Raises `ModelError`."""
     if name == DEMO:
         return DEMO_DIRECTORY
     # The name may come from another machine, and its path need not be readable here.
     try:
         path = Path(name).expanduser()
-        is_directory = bool(name) and path.is_dir()
+        is_directory = path.is_absolute() and path.is_dir()
         has_config = is_directory and (path / "config.json").is_file()
     except (OSError, RuntimeError, ValueError) as error:
         raise ModelError(f"{name!r} cannot be read on this machine: {error}") from error
     if is_directory:
         if not has_config:
             raise ModelError(f"{path} has no config.json, so it is no model in Hugging Face layout")
-        return path.resolve()
+        return _checked(path.resolve())
     if is_hub_id(name):
         return None
     raise ModelError(
         f"there is no model {name!r}: it is neither a name from `pxd models`, nor a directory on "
         "this machine, nor a hub id such as Qwen/Qwen3-0.6B"
     )
+
+
+def _checked(directory: Path) -> Path:
+    """Return a directory that pxd has not filled itself. Raises `ModelError` if its files are not
+    its own, or if it has a label: that would be believed instead of its content."""
+    check_directory(directory)
+    if os.path.lexists(directory / SIDE_DIRECTORY):
+        raise ModelError(
+            f"{directory} has {SIDE_DIRECTORY}, in which a node notes what its own copy of a model "
+            f"is: call such a model by its name, or copy a complete one without {SIDE_DIRECTORY}"
+        )
+    return directory
 
 
 def _check_merged(name: str, revision: str) -> None:
@@ -220,6 +240,8 @@ def _fetch_files(name: str, commit: str, files: list[str], progress: Progress) -
     """Fetch large files; a download that was interrupted goes on."""
     paths = []
     for done, file in enumerate(files):
+        if any(part in ("", "..") for part in f"{commit}/{file}".split("/")):
+            raise ModelError(f"the hub's {name} names {file!r}, which is outside the repository")
         log.info("fetching %s of %s (%d of %d)", file, name, done + 1, len(files))
 
         def within(part: float, done: int = done) -> None:

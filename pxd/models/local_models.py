@@ -11,6 +11,7 @@ import msgspec
 
 from pxd.cluster.model_names import full_name, may_be_gguf, quantization_of
 from pxd.models.config import ModelConfig, read_json
+from pxd.models.containment import check_file
 from pxd.models.describe import indexed_files
 from pxd.models.errors import ModelError
 from pxd.settings import GGUF
@@ -50,10 +51,11 @@ def local_models() -> list[LocalModel]:
     return sorted(found.values(), key=lambda model: model.name.lower())
 
 
-def find_local(name: str) -> str | None:
+def find_local(name: str, *, hub_only: bool = False) -> str | None:
     """The source of the model that `local_models` calls `name`, which may lack the usual version or
-    quantisation."""
-    sources = {model.name: model.source for model in local_models()}
+    quantisation. `hub_only` leaves out the models of other programs than the hub's client."""
+    models = (model for model in local_models() if model.program == HUB or not hub_only)
+    sources = {model.name: model.source for model in models}
     # A repository with other weights, too, means those.
     names = (name, f"{name}:latest", *([f"{name}:{USUAL}"] if may_be_gguf(name) else []))
     return next((sources[each] for each in names if each in sources), None)
@@ -70,14 +72,27 @@ def layers_of(file: Path) -> dict[str, Path]:
     if file.suffix == GGUF:
         return {}
     layers = {layer.kind.removeprefix(_OLLAMA): layer for layer in _read_manifest(file).layers}
-    if "model" not in layers:
+    if "model" not in layers or len(file.parents) < 5:
         raise ModelError(f"{file} names no GGUF file")
     blobs = file.parents[4] / "blobs"
-    return {kind: blobs / layer.digest.replace(":", "-") for kind, layer in layers.items()}
+    files = {kind: blobs / layer.digest.replace(":", "-") for kind, layer in layers.items()}
+    for blob in files.values():
+        check_file(blob, blobs)
+    return files
 
 
 def parts_of(file: Path) -> list[Path]:
-    """All parts of a GGUF file, of which `file` is the first."""
+    """All parts of a GGUF file, of which `file` is the first. That may be a link, as a model's
+    directory may; the others must lie beside it or its target. Raises `ModelError`."""
+    parts, home = part_names(file), Path(os.path.realpath(file)).parent
+    for part in parts:
+        is_beside = Path(os.path.realpath(part)) == home / part.name or part == file
+        check_file(part, home if is_beside else file.parent)
+    return parts
+
+
+def part_names(file: Path) -> list[Path]:
+    """The paths of all parts of a GGUF file, by the name of the first."""
     if (first := _PART.fullmatch(file.name)) is None:
         return [file]
     begin, end, count = first.groups()
@@ -101,6 +116,8 @@ class _Manifest(msgspec.Struct):
 
 
 def _read_manifest(file: Path) -> _Manifest:
+    if not file.is_file():
+        raise ModelError(f"{file} is no file")
     try:
         return msgspec.convert(read_json(file), _Manifest)
     except msgspec.ValidationError as error:

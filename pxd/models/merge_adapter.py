@@ -21,12 +21,13 @@ import numpy as np
 from pxd.models.adapter_files import BESIDE, CONFIG, MLX, PEFT, files_of
 from pxd.models.chat import TOKENIZERS
 from pxd.models.config import Config, ModelConfig, read_json
+from pxd.models.containment import check_directory, model_paths
 from pxd.models.copy_process import make_copy
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.gguf_file import bfloat16
 from pxd.models.manifest import metadata_files
-from pxd.models.model_store import check_room
+from pxd.models.model_store import check_room, make_empty
 from pxd.models.safetensors import TensorInfo, read_header
 from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
@@ -108,6 +109,7 @@ class _MlxConfig(msgspec.Struct):
 def merge(model: Path, adapter: Path, target: Path) -> Iterator[float]:
     """Write the model with the adapter to the new directory `target`. Yields the share that is
     done. Raises `ModelError`, and whatever a damaged adapter leads to."""
+    check_directory(adapter)
     config, checkpoint = read_json(adapter / CONFIG), describe_checkpoint(model)
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
@@ -125,7 +127,7 @@ def merge(model: Path, adapter: Path, target: Path) -> Iterator[float]:
     else:
         _check_loaded(model, changes, fitted, checkpoint)
     total = sum((model / file).stat().st_size for file in files)
-    target.mkdir(parents=True)
+    make_empty(target)
     check_room(target, total)
     _copy_metadata(model, adapter, target)
     done = 0
@@ -405,4 +407,5 @@ def _listed(names: Any) -> str:
 if __name__ == "__main__":
     source, change, directory = map(Path, sys.argv[1:])
     size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
-    sys.exit(make_copy(merge(source, change, directory), size))
+    paths = [*model_paths(source), *model_paths(change)]
+    sys.exit(make_copy(merge(source, change, directory), paths, directory, size))

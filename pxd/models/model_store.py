@@ -97,6 +97,14 @@ def make_place(directory: Path, size: int) -> None:
     check_room(directory, size)
 
 
+def make_empty(directory: Path) -> None:
+    """Make the directory for a copy, unless the sandbox has. Raises `FileExistsError` if it has
+    files."""
+    directory.mkdir(parents=True, exist_ok=True)
+    if any(directory.iterdir()):
+        raise FileExistsError(f"{directory} is not empty")
+
+
 def open_weights(directory: Path) -> list[ChunkedFile]:
     return [ChunkedFile(path) for path in sorted(directory.glob("model*.safetensors"))]
 

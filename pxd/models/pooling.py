@@ -11,7 +11,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from pxd.models.config import ModelConfig, read_json
+from pxd.models.config import ModelConfig, names_file, read_json
 from pxd.models.errors import ModelError
 from pxd.wire import DECODE_ERRORS, Pooling
 
@@ -68,7 +68,10 @@ def _read(directory: Path) -> Embedding:
     for module in _modules(directory / _FILE):
         kind = module.type.rpartition(".")[2]
         if kind == "Pooling" and pooling is None:
-            pooling = _pooling(read_json(directory / Path(module.path).name / "config.json"))
+            folder = directory / module.path
+            if folder.name == ".." or directory not in (folder, folder.parent):
+                raise names_file(directory / _FILE, "path")
+            pooling = _pooling(read_json(folder / "config.json"))
         elif kind == "Normalize":
             normalizes = True
         elif kind != "Transformer":

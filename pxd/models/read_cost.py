@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.config import read_json
+from pxd.models.containment import check_directory
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.safetensors import read_header
@@ -18,6 +19,7 @@ def read_cost(directory: Path) -> ModelCost:
     Sizes come from the tensors if all weight files are present, from formulas scaled to the index's
     total if only an index is, and otherwise from formulas alone.
     """
+    check_directory(directory)
     path = directory / "config.json"
     config = read_json(path)
     try:

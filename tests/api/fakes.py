@@ -291,6 +291,7 @@ class FakeChoices:
 
     def __init__(self) -> None:
         self.choice = ModelChoice(1, "a", ("demo",))
+        self.asked: list[tuple[str, bool]] = []
 
     async def use(
         self,
@@ -301,10 +302,12 @@ class FakeChoices:
         trust_code: bool | None = None,
         drafter: str = "",
         bits: int | None = None,
+        hub_only: bool = False,
     ) -> Chosen:
         await trio.lowlevel.checkpoint()
         name = (wanted or name) + (f"-{bits}bit" if bits else "")
-        if name == "nonsense":
+        self.asked.append((name, hub_only))
+        if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense cannot be served: no such model")
         choice = use(self.choice, "a", name, only=only)
         return self._chosen(name, draft(choice, "a", name, drafter) if drafter else choice)

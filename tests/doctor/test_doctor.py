@@ -25,7 +25,7 @@ from .patients import ETH, discovered, heard, levels, status
 DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("mlx",))
 ORDER = [
     "daemon", "leader", "nodes", "model", "reach", "data-port", "firewall", "multicast",
-    "cluster-key", "version", "clock", "links", "disk", "memory", "executor",
+    "cluster-key", "version", "clock", "links", "disk", "memory", "executor", "sandbox",
 ]  # fmt: skip
 
 
@@ -109,7 +109,7 @@ async def test_a_healthy_cluster(nodes: Nodes, tmp_path: Path) -> None:
     report = await anna.doctor.examine()
     found = by_level(report)
     assert list(dict.fromkeys(f.check for f in report.findings)) == ORDER
-    machine = ("disk", "memory")
+    machine = ("disk", "memory", "sandbox")
     assert {
         check: level for check, level in found.items() if check not in machine
     } == dict.fromkeys((check for check in ORDER if check not in machine), "ok")

@@ -228,7 +228,10 @@ REFUSED = [
 ]
 
 
-async def test_descriptions_say_what_can_be_split_and_what_cannot_be_run(tmp_path: Path) -> None:
+async def test_descriptions_say_what_can_be_split_and_what_cannot_be_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PXD_SANDBOX", "off")  # One process describes them all.
     with trio.fail_after(DEADLINE_S):
         async with open_executor("mlx") as executor:
             for config, message in REFUSED:

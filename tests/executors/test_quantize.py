@@ -54,6 +54,6 @@ async def test_what_cannot_be_made_is_an_error(source: Path, tmp_path: Path) -> 
     odd = write_model(tmp_path / "odd")
     with pytest.raises(ExecutorError, match=r"mlx-lm cannot convert .*odd: "):
         await quantize_model(odd, target, BITS, lambda _: None)
-    target.mkdir()
+    write_model(target)
     with pytest.raises(ExecutorError, match="FileExistsError"):
         await quantize_model(source, target, BITS, lambda _: None)

@@ -1,5 +1,6 @@
 """Executor processes that are ready before their use, and what is remembered of models."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -44,12 +45,23 @@ async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
     with trio.fail_after(DEADLINE_S):
         await executors.prepare()
         described = await executors.describe(model)
-        async with executors.open() as executor:
+        async with executors.open(model) as executor:
             assert executor.pid == described.context
-            async with executors.open() as another:
+            async with executors.open(model) as another:
                 assert another.pid != executor.pid
         assert await executor.wait_died() == "it was stopped"
         assert len(opened) == 2
+
+
+async def test_a_process_that_has_described_a_model_runs_no_other(
+    executors: ReadyExecutors, model: Path, tmp_path: Path
+) -> None:
+    """Its sandbox holds the directory that it has seen, wherever that is now."""
+    with trio.fail_after(DEADLINE_S):
+        described = await executors.describe(model)
+        shutil.copytree(model.rename(tmp_path / "old"), model)
+        async with executors.open(model) as executor:
+            assert executor.pid != described.context
 
 
 async def test_a_model_is_described_again_when_its_files_or_the_libraries_have_changed(
@@ -57,13 +69,13 @@ async def test_a_model_is_described_again_when_its_files_or_the_libraries_have_c
 ) -> None:
     with trio.fail_after(DEADLINE_S):
         first = await executors.describe(model)
-        async with executors.open():  # ends the process that could tell
+        async with executors.open(model):  # ends the process that could tell
             assert await executors.describe(model) == first
         save_tokenizer(model)
         (model / "chat_template.jinja").write_text("{{ messages }}")
         second = await executors.describe(model)
         assert second.context != first.context
-        async with executors.open():
+        async with executors.open(model):
             monkeypatch.setattr(ready_executors, "releases", lambda: "pxd 99")
             assert (await executors.describe(model)).context != second.context
 

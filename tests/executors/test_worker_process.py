@@ -203,7 +203,7 @@ async def test_what_an_executor_had_on_disk_goes_with_it(end: str, tmp_path: Pat
             async with executor:
                 with pytest.raises(ExecutorDied, match="SIGKILL"):
                     await executor.load(LoadSpec(path="/litter", start=0, end=1), interrupt)
-    assert found == [directory / "view"]
+    assert directory / "view" in found
     assert scope.cancelled_caught == (end == "stop")
     assert not list(root.iterdir())
 

@@ -18,7 +18,7 @@ def test_only_what_matters_comes_from_the_hub(
         (tmp_path / "there" / name).touch()
     asked: list[str] = []
 
-    def download(name: str, *, revision: str | None, allow_patterns: list[str]) -> str:
+    def download(name: str, *, revision: str | None, allow_patterns: list[str], **_: object) -> str:
         asked.extend(allow_patterns)
         return str(tmp_path / name.partition("/")[2])
 

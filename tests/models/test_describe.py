@@ -75,6 +75,7 @@ def test_the_fingerprint_tells_models_apart_but_not_places(tmp_path: Path) -> No
     assert fingerprint("e", shapes=model_shapes(tied=True)) != first
 
 
+@pytest.mark.usefixtures("hub_cache")
 def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
     """Of one commit of the hub, each node has the files with its own layers."""
     shapes = model_shapes()

@@ -197,8 +197,11 @@ def fetch(
     return place, progress
 
 
-def test_a_stage_fetches_metadata_and_its_own_shards_only(hub: Hub, tmp_path: Path) -> None:
+def test_a_stage_fetches_metadata_and_its_own_shards_only(
+    hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     home = tmp_path / "home"
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(home / "hub"))
     place, _ = fetch(hub, home, "acme/sharded")
     assert not [file for file in hub.fetched if file.endswith(".safetensors")]
     assert "modeling_evil.py" not in hub.fetched

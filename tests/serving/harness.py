@@ -355,7 +355,7 @@ class ServingNode:
         self.network.on_frame(self.on_frame)
 
     @contextlib.asynccontextmanager
-    async def open_executor(self) -> AsyncIterator[ArithmeticExecutor]:
+    async def open_executor(self, _: Path) -> AsyncIterator[ArithmeticExecutor]:
         executor = self.executor_type(self)
         self.executors.append(executor)
         self.nursery.start_soon(executor.run)

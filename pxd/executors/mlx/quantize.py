@@ -27,8 +27,9 @@ from pxd.executors.mlx.loader import check_weights
 from pxd.executors.protocol import ExecutorError, Progress
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError, NoRoom
-from pxd.models.model_store import check_room
+from pxd.models.model_store import check_room, make_empty
 from pxd.models.template_files import read_templates, write_templates
+from pxd.models.tokenizer_settings import safe_options
 
 NICENESS = 10
 """Lets running requests go first."""
@@ -49,7 +50,7 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
             str(source),
             lazy=True,
             model_config=read_config(source, tied=checkpoint.tied),
-            tokenizer_config={"trust_remote_code": False},
+            tokenizer_config={"trust_remote_code": False, **safe_options(source)},
         )
     except (ValueError, KeyError, TypeError, ModelError, ExecutorError) as error:
         raise ExecutorError(f"mlx-lm cannot convert {source}: {error}") from error
@@ -61,7 +62,7 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
         raise ExecutorError(
             f"no matrix of {source} can be quantised: MLX needs rows in groups of 64"
         )
-    target.mkdir(parents=True)
+    make_empty(target)
     try:
         _save_weights(target, model, progress)
     except NoRoom as error:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import trio
 
-from pxd.models.local_models import layers_of
+from pxd.models.local_models import layers_of, parts_of
 from pxd.models.model_store import Store, disk_error
 from pxd.serving.models.new_copy import Look, have_copy, run_copier
 
@@ -37,7 +37,7 @@ async def converted(store: Store, name: str, file: Path, look: Look) -> str:
 def _identify(file: Path) -> str:
     """The same weights with another Modelfile are another model."""
     layers = layers_of(file)
-    weights = layers.pop("model", file)
+    weights, *_ = parts_of(layers.pop("model", file))
     found = weights.stat()
     digest = _digest(weights, found.st_size, found.st_mtime_ns)
     others = sorted(f"{kind}:{blob.name}" for kind, blob in layers.items())

@@ -3,7 +3,6 @@
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import trio
 
@@ -19,6 +18,7 @@ from pxd.cluster.model_names import (
 )
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint
+from pxd.models.hugging_face import local_directory
 from pxd.serving.cluster import Cluster
 from pxd.settings import DEFAULT_MODEL
 
@@ -98,9 +98,11 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
 
 async def _has_files_of(cluster: Cluster, name: str, source: str) -> bool:
     """Whether a directory here has exactly the files of the model that is called `name`."""
-    if not os.path.isdir(source):
+    is_here = os.path.isabs(source) and os.path.isdir(source)
+    directory = await trio.to_thread.run_sync(local_directory, source) if is_here else None
+    if directory is None:
         return False
-    mark = await trio.to_thread.run_sync(fingerprint, Path(source), abandon_on_cancel=True)
+    mark = await trio.to_thread.run_sync(fingerprint, directory, abandon_on_cancel=True)
     with trio.move_on_after(PATIENCE_S):
         while not (marks := _marks(cluster, name)) and name in cluster.choice.names:
             await cluster.changed.event.wait()

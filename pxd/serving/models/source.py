@@ -138,10 +138,10 @@ class ModelSource:
                     self._described[name] = files
             return self._descriptions[name]
 
-    async def located(self, asked: str) -> str:
+    async def located(self, asked: str, *, hub_only: bool = False) -> str:
         """Return the path for a name that another program on this machine gives to a model, and for
         a GGUF file on the hub, which this fetches; the repository for a short name of `pxd models`;
-        and anything else unchanged."""
+        and anything else unchanged. `hub_only` leaves out the models of other programs."""
         model, adapter = split_adapter(asked)
         if adapter:
             return with_adapter(await self.located(model), adapter)
@@ -150,7 +150,7 @@ class ModelSource:
         is_here = known and (not may_be_gguf(asked) or await self._has_files(known))
         if is_here or os.path.isabs(asked):
             return asked
-        if found := await _in_thread(find_local, asked):
+        if found := await _in_thread(partial(find_local, asked, hub_only=hub_only)):
             return found
         if (repository := repository_of(asked)) != asked or not may_be_gguf(asked):
             return repository

@@ -115,11 +115,12 @@ class Choices:
         trust_code: bool | None = None,
         drafter: str = "",
         bits: int | None = None,
+        hub_only: bool = False,
     ) -> Chosen:
         """Have the cluster serve a model, or a copy of it with `bits` bits. `named` explains
         `wanted`. `trust_code` says whether its makers' code may run here from now on; None changes
         nothing. `drafter` is the model that guesses for it, `auto` or `off`; empty changes nothing.
-        Raises `ChoiceError`, also if there is no such model."""
+        `located` explains `hub_only`. Raises `ChoiceError`, also if there is no such model."""
         await self._settle()
         cluster, shelf = self._cluster, self._shelf
         # A directory is only checked. Anything else may take an hour to fetch or make.
@@ -129,7 +130,7 @@ class Choices:
                 asked, wanted = (await shelf.added.add(asked, bits, wanted)).name, ""
                 await shelf.added.completed(asked)
             try:
-                place = await shelf.models.located(asked)
+                place = await shelf.models.located(asked, hub_only=hub_only)
                 if trust_code is not None:
                     await self._trust(place, trust=trust_code)
                 async with named(cluster, place, wanted) as name:

@@ -57,7 +57,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
 _Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
 Weights = tuple[str, str, int, int]
 """A stage's model name and fingerprint, its first layer, and the layer after its last."""
-OpenExecutor = Callable[[], AbstractAsyncContextManager[WorkerExecutor]]
+OpenExecutor = Callable[[Path], AbstractAsyncContextManager[WorkerExecutor]]
 
 
 def _weights_of(model: ModelPlan, stage: StagePlan) -> Weights:
@@ -280,7 +280,7 @@ class StageRunner:
         fetched = await self._find_directory(
             lambda done, words="": self._progress(done * FETCH_SHARE, words)
         )
-        async with self._host.open_executor() as executor:
+        async with self._host.open_executor(fetched) as executor:
             try:
                 await self._serve(executor, fetched)
             finally:

@@ -392,6 +392,7 @@ def test_progress_grows_to_one(kind: str, model: Path) -> None:
     assert seen[-1] == 1.0
 
 
+@pytest.mark.usefixtures("hub_cache")
 def test_a_stage_loads_with_only_its_own_files(kind: str, sharded: Path, tmp_path: Path) -> None:
     """As in the hub's cache on each node."""
     wanted = Pipeline.load(sharded, LAYERS, kinds=[kind]).generate(PROMPT, 4)

@@ -125,13 +125,14 @@ class Source:
         return await self.models.directory(HUB, fingerprint, start, end, ignored)
 
 
+@pytest.mark.usefixtures("hub_cache")
 async def test_a_snapshot_without_a_template_is_completed_once(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """transformers' tokenizers do not fetch chat_template.json."""
     asked: list[tuple[Any, ...]] = []
     monkeypatch.setattr(hugging_face, "fetch_files", lambda *given: asked.append(given))
-    hub.cached = write_random(tmp_path / "snapshots/c0ffee")
+    hub.cached = write_random(tmp_path / "tiny/snapshots/c0ffee")
     source = Source(nursery, tmp_path, Lending(None))
     for _ in range(2):
         await source.models.describe(HUB)
@@ -176,10 +177,11 @@ async def test_the_hub_is_asked_for_the_revision_of_the_plan(
     assert hub.asked == [(HUB, "c0ffee"), (HUB, 1, 3, "c0ffee"), (HUB, 1, 3, "c0ffee")]
 
 
+@pytest.mark.usefixtures("hub_cache")
 async def test_another_model_at_the_same_place_is_not_taken(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    hub.cached = write_model(tmp_path / "snapshots" / "another", model_shapes(tied=True))
+    hub.cached = write_model(tmp_path / "tiny/snapshots/another", model_shapes(tied=True))
     lending = Lending(there)
     fingerprint = describe_checkpoint(there).fingerprint
     assert await Source(nursery, tmp_path, lending).directory(0, 4, fingerprint) == there
@@ -300,7 +302,7 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
 async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _: None)
+    monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
     source = Source(nursery, tmp_path, Lending(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
     assert await source.models.located("qwen3:8b") == repository

@@ -39,6 +39,8 @@ from tests.memory_network import MemoryNetwork
 from tests.models.files import LAYER_KIB, flip, write_random
 from tests.serving.models.peers.lenders import MODEL, Lenders
 
+pytestmark = pytest.mark.usefixtures("hub_cache")
+
 LAYERS = 4
 COMMIT = "snapshots/c0ffee"
 """As in the hub's cache: it stands for the weights, even where a disk has damaged them."""

@@ -1,0 +1,23 @@
+"""Checks whether the processes that read models run in a sandbox."""
+
+import sys
+from pathlib import Path
+
+from pxd.doctor import findings
+from pxd.doctor.findings import Finding
+from pxd.executors.sandbox import VARIABLE, is_turned_off, landlock_version, system_paths
+
+
+def sandbox(data_dir: Path) -> list[Finding]:
+    without = "models are read without a sandbox"
+    if is_turned_off():
+        return [findings.note("sandbox", f"{without}: {VARIABLE} is off", f"unset {VARIABLE}")]
+    if not (version := landlock_version()):
+        remedy = "use Linux 5.13 or later, with landlock in the kernel's option `lsm`"
+        text = f"{without}: this system does not offer Landlock"
+        return [findings.note("sandbox", text, remedy if sys.platform == "linux" else "")]
+    for path in (*system_paths(), Path("/dev/shm")):
+        if data_dir.resolve().is_relative_to(path):
+            text = f"the sandbox does not hide this node's keys: it lets all of {path} be read"
+            return [findings.warning("sandbox", text, "choose another --data-dir")]
+    return [findings.ok("sandbox", f"models are read in a sandbox (Landlock, ABI {version})")]

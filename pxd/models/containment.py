@@ -1,0 +1,74 @@
+"""Checks that the files in a model's directory are its own: no links out of it, no special files.
+
+Everything here blocks. `tokenizer_settings.py` covers paths in settings.
+"""
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from pxd.models.errors import ModelError
+
+_READ = ("*", "*/config.json", "additional_chat_templates/*")
+"""All that pxd and its libraries may open in a model's directory."""
+_SNAPSHOT = re.compile(r"(.*/models--[^/]+)/snapshots/[^/]+(/.*)?")
+_SHARED_BLOB = re.compile(r"[0-9a-f]{2}/[0-9a-f]{64}")
+
+
+def check_directory(directory: Path) -> None:
+    """Call `check_file` for all files of a model or an adapter. Raises `ModelError`."""
+    for path in _entries(directory):
+        check_file(path, directory)
+
+
+def check_file(path: Path, directory: Path) -> None:
+    """Raises `ModelError` if `path` leads out of `directory`, other than to its repository's blobs
+    in the hub's cache, or to a pipe, socket or device. A missing file is fine."""
+    root, target = _real(directory), _real(path)
+    if not target.is_relative_to(root) and not _is_blob(path, target, root):
+        raise ModelError(
+            f"{path} is a link that leads out of {directory}, and a model may not read other "
+            "files: if you trust it, put a copy or a hard link of its target in its place"
+        )
+    if os.path.exists(target) and not (os.path.isfile(target) or os.path.isdir(target)):
+        raise ModelError(f"{path} is a pipe, a socket or a device, not a file: remove it")
+
+
+def model_paths(directory: Path) -> list[Path]:
+    """The directories and files that hold the data of the model in `directory`."""
+    root = _real(directory)
+    if (blobs := _blobs(root)) is None:
+        return [root]
+    targets = ((path, _real(path)) for path in _entries(directory))
+    own = {target for path, target in targets if _is_blob(path, target, root)}
+    return [root, blobs, *sorted(target for target in own if target.parent != blobs)]
+
+
+def _entries(directory: Path) -> Iterator[Path]:
+    try:
+        for pattern in _READ:
+            yield from sorted(directory.glob(pattern))
+    except OSError as error:
+        raise ModelError(f"{directory} cannot be read: {error}") from error
+
+
+def _real(path: Path) -> Path:
+    """Unlike `Path.resolve`, this does not raise for a loop of links."""
+    return Path(os.path.realpath(path))
+
+
+def _blobs(root: Path) -> Path | None:
+    found = _SNAPSHOT.fullmatch(str(root))
+    return Path(found[1], "blobs") if found and not os.path.islink(f"{found[1]}/blobs") else None
+
+
+def _is_blob(path: Path, target: Path, root: Path) -> bool:
+    """A repository's blob is a file, or a link into the store that the whole cache shares."""
+    blobs = _blobs(root)
+    if blobs is None or not os.path.islink(path):
+        return False
+    shared = os.path.relpath(target, blobs.parents[1] / "blobs")
+    return target.parent == blobs or (
+        _SHARED_BLOB.fullmatch(shared) is not None and _real(blobs / path.readlink().name) == target
+    )

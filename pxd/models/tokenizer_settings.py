@@ -1,0 +1,101 @@
+"""Keeps a tokenizer's settings from naming files.
+
+transformers passes each setting to the tokenizer's class, and many classes open a string as a path.
+"""
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from pxd.models.config import Config, names_file, read_json
+from pxd.models.errors import ModelError
+from pxd.wire import DECODE_ERRORS
+
+_LEFT_OVER = {
+    "added_tokens_file", "cache_dir", "full_tokenizer_file", "merges_file", "name_or_path",
+    "special_tokens_map_file", "tokenizer_file", "vocab_file",
+}  # fmt: skip
+"""Old releases of transformers saved the paths on the makers' machine under these names."""
+_PATH_KEY = re.compile(r"(^|_)(vocab|merges|files?|path|dir|spm|dic|option|init_inputs)$")
+_TOKEN_KEY = re.compile(r"_tokens?(_decoder)?$")
+_TOKENIZER_CLASS = re.compile(r"(?!Rag|Auto)\w*(Tokenizer|Backend)")
+
+
+def safe_options(directory: Path) -> dict[str, None]:
+    """The options with which transformers reads the tokenizer from `directory` alone. Raises
+    `ModelError` if a setting names another file."""
+    config, settings, tokens = (
+        read_json(directory / name) if (directory / name).is_file() else {}
+        for name in ("config.json", "tokenizer_config.json", "special_tokens_map.json")
+    )
+    used = {key: value for key, value in settings.items() if key not in _LEFT_OVER}
+    # transformers merges special_tokens_map.json into the settings, over the options.
+    for name, values in (("tokenizer_config.json", used), ("special_tokens_map.json", tokens)):
+        for keys, text in _strings(values):
+            if _is_path(keys, text):
+                raise names_file(directory / name, ".".join(keys))
+    _check_vocabulary(directory / "tokenizer.json")
+    _check_class(directory / "config.json", config)
+    _check_class(directory / "tokenizer_config.json", settings)
+    return dict.fromkeys(settings.keys() & _LEFT_OVER - {"name_or_path"})
+
+
+def _strings(settings: Config) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield each string with the keys that lead to it."""
+    left: list[tuple[tuple[str, ...], Any]] = [((), settings)]
+    while left:
+        keys, value = left.pop()
+        if isinstance(value, dict):
+            left += (((*keys, key), each) for key, each in value.items())
+        elif isinstance(value, list):
+            left += ((keys, each) for each in value)
+        elif isinstance(value, str) and value:
+            yield keys, value
+
+
+def _is_path(keys: tuple[str, ...], text: str) -> bool:
+    if any(map(_PATH_KEY.search, keys)):
+        return True
+    # For settings that later releases of transformers may add.
+    is_token = _TOKEN_KEY.search(keys[0])
+    return not is_token and "/" in text and os.path.exists(text) and not os.path.isdir(text)
+
+
+class _Model(msgspec.Struct):
+    vocab: msgspec.Raw = msgspec.Raw()
+    merges: msgspec.Raw = msgspec.Raw()
+
+
+class _Tokenizer(msgspec.Struct):
+    model: _Model = msgspec.field(default_factory=_Model)
+
+
+def _check_vocabulary(path: Path) -> None:
+    if not path.is_file():
+        return
+    try:
+        model = msgspec.json.decode(path.read_bytes(), type=_Tokenizer).model
+    except (*DECODE_ERRORS, OSError) as error:
+        raise ModelError(f"{path} cannot be loaded; fetch it again: {error}") from error
+    for key, value in msgspec.structs.asdict(model).items():
+        if bytes(memoryview(value)[:1]) == b'"':
+            raise names_file(path, f"model.{key}")
+
+
+def _check_class(path: Path, settings: Config) -> None:
+    """transformers takes any of its classes for `tokenizer_class`, also those that load further
+    models and tokenizers by other settings."""
+    import transformers
+
+    is_rag = settings.get("model_type") == "rag"
+    name = "RagTokenizer" if is_rag else str(settings.get("tokenizer_class"))
+    name = re.sub(r"(Fast)+$", "", name[:200])
+    if not _TOKENIZER_CLASS.fullmatch(name) and {name, f"{name}Fast"} & {*dir(transformers)}:
+        raise ModelError(
+            f"{path} asks for {name}, which is no plain tokenizer and may read other files: "
+            "correct its `tokenizer_class`, or choose another model"
+        )

@@ -1,0 +1,163 @@
+"""A model's files cannot lead to other files, nor claim to be another model. No sandbox is up."""
+
+import json
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from pxd.models import hugging_face
+from pxd.models.adapter_files import find_adapter
+from pxd.models.chat import ChatTokenizer
+from pxd.models.chunks import NotHere
+from pxd.models.containment import check_directory, model_paths
+from pxd.models.describe import describe_checkpoint
+from pxd.models.errors import ModelError
+from pxd.models.files_to_send import ModelFiles
+from pxd.models.fingerprint import fingerprint
+from pxd.models.library import Library
+from pxd.models.local_models import layers_of, parts_of
+from pxd.models.pooling import read_embedding
+from pxd.models.read_cost import read_cost
+from tests.models.adapters import write_peft
+from tests.models.files import keep_part, write_model, write_random
+from tests.models.gguf_files import write_ollama
+
+READERS: list[Callable[[Path], object]] = [
+    describe_checkpoint,
+    fingerprint,
+    read_cost,
+    ChatTokenizer.load,
+    lambda path: ModelFiles(path, path.parent / "digests"),
+    lambda path: hugging_face.fetch_metadata(str(path)),
+]
+
+
+@pytest.fixture
+def secret(tmp_path: Path) -> Path:
+    # Its path begins like the model's.
+    (tmp_path / "model-secret").write_text("{}")
+    return tmp_path / "model-secret"
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    return write_model(tmp_path / "model")
+
+
+def link(path: Path, target: Path | str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.symlink_to(target)
+    return path
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "vocab.txt",
+        "generation_config.json",
+        "model.safetensors",
+        "1_Pooling/config.json",
+        "additional_chat_templates/a.jinja",
+    ],
+)
+def test_links_and_pipes_are_refused_by_every_reader(model: Path, secret: Path, name: str) -> None:
+    path = link(model / name, secret)
+    for read in READERS:
+        with pytest.raises(ModelError, match=f"{name} is a link that leads out"):
+            read(model)
+    path.unlink()
+    os.mkfifo(path)
+    for read in READERS:
+        with pytest.raises(ModelError, match=f"{name} is a pipe"):
+            read(model)
+
+
+def test_links_to_and_within_a_directory_are_fine(model: Path, tmp_path: Path) -> None:
+    link(model / "same.json", "config.json")
+    link(model / "loop", "loop")
+    link(model / "wandb" / "debug.log", "/var/log/never-read")
+    assert fingerprint(link(tmp_path / "alias", model)) == fingerprint(model)
+
+
+def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path) -> None:
+    repository = tmp_path / "models--a--b"
+    snapshot = write_model(repository / "snapshots" / "c0ffee")
+    shared = f"blobs/ab/{'ab' * 32}"
+    link(repository / "blobs" / "large", f"../../{shared}")
+    link(repository / "blobs" / "odd", "../../token")
+    link(snapshot / "small.json", "../../blobs/small")
+    link(snapshot / "large.json", "../../blobs/large")
+    check_directory(snapshot)
+    assert model_paths(snapshot) == [snapshot, repository / "blobs", tmp_path / shared]
+    for target in ("blobs/odd", "../models--c--d/blobs/small", f"../{shared}", "refs/main"):
+        link(snapshot / "vocab.txt", f"../../{target}")
+        with pytest.raises(ModelError, match="leads out"):
+            check_directory(snapshot)
+    (snapshot / "vocab.txt").unlink()
+    shutil.rmtree(repository / "blobs")
+    link(repository / "blobs", tmp_path)
+    with pytest.raises(ModelError, match="leads out"):
+        check_directory(snapshot)
+
+
+def test_a_file_that_has_become_a_link_is_not_sent(model: Path, secret: Path) -> None:
+    files = ModelFiles(model, model.parent / "digests")
+    link(model / "config.json", secret)
+    with pytest.raises(NotHere):
+        files.read("config.json", 0, 2)
+
+
+def test_adapters_and_gguf_files(tmp_path: Path, secret: Path) -> None:
+    write_peft(tmp_path / "adapter", {})
+    link(tmp_path / "adapter" / "vocab.txt", secret)
+    with pytest.raises(ModelError, match="leads out"):
+        find_adapter(str(tmp_path / "adapter"))
+    link(tmp_path / "parts" / "a-00002-of-00002.gguf", secret)
+    with pytest.raises(ModelError, match="leads out"):
+        parts_of(tmp_path / "parts" / "a-00001-of-00002.gguf")
+    manifest = write_ollama(tmp_path, secret, system="Be brief.")
+    link(layers_of(manifest)["system"], secret)
+    with pytest.raises(ModelError, match="leads out"):
+        layers_of(manifest)
+
+
+@pytest.mark.parametrize("path", ["..", "../other", "/etc", "a/../.."])
+def test_the_pooling_lies_in_the_directory(model: Path, path: str) -> None:
+    (model.parent / "config.json").write_text("{}")
+    (model / "modules.json").write_text(json.dumps([{"type": "Pooling", "path": path}]))
+    assert "names a file in `path`" in read_embedding(model).flaw
+
+
+@pytest.mark.parametrize("file", ["../../a.gguf", "/a.gguf"])
+def test_the_hub_names_only_files_of_the_repository(file: str) -> None:
+    with pytest.raises(ModelError, match="outside the repository"):
+        hugging_face._fetch_files("a/b", "c0ffee", [file], lambda _: None)
+
+
+def test_a_relative_path_is_no_model(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(model.parents[1])
+    assert hugging_face.local_directory(f"{model.parent.name}/model") is None
+
+
+def test_a_directory_cannot_pose_as_a_commit(tmp_path: Path) -> None:
+    one, other = (
+        write_random(tmp_path / f"{seed}/models--a--b/snapshots/c0ffee", seed=seed)
+        for seed in (1, 2)
+    )
+    assert fingerprint(one) != fingerprint(other)
+
+
+@pytest.mark.usefixtures("hub_cache")
+def test_a_label_counts_only_in_the_own_store(tmp_path: Path) -> None:
+    original = write_random(tmp_path / "original")
+    kept = keep_part("tiny", original, tmp_path / "own", frozenset())
+    forged = write_random(tmp_path / "models--a--b" / "snapshots" / "c0ffee", seed=1)
+    shutil.copytree(kept / ".pxd", forged / ".pxd")
+    library = Library(tmp_path / "own", lambda _: (str(forged), "a/b"))
+    assert library.find("tiny", revision="c0ffee", mark=fingerprint(original)) == kept
+    with pytest.raises(ModelError, match=r"has \.pxd"):
+        hugging_face.fetch_metadata(str(forged))
