@@ -13,6 +13,7 @@ import typer
 
 from scripts.benchmarks.errors import BenchError, messages
 from scripts.disorder import report
+from scripts.disorder.bit_flips import flip_bits
 from scripts.disorder.cluster import NAMES
 from scripts.disorder.faults import WORDS
 from scripts.disorder.ground import ground
@@ -27,6 +28,8 @@ Examples
   scripts/chaos --minutes 3 --seed 7            four nodes, eight clients, three minutes
 
   scripts/chaos --minutes 10 --seed 7 --nodes 6
+
+  scripts/chaos --minutes 0.1                   little else than flipped bits
 
   scripts/chaos --seed 7 --dry                  only show what would befall whom, and when
 
@@ -56,6 +59,7 @@ def main(
         str,
         typer.Option(metavar="mlx|torch", help="On a Linux CPU, torch reads prompts far sooner."),
     ] = "mlx",
+    flips: Annotated[bool, typer.Option(help="Flip bits afterwards, on two nodes.")] = True,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report.")] = None,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the logs, also of a good run.")
@@ -65,7 +69,8 @@ def main(
     """A cluster of real daemons on this machine, clients that stream answers from all of them, and
     faults by a seed: killed daemons and executors, frozen ones, partitions, lost packets, drains,
     joins and leaves, copied identities, another model, other weights, full disks. Every answer is
-    compared with that of an undisturbed run."""
+    compared with that of an undisturbed run. Then single bits are flipped in an executor's memory
+    and in files: each must be noticed, named and repaired."""
     wanted = Wanted(seed=seed, minutes=minutes, nodes=nodes, clients=clients)
     if dry:
         for fault in wanted.faults(KINDS):
@@ -74,7 +79,7 @@ def main(
         return
     root = Path(tempfile.mkdtemp(prefix="pxd-chaos-"))
     with served(model, executor) as taken:
-        code = _chaos(wanted, taken, root, json)
+        code = _chaos(wanted, taken, root, json, flips=flips)
     if code == 0 and not keep:
         shutil.rmtree(root)
     else:
@@ -82,12 +87,15 @@ def main(
     raise typer.Exit(code)
 
 
-def _chaos(wanted: Wanted, taken: Served, root: Path, json: Path | None) -> int:
+def _chaos(wanted: Wanted, taken: Served, root: Path, json: Path | None, *, flips: bool) -> int:
     result: report.Report | None = None
     failed = False
     try:
         with ground(root, wanted.names) as found:
             result = trio.run(until_stopped, partial(run, wanted, taken, found, root))
+        if flips and result is not None:
+            done = trio.run(until_stopped, partial(flip_bits, root / "flips", taken.executor))
+            result = None if done is None else msgspec.structs.replace(result, flips=done)
     except* BenchError as group:
         failed = True
         print("\n".join(messages(group)), file=sys.stderr)

@@ -152,6 +152,19 @@ class Unfit(msgspec.Struct, frozen=True, array_like=True, order=True):
     reason: Annotated[str, msgspec.Meta(max_length=300)]
 
 
+FaultKind = Literal["self-check", "model-file", "kv-file"]
+MAX_FAULTS, MAX_FAULT_REASON = 4, 200
+
+
+class Fault(msgspec.Struct, frozen=True, array_like=True):
+    """Damage that a node has found `count` times lately. `reason` describes the latest."""
+
+    model: Name
+    kind: FaultKind
+    count: Count
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_FAULT_REASON)]
+
+
 Names = Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CHOSEN)]
 Sources = Annotated[tuple[tuple[Name, Name], ...], msgspec.Meta(max_length=MAX_SOURCES)]
 
@@ -243,6 +256,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """It takes no part in new plans, but stays a member and answers clients."""
     unfit: Annotated[tuple[Unfit, ...], msgspec.Meta(max_length=MAX_UNFIT)] = ()
     """Models that it cannot run for now, so that their plans leave it out."""
+    faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=MAX_FAULTS)] = ()
+    """They remain for a while after they are repaired: the hardware may be failing."""
     slow: Measure = 0.0
     """How many times slower than usual it works; 0 if it is normal. It remains for a while after
     the slow stage has gone."""
@@ -273,6 +288,7 @@ class RecordChanges(TypedDict, total=False):
     leaving: bool
     drained: bool
     unfit: tuple[Unfit, ...]
+    faults: tuple[Fault, ...]
     slow: float
     door: str
     keys: int

@@ -15,6 +15,9 @@ def daemon(facts: Facts) -> list[Finding]:
     if facts.own.problem:
         remedy = "the daemon's log says more; `pxd status` shows the plan"
         found.append(findings.warning("daemon", facts.own.problem, remedy))
+    remedy = "if it happens again, test the memory and the disk of that machine"
+    faults = (f"{node.name}: {each}" for node in status.nodes for each in node.faults)
+    found += [findings.warning("faults", text, remedy) for text in faults]
     return [*found, _leader(facts), *_nodes(facts)]
 
 

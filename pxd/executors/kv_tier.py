@@ -5,7 +5,7 @@ in place before the first step after they arrive.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar, cast
 
@@ -128,6 +128,10 @@ class Tier(Generic[RequestT]):
             if request.length == place * BLOCK_TOKENS:
                 self._blocks.write(request, place, loaded.data)
                 request.length += len(loaded.data) * BLOCK_TOKENS
+
+    def prepare_commit(self) -> Callable[[], int]:
+        """See `Engine.prepare_commit`."""
+        return self._copier.prepare_commit()
 
     def begin(self, step: Step) -> None:
         """Report to the head of a new session what the tier holds."""

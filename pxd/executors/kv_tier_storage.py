@@ -15,6 +15,7 @@ import struct
 import sys
 import tempfile
 import threading
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -28,14 +29,19 @@ log = logging.getLogger("pxd.executors")
 
 Report = Callable[[Copied | Stored], None]
 
+_FORMAT = 2
+"""Part of a file's key, so that files in an earlier format do not look damaged."""
+
 _PAGE = 4096
-_ENTRY = struct.Struct("<32s24sQ")
+_FIELDS = struct.Struct("<32s20sQ")
+_ENTRY = struct.Struct(f"<{_FIELDS.size}sI")  # the fields, and their checksum
 _EMPTY = bytes(_ENTRY.size)
+_MAX_WRITES = 1 << 63
 
 
 class _Entry(NamedTuple):
     """What the file says of a slot: its block, the digest of its bytes, and which write filled it,
-    counted from 1. An empty slot has 0."""
+    counted from 1."""
 
     name: BlockHash
     digest: bytes
@@ -45,7 +51,9 @@ class _Entry(NamedTuple):
 class SlotFile:
     """Stores blocks of KV in `slots` slots of `slot_bytes` bytes. Only written slots take space.
 
-    The file begins with an `_Entry` for each slot, so a later process finds what is in it.
+    The file begins with an `_Entry` for each slot, so a later process finds what is in it. Only
+    `commit` writes entries: until a self-check has passed, blocks may come from a faulty device.
+    `damaged` counts the entries and blocks that were not as they had been written.
     """
 
     def __init__(self, file: IO[bytes], slots: int, slot_bytes: int) -> None:
@@ -54,11 +62,18 @@ class SlotFile:
         self._slot_bytes = slot_bytes
         self._begin = -(-slots * _ENTRY.size // _PAGE) * _PAGE
         table = os.pread(file.fileno(), slots * _ENTRY.size, 0).ljust(slots * _ENTRY.size, b"\0")
-        entries = enumerate(map(_Entry._make, _ENTRY.iter_unpack(table)))
-        written = [(slot, entry) for slot, entry in entries if entry.write]
+        written, self.damaged = [], 0
+        for slot, (fields, checksum) in enumerate(_ENTRY.iter_unpack(table)):
+            entry = _Entry._make(_FIELDS.unpack(fields))
+            if checksum == zlib.crc32(fields, slot) and 0 < entry.write < _MAX_WRITES:
+                written.append((slot, entry))
+            elif checksum or any(fields):
+                self.damaged += 1
+                self._put(_EMPTY, slot * _ENTRY.size)
         # In the order of writing.
         self._written = dict(sorted(written, key=lambda pair: pair[1].write))
         self._writes = max((entry.write for _, entry in written), default=0)
+        self._committed = self._prepared = self._writes
 
     @classmethod
     def on_disk(cls, directory: Path, key: str, slots: int, slot_bytes: int) -> "SlotFile":
@@ -69,7 +84,8 @@ class SlotFile:
         more than this one may. Raises `OSError`.
         """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path = directory / hashlib.sha256(f"{key} {slots} {slot_bytes}".encode()).hexdigest()
+        key = f"{_FORMAT} {key} {slots} {slot_bytes}"
+        path = directory / hashlib.sha256(key.encode()).hexdigest()
         file: IO[bytes] = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+")
         if not _lock(file):
             file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115
@@ -99,13 +115,21 @@ class SlotFile:
         view = memoryview(data).cast("B")
         if len(view) != self._slot_bytes:
             raise OSError(f"{len(view)} bytes for a slot of {self._slot_bytes}")
-        # The entry comes last, so that no crash leaves one for bytes that are not there.
         self._put(_EMPTY, slot * _ENTRY.size)
         self._put(view, self._begin + slot * self._slot_bytes)
         self._writes += 1
-        entry = _Entry(name, _digest(view), self._writes)
-        self._put(_ENTRY.pack(*entry), slot * _ENTRY.size)
-        self._written[slot] = entry
+        self._written[slot] = _Entry(name, _digest(view), self._writes)
+
+    def prepare_commit(self) -> None:
+        self._prepared = self._writes
+
+    def commit(self) -> None:
+        """Let later processes find what was written before `prepare_commit`. Raises `OSError`."""
+        for slot, entry in self._written.items():
+            if self._committed < entry.write <= self._prepared:
+                fields = _FIELDS.pack(*entry)
+                self._put(_ENTRY.pack(fields, zlib.crc32(fields, slot)), slot * _ENTRY.size)
+        self._committed = self._prepared
 
     def read(self, slot: int) -> bytearray:
         """Read a slot. Raises `OSError`, also if it is empty or its bytes have changed."""
@@ -117,9 +141,12 @@ class SlotFile:
         while done < len(data):
             count = os.preadv(self._file.fileno(), [view[done:]], begin + done)
             if count == 0:
-                raise OSError(f"slot {slot} has been cut off")
+                break
             done += count
         if _digest(view) != entry.digest:
+            self.damaged += 1
+            del self._written[slot]
+            self._put(_EMPTY, slot * _ENTRY.size)
             raise OSError(f"slot {slot} does not hold what was written")
         return data
 
@@ -130,7 +157,7 @@ class SlotFile:
 
 
 def _digest(data: Buffer) -> bytes:
-    return hashlib.sha256(data).digest()[:24]
+    return hashlib.sha256(data).digest()[:20]
 
 
 def _lock(file: IO[bytes]) -> bool:
@@ -177,6 +204,7 @@ class Copier:
         self._report = report
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._loaded: queue.SimpleQueue[Loaded] = queue.SimpleQueue()
+        self._damage_told = 0
         threading.Thread(target=self._run, name="kv-tier", daemon=True).start()
 
     def tell(self, pipeline: str, session: int) -> None:
@@ -191,6 +219,17 @@ class Copier:
         """Read slots, then report `done`; by then `loaded` returns them."""
         self._jobs.put(lambda: self._load(done, wanted))
 
+    def prepare_commit(self) -> Callable[[], int]:
+        """Return a function that commits what was stored before this call, and returns how much
+        damage is new."""
+        self._jobs.put(self._file.prepare_commit)
+        return self._begin_commit
+
+    def _begin_commit(self) -> int:
+        self._jobs.put(self._commit)
+        told, self._damage_told = self._damage_told, self._file.damaged
+        return self._damage_told - told
+
     def loaded(self) -> list[Loaded]:
         """Return what was read since the last call: all of a request's slots, or none."""
         found = []
@@ -201,8 +240,19 @@ class Copier:
                 return found
 
     def _run(self) -> None:
-        while True:
-            self._jobs.get()()
+        try:
+            while True:
+                self._jobs.get()()
+        except Exception:
+            # Requests would wait for reports that never come. The daemon starts another process.
+            log.exception("the KV tier cannot report its copies")
+            os._exit(1)
+
+    def _commit(self) -> None:
+        try:
+            self._file.commit()
+        except OSError as error:
+            log.warning("cannot write to the KV tier: %r", error)
 
     def _tell(self, pipeline: str, session: int) -> None:
         newest = dict(list(self._file.blocks.items())[-MAX_STORED:])
@@ -213,8 +263,8 @@ class Copier:
         for slot, name, data in blocks:
             try:
                 self._file.write(slot, name, data)
-            except (OSError, MemoryError) as error:
-                log.warning("cannot write to the KV tier: %s", error)
+            except Exception as error:  # noqa: BLE001 - any error is a failed copy
+                log.warning("cannot write to the KV tier: %r", error)
                 failed.append(slot)
         self._report(msgspec.structs.replace(done, failed=tuple(failed)))
 
@@ -232,8 +282,8 @@ class Copier:
     def _read(self, slot: int) -> bytearray:
         try:
             return self._file.read(slot)
-        except (OSError, MemoryError) as error:
-            log.warning("cannot read from the KV tier: %s", error)
+        except Exception as error:
+            log.warning("cannot read from the KV tier: %r", error)
             raise _Unreadable(slot) from error
 
 

@@ -1,7 +1,9 @@
 """Runs steps on a stage that stores KV by the head's block numbers, as PyTorch and SGLang do."""
 
+import copy
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -22,6 +24,7 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
+from pxd.executors.self_check import probe_step
 from pxd.executors.step_checks import (
     check_copies,
     check_guesses,
@@ -35,11 +38,12 @@ from pxd.executors.step_checks import (
 from pxd.executors.step_errors import NotFinite, code_of
 from pxd.executors.torch.decode import draw
 from pxd.executors.torch.tensors import to_wire
-from pxd.wire import Buffer, Coding, Row, Step, Tensor
+from pxd.wire import Buffer, Coding, DType, Row, Step, Tensor
 
 
 class PagedStage(Protocol):
-    """Loaded layers with `blocks` blocks of KV, for sequences of up to `context` positions."""
+    """Loaded layers with `blocks` blocks of KV, for sequences of up to `context` positions. One
+    more block, with the number `blocks`, is for self-checks."""
 
     first: bool
     last: bool
@@ -64,6 +68,12 @@ class PagedStage(Protocol):
 
     def copy(self, blocks: Sequence[tuple[int, int]]) -> None:
         """Copy blocks (from, to). All are read before any is overwritten."""
+
+    def repeatable(self) -> AbstractContextManager[None]:
+        """Meanwhile, compute in the same way every time."""
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        """See `Engine.checksums`."""
 
 
 @runtime_checkable
@@ -192,6 +202,22 @@ class PagedEngine:
             raise ExecutorError("this executor cannot skip layers")
         self._stage.skip_to(layer)
         self._session = -1
+
+    def probe(self) -> StepOutput:
+        stage, apart = self._stage, copy.copy(self)
+        if stage is None:
+            raise StepRejected("not-ready", "no layers are loaded")
+        apart._requests, apart._tables = {}, BlockTables(stage.blocks + 1)
+        apart._tier = apart._coding = None
+        dtype: DType = "i32" if stage.first else "f32"
+        with stage.repeatable():
+            return apart.step(*probe_step(dtype, stage.hidden_size, stage.blocks))
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return self._stage.checksums() if self._stage is not None else iter(())
+
+    def prepare_commit(self) -> Callable[[], int]:
+        return self._tier.prepare_commit() if self._tier is not None else lambda: 0
 
     def release(self, requests: tuple[int, ...]) -> None:
         """Free requests; unknown ones are ignored."""

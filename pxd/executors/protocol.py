@@ -3,7 +3,7 @@
 The daemon's side of that process is `worker_process.py`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
@@ -34,6 +34,23 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1  # GPUs that share the stage
 
 
+class ProbeResult(msgspec.Struct, frozen=True):
+    """The result of a self-check's known step: `hidden` states as float32, or from the last stage
+    a `token` and its `logprobs`."""
+
+    hidden: bytes = b""
+    token: int = 0
+    logprobs: Logprobs | None = None
+
+
+class Baseline(msgspec.Struct, frozen=True):
+    """A checksum of a stage's weights, and its known result, at load. `result` is None if it was
+    not finite or not repeatable."""
+
+    checksum: int = 0
+    result: ProbeResult | None = None
+
+
 class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a loaded stage offers."""
 
@@ -44,6 +61,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     trims: bool = False  # positions can be taken back
     shares_blocks: bool = False  # several requests can have the same block in their tables
     doubt: Reason = ""  # what looks damaged about its weights
+    baseline: Baseline = Baseline()
 
 
 class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,3 +137,14 @@ class Engine(Protocol):
         """
 
     def memory(self) -> MemoryReport: ...
+
+    def probe(self) -> StepOutput:
+        """Run `self_check.probe_step` as any other step, but apart from all requests and their KV.
+        Raises `StepRejected`."""
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        """Compute the name and checksum of one weight in memory after the other."""
+
+    def prepare_commit(self) -> Callable[[], int]:
+        """Return a function that lets the KV blocks offloaded up to now outlive this process. It
+        returns how many damaged blocks were found since the last commit."""

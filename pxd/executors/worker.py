@@ -29,8 +29,11 @@ from pxd.executors.protocol import (
     StepRejected,
 )
 from pxd.executors.sandbox import confine
+from pxd.executors.self_check import SelfCheck
 from pxd.executors.step_checks import draws_of
 from pxd.executors.worker_messages import (
+    Check,
+    Checked,
     Command,
     Describe,
     Described,
@@ -137,6 +140,7 @@ class Worker:
         self._backend, self._other = backend, other
         self._engine: Engine | None = None
         self._is_confined = False
+        self._self_check: SelfCheck | None = None
 
     def run(self) -> None:
         """Serve until the daemon closes the socket. Its bugs may raise `WireError` or
@@ -153,17 +157,22 @@ class Worker:
                     self._engine.send_as(command.coding)
             elif isinstance(command, SkipTo):
                 self._engine_or_new().skip_to(command.layer)
+                if self._self_check is not None:
+                    self._self_check.begin_at(command.layer)
+            elif isinstance(command, Check):
+                self._frames.send(self._self_check.advance() if self._self_check else Checked())
             else:
                 self._frames.send(self._answer(command))
 
     def _step(self, step: Step, body: Buffer) -> tuple[Sampled | Nack | Step, Buffer]:
-        if self._engine is None:
+        fault = self._self_check.fault if self._self_check else ""
+        if self._engine is None or fault:
             nack = Nack(
                 pipeline=step.pipeline,
                 session=step.session,
                 step=step.step,
                 code="not-ready",
-                reason="no layers are loaded",
+                reason=fault or "no layers are loaded",
             )
             return nack, b""
         return run_step(self._engine, step, body)
@@ -183,6 +192,8 @@ class Worker:
             case Load(spec):
                 self._confine(spec.path, spec.tier_directory if spec.tier_bytes else "")
                 info = self._load(spec)
+                self._self_check = SelfCheck(self._engine_or_new(), spec.start)
+                info = msgspec.structs.replace(info, baseline=self._self_check.baseline)
                 return Loaded(msgspec.structs.replace(info, doubt=self._doubt(spec)))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())

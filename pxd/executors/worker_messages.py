@@ -12,7 +12,7 @@ import msgspec
 
 from pxd.cluster.records import Device
 from pxd.executors.protocol import LoadSpec, MemoryReport, ModelDescription, StageInfo
-from pxd.wire import Coding, Copied, Nack, Reason, Sampled, Step, Stored
+from pxd.wire import Coding, Copied, Count, Nack, Reason, Sampled, Step, Stored
 
 
 class Load(msgspec.Struct, frozen=True, tag="load"):
@@ -33,6 +33,10 @@ class SkipTo(msgspec.Struct, frozen=True, tag="skip-to"):
 
 class ReadMemory(msgspec.Struct, frozen=True, tag="read-memory"):
     pass
+
+
+class Check(msgspec.Struct, frozen=True, tag="check"):
+    """Run a slice of a self-check. A worker that fails it runs no more steps."""
 
 
 class Describe(msgspec.Struct, frozen=True, tag="describe"):
@@ -65,6 +69,16 @@ class Memory(msgspec.Struct, frozen=True, tag="memory"):
     report: MemoryReport
 
 
+class Checked(msgspec.Struct, frozen=True, tag="checked"):
+    finished: bool = True
+    """If not, another `Check` continues it."""
+    seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    """What all slices of the check took."""
+    fault: Reason = ""
+    damaged_blocks: Count = 0
+    """KV blocks that were found damaged in the offloading file since the last check."""
+
+
 class Described(msgspec.Struct, frozen=True, tag="described"):
     description: ModelDescription
 
@@ -83,7 +97,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     reason: Reason
 
 
-Command = Load | Step | SendAs | SkipTo | ReadMemory | Describe | Measure | Quantize
+Command = Load | Step | SendAs | SkipTo | ReadMemory | Check | Describe | Measure | Quantize
 Reply = (
     LoadProgress
     | Loaded
@@ -93,6 +107,7 @@ Reply = (
     | Stored
     | Nack
     | Memory
+    | Checked
     | Described
     | Measured
     | Quantized

@@ -36,6 +36,8 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.watchdog import Patience
 from pxd.executors.worker_messages import (
+    Check,
+    Checked,
     Command,
     Describe,
     Described,
@@ -72,6 +74,8 @@ log = logging.getLogger("pxd.executors")
 
 REPLY_TIMEOUT_S = 600.0
 LOOK_EVERY_S = 1.0
+CHECK_POSITIONS = 16
+"""A slice of a self-check may take as long as a step of so many positions."""
 
 ReplyT = TypeVar("ReplyT")
 
@@ -96,6 +100,17 @@ class _Call:
 
     def give_up(self, _death: str) -> None:
         self.done.set()
+
+
+class _CheckCall(_Call):
+    __slots__ = ("_take",)
+
+    def __init__(self, take: Callable[[Checked], None]) -> None:
+        super().__init__(None, CHECK_POSITIONS)
+        self._take = take
+
+    def answer(self, reply: Reply, _body: Buffer) -> None:
+        self._take(reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply"))
 
 
 class _StepCall:
@@ -221,6 +236,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         `take` is called once with the result, before `wait_died` returns. Raises `ExecutorDied`.
         """
         self._enqueue(step, body, _StepCall(sum(row.count for row in step.rows), take))
+
+    def check(self, take: Callable[[Checked], None]) -> None:
+        """Queue a self-check; `take` gets its result unless the process dies. Raises
+        `ExecutorDied`."""
+        self._enqueue(Check(), b"", _CheckCall(take))
 
     def send_as(self, coding: Coding | None) -> None:
         """Set how the hidden states of later steps are coded. Raises `ExecutorDied`."""

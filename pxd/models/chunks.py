@@ -1,5 +1,6 @@
 """Cuts weights files into chunks, which travel between nodes and are verified separately."""
 
+import errno
 import hashlib
 import logging
 import os
@@ -25,6 +26,10 @@ _UNKNOWN = bytes(DIGEST_BYTES)
 
 class NotHere(Exception):
     """This node does not have the requested data."""
+
+
+class DamagedChunk(NotHere):
+    """The requested data differs from its digest. The message names it."""
 
 
 class Chunk(NamedTuple):
@@ -145,6 +150,41 @@ class ChunkedFile:
         if self._knows(number):
             return bytes(self._digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES])
         return digest_of(self.read(*self.span(number, 1)))
+
+    def verify(self, first: int, count: int) -> list[int]:
+        """Read chunks, and return the numbers of those that differ from their digests. In a
+        directory that pxd fills, they are missing from now on. Unknown digests are stored. Raises
+        `NotHere`."""
+        damaged = []
+        for number in filter(self._knows, range(first, first + count)):
+            try:
+                data = self.read(*self.span(number, 1))
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                data = b""  # a bad sector
+            if self._is_damaged(number, data):
+                damaged.append(number)
+        if not self._filled:
+            self.digests(first, count)
+        return damaged
+
+    def read_verified(self, offset: int, size: int) -> bytes:
+        """Like `read`, but raises `DamagedChunk` if a whole chunk among the bytes is damaged."""
+        data = self.read(offset, size)
+        end = bisect_right(self._offsets, offset + size) - 1
+        for number in filter(self._knows, range(bisect_left(self._offsets, offset), end)):
+            begin, length = self.span(number, 1)
+            if self._is_damaged(number, data[begin - offset : begin - offset + length]):
+                raise DamagedChunk(f"{self.tensor_of(number)} in {self.path.name}")
+        return data
+
+    def _is_damaged(self, number: int, data: bytes) -> bool:
+        """Compare a chunk with its known digest. One that pxd can fetch again is forgotten."""
+        damaged = digest_of(data) != self._digest(number)
+        if damaged and self._filled:
+            self._note(number, _UNKNOWN)
+        return damaged
 
     def write(self, first: int, data: memoryview, digests: bytes) -> None:
         """Write chunks starting with `first`, then note that they are here. Thread-safe."""

@@ -11,3 +11,7 @@ class CodeRefused(ModelError):
 
 class NoRoom(ModelError):
     """The disk is full."""
+
+
+class Damaged(ModelError):
+    """A file differs from its digest, and cannot be fetched again."""

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, NotHere, digest_of
+from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, DamagedChunk, NotHere, digest_of
 from pxd.models.containment import check_file
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint
+from pxd.models.integrity import discard_blob, is_damaged_blob
 from pxd.models.manifest import (
     MAX_CHANGED,
     MAX_METADATA_BYTES,
@@ -31,6 +32,7 @@ class ModelFiles:
         """`digests` is the directory for digests of files that pxd did not create. Raises
         `ModelError`."""
         self.directory, self.stamp = directory, stamp_of(directory)
+        self._intact: set[str] = set()
         checkpoint, label = describe_checkpoint(directory), read_label(directory)
         present = sorted({*checkpoint.shards.values()} - {*checkpoint.missing})
         try:
@@ -50,12 +52,18 @@ class ModelFiles:
         """See `ChunkedFile.digests`."""
         if file not in self._weights:
             raise NotHere(f"{file} is not here")
+        if revision_of(self.directory) and file not in self._intact:
+            # The digests of chunks are computed from the file, damaged or not.
+            if is_damaged_blob(self.directory / file):
+                discard_blob(self.directory / file)
+                raise DamagedChunk(f"{file} in the hub's cache")
+            self._intact.add(file)
         return self._weights[file].digests(first, count)
 
     def read(self, file: str, offset: int, size: int) -> bytes:
         """Read bytes of any file in the manifest. Raises `NotHere` and OSError."""
         if file in self._weights:
-            return self._weights[file].read(offset, size)
+            return self._weights[file].read_verified(offset, size)
         if all(file != small.name for small in self.manifest.files):
             raise NotHere(f"{file} is not here")
         try:

@@ -8,6 +8,7 @@ import errno
 import logging
 import os
 import re
+import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,6 +19,7 @@ from pxd.models.containment import check_directory
 from pxd.models.describe import describe_checkpoint, indexed_files, missing_numbered
 from pxd.models.errors import ModelError
 from pxd.models.hub_download import Progress, download
+from pxd.models.integrity import damaged_metadata, discard_blob, is_damaged_blob
 from pxd.models.local_models import USUAL, is_model, part_names
 from pxd.models.manifest import METADATA
 
@@ -47,6 +49,7 @@ def fetch_metadata(
         if code and revision:
             _check_merged(name, revision)
         directory = fetch_files(name, (*METADATA, "*.py") if code else METADATA, revision)
+        _repair(name, directory)
         if not (directory / "config.json").is_file():
             raise ModelError(
                 f"the hub's {name} has no config.json; is this a language model? If it has GGUF "
@@ -55,6 +58,25 @@ def fetch_metadata(
         if not _has_index(name, directory):
             _fetch_files(name, directory.name, _weight_files(name, directory), progress)
     return directory
+
+
+def _repair(name: str, directory: Path) -> None:
+    """Fetch a snapshot's damaged small files again, and delete weights with a damaged header."""
+    from huggingface_hub import hf_hub_download
+
+    for file in damaged_metadata(directory):
+        # Somebody may have edited it on purpose.
+        kept = shutil.copyfile(directory / file, directory / f"{file}.damaged")
+        log.warning("%s of %s is not the hub's; it is kept as %s", file, name, kept)
+        hf_hub_download(name, file, revision=directory.name, force_download=True)
+    if files := damaged_metadata(directory):
+        raise ModelError(f"the hub's {files[0]} of {name} does not match its digest")
+    try:
+        describe_checkpoint(directory)
+    except ModelError:
+        for path in filter(is_damaged_blob, list(directory.glob(_WEIGHTS))):
+            log.warning("%s of %s is damaged, and is fetched again", path.name, name)
+            discard_blob(path)
 
 
 def fetch_files(name: str, patterns: Iterable[str], revision: str = "") -> Path:

@@ -10,6 +10,7 @@ from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint as mark_of
 from pxd.models.hub_download import discard_partial
+from pxd.models.integrity import damaged_metadata
 from pxd.models.manifest import read_label
 from pxd.models.model_store import Store
 
@@ -19,9 +20,15 @@ class Library:
     from other nodes are."""
 
     def __init__(
-        self, root: Path, sources: Callable[[str], tuple[str, ...]] = lambda name: (name,)
+        self,
+        root: Path,
+        sources: Callable[[str], tuple[str, ...]] = lambda name: (name,),
+        report: Callable[[str, str], None] = lambda _name, _reason: None,
     ) -> None:
-        """`sources` lists the directories and hub ids that people gave for a model's name."""
+        """`sources` lists the directories and hub ids that people gave for a model's name.
+        `report` gets a model's name and what is damaged about its files, from any thread."""
+        self._report = report
+        self._damage: dict[str, str] = {}
         self._sources = sources
         self.store = Store(root / "models")
         self.digests = root / "digests"
@@ -33,7 +40,8 @@ class Library:
         or mark must match. Among the hub's commits, `revision` is preferred."""
         for directory in self._places(name, fingerprint, revision, mark):
             if (
-                _checkpoint(directory, fingerprint) is not None
+                self._is_intact(name, directory)
+                and _checkpoint(directory, fingerprint) is not None
                 and _usable(directory)
                 and (not mark or mark_of(directory) == mark)
             ):
@@ -56,12 +64,37 @@ class Library:
         """A directory with all that a stage of layers [start, end) needs; None is the last."""
         for directory in self._places(name, fingerprint, revision):
             checkpoint = _checkpoint(directory, fingerprint)
-            if checkpoint is not None:
+            if self._is_intact(name, directory) and checkpoint is not None:
                 tensors = checkpoint.tensors_for(start, checkpoint.layers if end is None else end)
                 files = {checkpoint.shards[tensor] for tensor in tensors}
                 if not tensors & checkpoint.absent and not files & set(checkpoint.missing):
                     return directory
         return None
+
+    def _is_intact(self, name: str, directory: Path) -> bool:
+        if files := damaged_metadata(directory):
+            self.damaged(name, ", ".join(files))
+        return not files
+
+    def damaged(self, name: str, what: str) -> None:
+        """Note that `what`, a part of a model's files, differs from its digest."""
+        self._damage[name] = f"{what} did not match its digest on this node's disk"
+        self._report(name, self._damage[name])
+
+    def repaired(self, name: str) -> None:
+        self._damage.pop(name, None)
+
+    def advice(self, name: str) -> str:
+        """What to say first if a model's files cannot be fetched; often nothing."""
+        copy = self.store.find(name)
+        label = read_label(copy) if copy else None
+        found = [self._damage.get(name, "")]
+        if label is not None and label.source:
+            found.append(
+                f"to make this copy again: `pxd models stop {name}`, `pxd models remove {name}` on "
+                "all nodes that have it, and `pxd models use` as before"
+            )
+        return "".join(f"{each}; " for each in found if each)
 
     def _places(self, name: str, fingerprint: str, revision: str, mark: str = "") -> Iterator[Path]:
         sources = self._sources(name)

@@ -18,7 +18,16 @@ from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, digest_of, journal_pa
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError, NoRoom
 from pxd.models.fingerprint import fingerprint
-from pxd.models.manifest import LABEL, Label, Manifest, MetadataFile, WeightsFile, read_label
+from pxd.models.integrity import HEADS, Heads
+from pxd.models.manifest import (
+    LABEL,
+    Label,
+    Manifest,
+    MetadataFile,
+    WeightsFile,
+    metadata_files,
+    read_label,
+)
 
 
 class Store:
@@ -110,8 +119,17 @@ def open_weights(directory: Path) -> list[ChunkedFile]:
 
 
 def write_label(directory: Path, label: Label) -> None:
-    """Call this last: a directory without a label counts as incomplete."""
-    _replace(directory / LABEL, msgspec.json.encode(label))
+    """Call this last: a directory without a label counts as incomplete. Small files and
+    headers count as intact as they are now."""
+    content = msgspec.json.encode(label)
+    heads: Heads = {LABEL: (len(content), digest_of(content))}
+    for path in metadata_files(directory):
+        data = path.read_bytes()
+        heads[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
+    for file in open_weights(directory):
+        heads[file.path.name] = file.head, digest_of(file.read(0, file.head))
+    _replace(directory / HEADS, msgspec.msgpack.encode(heads))
+    _replace(directory / LABEL, content)
 
 
 def has_head(directory: Path, file: MetadataFile | WeightsFile) -> bool:

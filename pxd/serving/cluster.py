@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
 from typing import Unpack
 
 import msgspec
@@ -15,6 +16,7 @@ from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice, NodeRecord, RecordChanges
 from pxd.identity import State, StateChanges
 from pxd.p2p.gossip import Gossip
+from pxd.serving.fault_log import FaultLog
 from pxd.settings import DEFAULT_MODEL, DataFiles
 from pxd.wire import greatest_count
 
@@ -177,6 +179,11 @@ class Cluster:
         """Whether this node is busy with requests, so that transfers and measurements must wait."""
         frames_come = trio.current_time() < self._frame_at + QUIET_S
         return self.record.running > 0 or self.record.waiting > 0 or frames_come
+
+    @cached_property
+    def faults(self) -> FaultLog:
+        """What this node has found damaged lately."""
+        return FaultLog()
 
     def tell_problem(self, source: str, problem: str) -> None:
         """Show in this node's record the problem that `source` finds now; empty for none."""

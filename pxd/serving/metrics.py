@@ -5,10 +5,11 @@ autoscalers made for it work. The others begin with `pxd_`.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
+from pxd.cluster.records import NodeRecord
 from pxd.serving.pipeline.stage import HeadReport
 from pxd.serving.requests.generation import Delta
 
@@ -21,7 +22,7 @@ TOKENS = [float(f"{digit}e{power}") for power in range(6) for digit in (1, 2, 5)
 class Metrics:
     """The figures of one node: of its own clients' requests, and of the pipelines that begin there.
 
-    A model's name is their only label that can have many values, and only models that were served
+    Only the names of models and nodes are labels with many values, and only models that were served
     have figures. No label may tell of a user or a prompt.
     """
 
@@ -35,8 +36,8 @@ class Metrics:
         def counter(name: str, what: str, *labels: str) -> Counter:
             return Counter(name, what, ["model_name", *labels], registry=self._registry)
 
-        def gauge(name: str, what: str) -> Gauge:
-            return Gauge(name, what, ["model_name"], registry=self._registry)
+        def gauge(name: str, what: str, *labels: str) -> Gauge:
+            return Gauge(name, what, ["model_name", *labels], registry=self._registry)
 
         self.first_token = histogram(
             "vllm:time_to_first_token_seconds", "From a request's arrival to its first token."
@@ -71,12 +72,18 @@ class Metrics:
         self._running = gauge("vllm:num_requests_running", "Requests that take part in steps.")
         self._waiting = gauge("vllm:num_requests_waiting", "Requests that wait to be let in.")
         self._kv = gauge("vllm:kv_cache_usage_perc", "Part of the KV cache in use; 1 is all.")
+        self._faults = gauge(
+            "pxd_faults", "Failed self-checks and damaged files of any node lately.", "node", "kind"
+        )
 
-    def text(self, heads: Mapping[str, Sequence[HeadReport]]) -> bytes:
+    def text(self, heads: Mapping[str, Sequence[HeadReport]], nodes: Iterable[NodeRecord]) -> bytes:
         """All figures as Prometheus reads them. `heads` are the pipelines of each model that begin
         at this node."""
-        for gauge in (self._running, self._waiting, self._kv):
+        for gauge in (self._running, self._waiting, self._kv, self._faults):
             gauge.clear()
+        for node in nodes:
+            for fault in node.faults:
+                self._faults.labels(fault.model, node.name, fault.kind).inc(fault.count)
         for model, reports in heads.items():
             self._running.labels(model).set(sum(report.running for report in reports))
             self._waiting.labels(model).set(sum(report.waiting for report in reports))

@@ -87,7 +87,7 @@ def ground(root: Path, names: Sequence[str]) -> Iterator[Ground]:
                 missing["disk"] = why
         if why := netns.why_not():
             missing["partition"] = missing["narrow"] = why
-            yield Ground([_on_loopback(directory) for directory in directories], missing)
+            yield Ground([on_loopback(directory) for directory in directories], missing)
             return
         network = stack.enter_context(netns.network())
         switch = network.switch("sw", SUBNET)
@@ -105,7 +105,7 @@ def _on(directory: Path, machine: netns.Machine) -> Spot:
     return Spot(directory, f"{machine.ip}:{HTTP_PORT}", f"*:{LISTEN_PORT}", machine)
 
 
-def _on_loopback(directory: Path) -> Spot:
+def on_loopback(directory: Path) -> Spot:
     return Spot(directory, f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}")
 
 

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from scripts.disorder.bit_flips import Flip
 from scripts.disorder.faults import Done
 from scripts.disorder.schedule import Kind
 from scripts.disorder.tally import RESUMED_S, Ending, Pause, quantile
@@ -57,11 +58,12 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     amiss: str
     fallen: list[str]
     failures: list[str]
+    flips: list[Flip] = []
 
     @property
     def passed(self) -> bool:
         trouble = (self.wrong, self.lost, self.leaks, self.amiss, self.fallen, self.failures)
-        return not any(trouble)
+        return not any(trouble) and not any(flip.failure for flip in self.flips)
 
 
 def lines(report: Report) -> list[str]:
@@ -95,7 +97,7 @@ def lines(report: Report) -> list[str]:
     found += [f"  fallen: {daemon}" for daemon in report.fallen]
     found += [f"  fault: {failure}" for failure in report.failures]
     found += [f"  not at rest at the end: {report.amiss}"] if report.amiss else []
-    return found
+    return found + [str(flip) for flip in report.flips]
 
 
 def _counted(name: str, kinds: dict[str, int]) -> str:

@@ -5,6 +5,7 @@ logits that favour the next token of a scripted answer.
 """
 
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -93,6 +94,15 @@ class ScriptedEngine:
 
     def skip_to(self, layer: int) -> None:
         """It runs no layers."""
+
+    def probe(self) -> StepOutput:
+        return Tensor("f32", (2, 1)), bytes(8)
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return iter(())
+
+    def prepare_commit(self) -> Callable[[], int]:
+        return lambda: 0
 
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=len(self._requests))

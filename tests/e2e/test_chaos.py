@@ -16,7 +16,15 @@ def test_a_short_run_is_answered_in_full(tmp_path: Path) -> None:
     written = tmp_path / "report.json"
     # In less time nothing happens where daemons get no disks of their own, which takes root.
     options = ("--minutes", "0.3", "--seed", "2", "--nodes", "3", "--clients", "4")
-    command = [sys.executable, "-m", "scripts.chaos", *options, "--json", str(written)]
+    command = [
+        sys.executable,
+        "-m",
+        "scripts.chaos",
+        *options,
+        "--no-flips",
+        "--json",
+        str(written),
+    ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=400)
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(written.read_text())

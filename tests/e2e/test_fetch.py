@@ -131,7 +131,7 @@ def test_flipped_bytes_are_noticed_and_another_source_is_used(
     done = carl.pxd("models", "add", MODEL)
     flip_all(rotten)
     assert done.returncode == 0, done.stderr
-    assert "ben sent damaged bytes of" in carl.log
+    assert "ben has damaged bytes of" in carl.log
     [kept] = (carl.data_dir / "cache" / "models").glob("tiny-*")
     for shard in model.glob("*.safetensors"):
         assert (kept / shard.name).read_bytes() == shard.read_bytes()

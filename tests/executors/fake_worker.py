@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from pxd.cluster.records import Device
@@ -75,6 +76,15 @@ class FakeEngine:
 
     def send_as(self, coding: Coding | None) -> None:
         self.coding = coding
+
+    def probe(self) -> StepOutput:
+        return Tensor("f32", (2, 1)), bytes(8)
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return iter(())
+
+    def prepare_commit(self) -> Callable[[], int]:
+        return lambda: 0
 
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=0)

@@ -240,6 +240,8 @@ def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path
         file = SlotFile.on_disk(tmp_path, key, 8, 1 << 16)
         for slot in range(slots):
             file.write(slot, NAMES[1], bytes([slot]) * (1 << 16))
+        file.prepare_commit()
+        file.commit()
         return file
 
     for key in ("a", "b", "c"):
@@ -252,6 +254,33 @@ def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path
     again = write("d", 0)
     assert again.blocks == dict.fromkeys(range(2), NAMES[1])
     assert again.read(1) == bytes([1]) * (1 << 16)
+
+
+def test_a_later_process_finds_only_intact_blocks_from_before_a_check(tmp_path: Path) -> None:
+    file = SlotFile.on_disk(tmp_path, "key", 8, 16)
+    for slot in range(5):
+        if slot == 4:
+            file.prepare_commit()
+        file.write(slot, bytes([slot]) * 32, bytes(16))
+    file.commit()
+    file.write(3, NAMES[0], bytes(16))
+    del file
+    [path] = tmp_path.iterdir()
+    data = path.read_bytes()
+    # Erased flash, and a sector that was written to the wrong place.
+    path.write_bytes(data[:64] + b"\xff" * 64 + data[:64] + data[192:])
+    file = SlotFile.on_disk(tmp_path, "key", 8, 16)
+    assert (file.blocks, file.damaged) == ({0: bytes(32)}, 2)
+
+
+@pytest.mark.parametrize("call", ["pwrite", "preadv"])
+def test_no_error_of_a_copy_leaves_a_request_waiting(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
+    monkeypatch.setattr(os, call, None)
+    first, second = served_twice(served)
+    assert first == second
 
 
 def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> None:

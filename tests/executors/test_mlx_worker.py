@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import os
 import signal
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,11 +16,13 @@ import trio
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
 from pxd.executors.watchdog import Patience
+from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import open_executor
 from pxd.models.chat import ChatTokenizer
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
 from pxd.wire import Coding, Copy, Grant, Opening, Row, Sampled, Sampling, Step, Stored, Tensor
+from scripts.disorder.bit_flips import flip_in_memory, tensor_in
 from tests.executors.steps import run_step
 from tests.models.files import write_model
 from tests.tiny_models import make_tiny_model
@@ -159,6 +162,13 @@ async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) ->
         assert isinstance(result, Sampled), result
         return result
 
+    async def check(executor: Any) -> str:
+        send, results = trio.open_memory_channel[Checked](1)
+        while True:
+            executor.check(send.send_nowait)
+            if (result := await results.receive()).finished:
+                return result.fault
+
     def opened(request: int) -> dict[str, Any]:
         opening = Opening(request, Sampling(temperature=0))
         return {"openings": (opening,), "grants": (Grant(request, (request, request + 1)),)}
@@ -179,7 +189,17 @@ async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) ->
             await run(executor, 2, [], store=Copy(0, (1,), (3,), (NAME,)))
             assert await executor.tier.receive() == Stored(pipeline="demo", session=1, blocks={})
             assert (await executor.tier.receive()).failed == ()
-        # The next process finds it.
+            assert not await check(executor)
+            await run(executor, 3, [], store=Copy(1, (1,), (2,), (NAME[::-1],)))
+            assert (await executor.tier.receive()).failed == ()
+            if sys.platform == "linux":
+                name = "model.layers.3.mlp.down_proj.weight"
+                _, weight = tensor_in(DEMO_DIRECTORY / "model.safetensors", name)
+                assert flip_in_memory(executor.pid, weight)
+                assert await check(executor) == f"{name} changed in memory"
+                with pytest.raises(AssertionError, match="not-ready"):
+                    await run(executor, 4, [Row(1, BLOCK_TOKENS + 1, 1, 1)])
+        # The next process finds what was stored before the last good check.
         async with open_executor("mlx") as executor:
             await executor.load(spec, lambda _: None)
             await run(executor, 0, [], load=Copy(1, (5,), (3,)), **opened(5))

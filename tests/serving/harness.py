@@ -18,6 +18,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, p
 from pxd.cluster.records import NodeRecord
 from pxd.engine.blocks import blocks_for
 from pxd.executors.protocol import (
+    Baseline,
     ExecutorDied,
     ExecutorError,
     LoadSpec,
@@ -25,6 +26,7 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
+from pxd.executors.worker_messages import Checked
 from pxd.models.chat import MOST_TOKENS, ChatTokenizer, PromptTooLong
 from pxd.models.chat_worker import Written
 from pxd.models.config import Defaults
@@ -195,6 +197,8 @@ class FakeModels:
     ) -> Path:
         return Path("/models") / name
 
+    verified = directory
+
 
 _Submitted = tuple[Step, Buffer, Coding | None, Callable[[StepResult], None]]
 
@@ -217,7 +221,8 @@ class ArithmeticExecutor:
         self._why = ""
         self.start, self._last = 0, False
         self._session = -1
-        self.steps = 0
+        self.steps = self.checks = 0
+        self.fault = ""
         self.coding: Coding | None = None
         self._next_coding: Coding | None = None
         self.sent_as: list[Coding | None] = []
@@ -231,7 +236,10 @@ class ArithmeticExecutor:
         if self.node.refuse_load:
             raise ExecutorError(self.node.refuse_load)
         self.start, self._last = spec.start, spec.end == LAYERS
-        return StageInfo(kv_tokens=self.node.kv_tokens, trims=self.node.trims, hidden_bytes=4)
+        node = self.node
+        return StageInfo(
+            kv_tokens=node.kv_tokens, trims=node.trims, hidden_bytes=4, baseline=node.baseline
+        )
 
     async def wait_died(self) -> str:
         await self._died.wait()
@@ -242,6 +250,10 @@ class ArithmeticExecutor:
 
     def submit(self, step: Step, body: Buffer, take: Callable[[StepResult], None]) -> None:
         self._send_step.send_nowait((step, body, self._next_coding, take))
+
+    def check(self, take: Callable[[Checked], None]) -> None:
+        self.checks += 1
+        take(Checked(seconds=0.001, fault=self.fault))
 
     def send_as(self, coding: Coding | None) -> None:
         self._next_coding = coding
@@ -345,6 +357,7 @@ class ServingNode:
         self.gate = trio.Event()
         self.gate.set()
         self.refuse_load = ""
+        self.baseline = Baseline()
         self.executor_type: Callable[[ServingNode], ArithmeticExecutor] = ArithmeticExecutor
         self.pace = self.delay = 0.0
         self.trims = True

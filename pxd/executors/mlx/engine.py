@@ -1,6 +1,8 @@
 """Runs the steps of one stage on MLX, and keeps the KV caches of its requests."""
 
+import copy
 import logging
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from pxd.executors.constraints import Samplers
 from pxd.executors.kv_tier import Tier
 from pxd.executors.kv_tier_storage import Report
 from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_guesses
+from pxd.executors.mlx.checksums import checksum, weights_of
 from pxd.executors.mlx.kv_blocks import open_tier
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.measure import free_memory, wired_limit
@@ -36,6 +39,7 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
+from pxd.executors.self_check import probe_step
 from pxd.executors.stage_memory import ADVICE, check_fits, kv_room
 from pxd.executors.step_checks import (
     check_capacity,
@@ -72,6 +76,7 @@ class MlxEngine:
         self._hidden_bytes = 0
         self._coding: Coding | None = None
         self._steps = 0
+        self._weights: dict[str, mx.array] = {}
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
@@ -95,6 +100,7 @@ class MlxEngine:
         token_bytes = sum(cache_token_bytes(cache) for cache in caches)
         kv_bytes = kv_room(spec.kv_bytes, free_memory(), token_bytes * BLOCK_TOKENS, _advice())
         self._layers = spec.start, spec.end
+        self._weights, self._dtype = weights_of(loaded.stage), loaded.dtype
         width = loaded.stage.width(loaded.dtype, incoming=False)
         self._hidden_bytes = width * loaded.dtype.size
         self._passes = Passes(loaded.stage, batching=batching)
@@ -156,6 +162,23 @@ class MlxEngine:
             raise ExecutorError("no layers are loaded")
         self._passes.stage.skip_to(layer)
         self._session = -1
+
+    def probe(self) -> StepOutput:
+        if self._passes is None:
+            raise StepRejected("not-ready", "no layers are loaded")
+        stage, apart = self._passes.stage, copy.copy(self)
+        apart._requests = {}
+        apart._prefixes = apart._tier = apart._coding = apart._kv_tokens = None
+        if stage.first:
+            return apart.step(*probe_step("i32", 0, 0))
+        tensor, _ = to_wire(mx.zeros((1, 1), self._dtype), None)
+        return apart.step(*probe_step(tensor.dtype, stage.width(self._dtype, incoming=True), 0))
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return ((name, checksum(weight)) for name, weight in self._weights.items())
+
+    def prepare_commit(self) -> Callable[[], int]:
+        return self._tier.prepare_commit() if self._tier is not None else lambda: 0
 
     def release(self, requests: tuple[int, ...]) -> None:
         """Free requests; unknown ones are ignored."""

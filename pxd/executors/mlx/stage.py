@@ -114,7 +114,7 @@ class PartialModel(Stage):
     def __init__(self, model: nn.Module, plan: SplitPlan, start: int, end: int) -> None:
         super().__init__(model, plan.hidden_size, plan.vocabulary)
         self.first, self.last = start == 0, end == plan.layers
-        self._plan, self._loaded_start, self._end = plan, start, end
+        self._plan, self.start, self._end = plan, start, end
         found = find_layers(model)
         self.layer_prefix, self._layers = found.prefix, found.layers
         self._all_layers = list(found.layers)
@@ -141,7 +141,7 @@ class PartialModel(Stage):
                 self._layers[number] = Standin(layer, partial(self._pass_by, number, taken[number]))
 
     def skip_to(self, layer: int) -> None:
-        check_skip(self._plan.splits, self._loaded_start, self._end, layer)
+        check_skip(self._plan.splits, self.start, self._end, layer)
         self._cut(layer)
         self.tap()
 

@@ -184,7 +184,8 @@ def _allocate_blocks(runner: Any, spec: RankSpec) -> None:
         runner.init_kv_cache_configurator()
         budget = runner.kv_cache_configurator.config_from_budget(spec.kv_bytes // spec.size)
         tokens = budget.max_total_num_tokens
-    with get_schedule().override(max_total_tokens=tokens):
+    # One more block is for self-checks.
+    with get_schedule().override(max_total_tokens=tokens + BLOCK_TOKENS):
         runner.alloc_memory_pool()
 
 

@@ -21,7 +21,7 @@ TRIAL_TOKENS = 3
 
 
 class RankStage:
-    """Layers [start, end) on one device, with `blocks` blocks of KV.
+    """Layers [start, end) on one device, with `blocks` blocks of KV and one for self-checks.
 
     Block b is page b + 1 of SGLang's pool, whose first page is for padding. SGLang's allocators and
     caches are not used, because the head decides.
@@ -39,7 +39,7 @@ class RankStage:
         self.vocabulary: int = runner.model_config.vocab_size
         self.context: int = runner.model_config.context_len
         self.most_entries: int = runner.req_to_token_pool.size
-        self.blocks: int = runner.max_total_num_tokens // BLOCK_TOKENS
+        self.blocks: int = runner.max_total_num_tokens // BLOCK_TOKENS - 1
         self._buffers = _buffers_of(runner.token_to_kv_pool)
         if self.blocks < 1:
             raise ExecutorError(f"there is no room for one block of {BLOCK_TOKENS} positions of KV")

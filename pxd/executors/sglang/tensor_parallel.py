@@ -11,7 +11,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
 import msgspec
@@ -101,6 +102,13 @@ class NodeStage:
 
     def normed(self) -> None:
         """SGLang keeps them to itself, so that embeddings are refused."""
+
+    def repeatable(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        """None: SGLang's kernels may keep their workspaces among the parameters."""
+        return iter(())
 
     def copy(self, blocks: Sequence[tuple[int, int]]) -> None:
         self._together(CopyBlocks(tuple(blocks)), b"", lambda: self._rank.copy(blocks))

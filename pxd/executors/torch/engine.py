@@ -2,7 +2,8 @@
 
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import torch
@@ -13,6 +14,7 @@ from pxd.executors.kv_tier_storage import Report
 from pxd.executors.paged_engine import PagedEngine
 from pxd.executors.protocol import LoadSpec, Progress
 from pxd.executors.stage_memory import ADVICE, DEFAULT_KV_TOKENS, kv_room
+from pxd.executors.torch.checksums import checksum, weights_of
 from pxd.executors.torch.device import choose_device, free_memory
 from pxd.executors.torch.kv import KvPool, Rows, token_numbers
 from pxd.executors.torch.loader import load_stage
@@ -46,6 +48,7 @@ class TorchLayers:
         self.own_memory = stage.device.type == "cuda"
         self._stage = stage
         self._pool = pool
+        self._weights = weights_of(stage.model)
 
     def forward(
         self, rows: Sequence[Row], tables: Sequence[Sequence[int]], tensor: Tensor, body: Buffer
@@ -60,6 +63,12 @@ class TorchLayers:
 
     def skip_to(self, layer: int) -> None:
         self._stage.skip_to(layer)
+
+    def repeatable(self) -> AbstractContextManager[None]:
+        return self._stage.fixed_threads()
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return ((name, checksum(weight)) for name, weight in self._weights.items())
 
     def normed(self) -> torch.Tensor | None:
         return self._stage.normed
@@ -84,7 +93,7 @@ def load_paged(spec: LoadSpec, progress: Progress) -> TorchLayers:
         planned = spec.kv_bytes or DEFAULT_KV_TOKENS * position
         room = kv_room(planned, free_memory(device), position * BLOCK_TOKENS, ADVICE)
         blocks = room // (position * BLOCK_TOKENS)
-        pool = KvPool(stage.shapes, blocks, stage.dtype, stage.device)
+        pool = KvPool(stage.shapes, blocks + 1, stage.dtype, stage.device)
     return TorchLayers(stage, pool, blocks)
 
 

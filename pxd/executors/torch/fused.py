@@ -67,7 +67,8 @@ class Norm(nn.Module):
     def __init__(self, own: Any) -> None:
         super().__init__()
         self.weight = own.weight
-        self._twice, self._epsilon = torch.cat([own.weight, own.weight]), own.variance_epsilon
+        self._twice = _fixed(torch.cat([own.weight, own.weight]))
+        self._epsilon = own.variance_epsilon
 
     def forward(self, numbers: torch.Tensor) -> torch.Tensor:
         numbers = numbers.to(self.weight.dtype)

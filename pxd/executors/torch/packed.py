@@ -49,6 +49,10 @@ class PackedWeight(ABC):
     def bits_each(self) -> float:
         """How much memory a weight takes at most, with its share of scales."""
 
+    @abstractmethod
+    def in_memory(self) -> list[torch.Tensor]:
+        """The tensors that hold it once it is loaded, not as copies."""
+
     def load(self) -> None:
         """Read the weight, if it was not used before."""
         if self.multiplies:
@@ -99,6 +103,9 @@ class OnCpu(PackedWeight):
 
         return Matrix(*self.stored.apart(), self._bits, self.stored.order)
 
+    def in_memory(self) -> list[torch.Tensor]:
+        return list(map(torch.from_numpy, self.matrix.arrays)) if self.multiplies else []
+
     def times(self, rows: torch.Tensor) -> torch.Tensor:
         return torch.from_numpy(self.matrix.times(rows.float().contiguous().numpy()))
 
@@ -120,6 +127,9 @@ class OnGpu(PackedWeight):
 
     def bits_each(self) -> float:
         return self._times * (4 + 32 / self.group)
+
+    def in_memory(self) -> list[torch.Tensor]:
+        return [] if self._tiles is None else [self._tiles, self._scales]
 
     def times(self, rows: torch.Tensor) -> torch.Tensor:
         if self._tiles is None:

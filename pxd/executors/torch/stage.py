@@ -5,7 +5,8 @@ nothing replace the layers of other stages, each at its own index. The one befor
 the incoming hidden state; the last own layer's output is captured.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -133,6 +134,15 @@ class Stage:
             self._boundary.layers[number] = (
                 _Absent(layer, self._boundary, self._plan.tuples) if number < first else layer
             )
+
+    @contextmanager
+    def fixed_threads(self) -> Iterator[None]:
+        """Compute with the same number of threads every time, as rounding depends on it."""
+        adapting, self._threads = self._threads, self._threads.half()
+        try:
+            yield
+        finally:
+            self._threads = adapting
 
     def forward(
         self,

@@ -27,6 +27,12 @@ class ThreadCount:
         self._patience, self._calm = 1, 0
         self.seconds = self._waited = 0.0
 
+    def half(self) -> "ThreadCount":
+        """A new count that begins with half of all threads, which a busy machine can spare."""
+        count = ThreadCount(self._most)
+        count.now = max(1, self._most // 2)
+        return count
+
     def learn(self, waited: float, seconds: float) -> None:
         """Judge by the seconds that threads have waited for a core, and have run, so far."""
         disturbed = waited - self._waited > MOST_WAITING * (seconds - self.seconds)

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import trio
 
+from pxd.models.errors import Damaged
+from pxd.models.integrity import is_damaged_blob
 from pxd.models.local_models import layers_of, parts_of
 from pxd.models.model_store import Store, disk_error
 from pxd.serving.models.new_copy import Look, have_copy, run_copier
@@ -22,6 +24,8 @@ async def converted(store: Store, name: str, file: Path, look: Look) -> str:
 
     async def make(place: Path) -> None:
         doing = "converting its GGUF file"
+        look(f"{doing}: checking it")
+        await trio.to_thread.run_sync(_check, file, abandon_on_cancel=True)
         look(f"{doing}: reading its settings and its tokenizer")
         await run_copier("pxd.models.gguf_file", file, place, doing=doing, look=look)
         look("storing the copy of its GGUF file")
@@ -32,6 +36,12 @@ async def converted(store: Store, name: str, file: Path, look: Look) -> str:
         return await have_copy(store, name, source, file, make)
     except OSError as error:
         raise disk_error(name, error) from error
+
+
+def _check(file: Path) -> None:
+    """Raises `Damaged` if the file is in the hub's cache and differs from its digest there."""
+    for part in filter(is_damaged_blob, parts_of(file)):
+        raise Damaged(f"{part} does not match its digest: delete {part.resolve()} and ask again")
 
 
 def _identify(file: Path) -> str:

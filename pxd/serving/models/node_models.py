@@ -34,7 +34,9 @@ class Shelf:
         nursery: trio.Nursery,
     ) -> None:
         self._cluster = cluster
-        self._library = library = Library(cache, cluster.sources_of)
+        self._library = library = Library(
+            cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
+        )
         library.store.discard_unfinished()
         self._held = Held(cluster, library)
         self._fetch = WeightsFetch(network, cluster, library.store, self._held)

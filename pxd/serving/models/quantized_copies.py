@@ -86,7 +86,7 @@ class Quantizing:
             await trio.to_thread.run_sync(self._check_source, recipe)
             return
         quantize = self._quantizer()
-        source = await self._models.directory(recipe.source, "", 0, None, progress)
+        source = await self._models.verified(recipe.source, "", 0, None, progress)
         await trio.to_thread.run_sync(check_unquantized, recipe.source, source)
         made_of = (await trio.to_thread.run_sync(describe_checkpoint, source)).fingerprint
         words = f"quantising to {recipe.bits} bits"

@@ -21,8 +21,9 @@ from pxd.models.chat import check_tokenizer, has_code
 from pxd.models.chat_process import ChatProcess
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_checkpoint, revision_of
-from pxd.models.errors import CodeRefused, ModelError, NoRoom
+from pxd.models.errors import CodeRefused, Damaged, ModelError, NoRoom
 from pxd.models.fingerprint import fingerprint
+from pxd.models.integrity import verify_weights
 from pxd.models.library import Library
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
@@ -41,7 +42,7 @@ log = logging.getLogger("pxd.serving.models")
 
 ResultT = TypeVar("ResultT")
 
-
+MAX_REPAIRS = 2
 NOBODY = "no other node offers it (`pxd models add` on a node that has it makes it offer it)"
 
 
@@ -205,7 +206,7 @@ class ModelSource:
                 look(f"{model} {done:.0%} here{words and f', {words}'}")
 
             async def fetch() -> Path:
-                return await self.directory(model, "", 0, None, tell)
+                return await self.verified(model, "", 0, None, tell)
 
             async with self._converting:
                 mark = await adapted(store, name, described.fingerprint, directory, fetch, look)
@@ -323,7 +324,10 @@ class ModelSource:
             source = await _in_thread(self._library.source, name)
             return await _in_thread(hugging_face.fetch_metadata, source, look.came, pin.revision)
         except ModelError as error:
-            raise ModelError(f"{error}; {lent}") from error
+            raise await self._explained(name, f"{error}; {lent}") from error
+
+    async def _explained(self, name: str, reason: str) -> ModelError:
+        return ModelError(await _in_thread(self._library.advice, name) + reason)
 
     async def _complete(self, name: str, directory: Path) -> None:
         """Fetch the other small files of a hub snapshot without a chat template: other programs
@@ -343,8 +347,10 @@ class ModelSource:
         """Return `error` as text; raise it instead if neither the hub nor local files can help."""
         here = await _in_thread(self._library.elsewhere, name)
         source = await _in_thread(self._library.source, name)
-        if isinstance(error, NoRoom) or (here is None and not hugging_face.is_hub_id(source)):
+        if isinstance(error, NoRoom):
             raise error
+        if here is None and not hugging_face.is_hub_id(source):
+            raise await self._explained(name, str(error)) from error
         return str(error)
 
     async def directory(
@@ -373,27 +379,58 @@ class ModelSource:
         try:
             return await self._elsewhere(name, start, end, revision, progress)
         except ModelError as error:
-            raise ModelError(f"{error}; {lent}") from error
+            raise await self._explained(name, f"{error}; {lent}") from error
+
+    async def verified(
+        self, name: str, fingerprint: str, start: int, end: int | None, progress: FetchProgress
+    ) -> Path:
+        """Like `directory`, but reads the weights and compares them with their digests. What is
+        damaged is fetched again."""
+        library = self._library
+        # The hub's cache may be damaged, and then a copy from other nodes, too.
+        for _ in range(MAX_REPAIRS + 1):
+            found = await self.directory(name, fingerprint, start, end, progress)
+            try:
+                with _from_threads(name, progress, "checking the weights") as report:
+                    damaged = await _in_thread(
+                        verify_weights, found, start, end, library.digests, report
+                    )
+            except Damaged as error:
+                self._cluster.faults.add(name, "model-file", str(error))
+                raise
+            if not damaged:
+                library.repaired(name)
+                return found
+            library.damaged(name, damaged)
+        raise ModelError(f"{damaged} is damaged again and again: test this node's disk and memory")
 
     async def _elsewhere(
         self, name: str, start: int, end: int | None, revision: str, progress: FetchProgress
     ) -> Path:
         """Fetch the layers from the hub, or from local files."""
         source = await _in_thread(self._library.source, name)
-        token = trio.lowlevel.current_trio_token()
-        wanted = True
-
-        def report(done: float) -> None:
-            if not wanted:
-                raise ModelError(f"{name} is no longer wanted")
-            # The hub's client also calls this from threads that trio did not start.
-            words = "fetching from the hub" if hugging_face.is_hub_id(source) else ""
-            trio.from_thread.run_sync(progress, done, words, trio_token=token)
-
-        try:
+        words = "fetching from the hub" if hugging_face.is_hub_id(source) else ""
+        with _from_threads(name, progress, words) as report:
             return await _in_thread(hugging_face.fetch_layers, source, start, end, report, revision)
-        finally:
-            wanted = False
+
+
+@contextmanager
+def _from_threads(
+    name: str, progress: FetchProgress, words: str
+) -> Iterator[Callable[[float], None]]:
+    """Let any thread report progress. After the block, a report raises and so ends its thread."""
+    token = trio.lowlevel.current_trio_token()
+    wanted = True
+
+    def report(done: float) -> None:
+        if not wanted:
+            raise ModelError(f"{name} is no longer wanted")
+        trio.from_thread.run_sync(progress, done, words, trio_token=token)
+
+    try:
+        yield report
+    finally:
+        wanted = False
 
 
 class _Look:

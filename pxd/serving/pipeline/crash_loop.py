@@ -17,6 +17,7 @@ class _Case:
 
     def __init__(self) -> None:
         self.failures: deque[float] = deque(maxlen=FAILURES)
+        self.failed_check = -math.inf
         self.pauses = 0
         self.until = -math.inf
         self.reason = ""
@@ -45,6 +46,13 @@ class Fitness:
         case.until = now + pause
         case.reason = f"it keeps failing: {why[:200]}; it tries again in {pause / 60:g} min"
         case.failures.clear()
+
+    def failed_check(self, model: str, now: float, why: str) -> None:
+        """Note a failed self-check. A second one within `SOUND_AFTER_S` shows that a restart does
+        not help."""
+        case = self._cases.setdefault(model, _Case())
+        again, case.failed_check = now - case.failed_check <= SOUND_AFTER_S, now
+        self.failed(model, now, why, 1 if again else FAILURES)
 
     def forgive(self) -> None:
         """Forget all failures, because a person asked for another try."""

@@ -70,7 +70,8 @@ class DataPlane:
             model.name: [reports[line.id] for line in model.all_pipelines if line.id in reports]
             for model in (plan.models if plan else ())
         }
-        return self._metrics.text(heads)
+        nodes = (member.record for member in self._cluster.members.values())
+        return self._metrics.text(heads, nodes)
 
     def apply(self, plan: Plan) -> None:
         """Follow a new plan."""

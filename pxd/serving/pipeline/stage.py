@@ -14,17 +14,20 @@ import trio
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import FETCH_SHARE, KvBlocks, StageReport
 from pxd.executors.protocol import (
+    Baseline,
     ExecutorDied,
     ExecutorError,
     LoadSpec,
     StepResult,
 )
+from pxd.executors.self_check import difference
+from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.source import ModelSource
+from pxd.serving.pipeline.check_schedule import CheckSchedule
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, Fitness
 from pxd.serving.pipeline.timings import HeadFigures, StageTimings
 from pxd.settings import Settings
@@ -36,6 +39,7 @@ MAX_UNDER_WAY = 64
 RETRY_FAILED_S = 30.0
 BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
 STABLE_AFTER_S = 60.0
+FAILED_CHECK = "its executor failed a self-check: "
 MEASURED_EVERY_S = 5.0
 """Measurements are published this rarely because a record travels to every node."""
 SLOW_FOR_S = 3600.0
@@ -91,6 +95,9 @@ class StageRunner:
         self._told_coding: Coding | None = None
         self._doubt = ""  # about the weights that are loaded
         self._measured_at = -math.inf
+        self._checks = CheckSchedule(math.inf)
+        self._serving = trio.CancelScope()
+        self._fault = ""
         self.report = StageReport(
             model=model.name,
             pipeline=pipeline.id,
@@ -184,6 +191,7 @@ class StageRunner:
             stalled=head.stalled,
             requests=head.running + head.waiting if retires and self.stage.start == 0 else None,
         )
+        self._check_if_due()
         now = trio.current_time()
         if now < self._measured_at + MEASURED_EVERY_S:
             return
@@ -212,6 +220,12 @@ class StageRunner:
             self._room.release()
             await self._nack(step, "not-ready", self.report.reason or self.report.state)
             return
+        if step.rows:
+            # Before the step: after a long pause, a check should precede the first answer.
+            self._checks.used()
+            self._check_if_due()
+        if step.store is not None:
+            self._checks.offloaded(trio.current_time())
         self._latest = step
         self._submitted += 1
         self._running.append((step, trio.current_time()))
@@ -222,6 +236,28 @@ class StageRunner:
                 self._told_coding = self._coding
             self._executor.submit(step, body, self._take)
 
+    def _check_if_due(self) -> None:
+        if self._checks.begin(trio.current_time()):
+            self._check()
+
+    def _check(self) -> None:
+        if self._executor is not None:
+            with contextlib.suppress(ExecutorDied):
+                self._executor.check(self._checked)
+
+    def _checked(self, result: Checked) -> None:
+        self._idle_since = trio.current_time()
+        if not result.finished:
+            self._check()
+            return
+        self._checks.done(self._idle_since, result.seconds)
+        if result.damaged_blocks:
+            reason = f"{result.damaged_blocks} damaged block(s) of its KV file were dropped"
+            self._host.cluster.faults.add(self.model.name, "kv-file", reason)
+        if result.fault:
+            self._fault = result.fault
+            self._serving.cancel()
+
     def _take(self, result: StepResult) -> None:
         """Handle the result of the executor's oldest step."""
         if isinstance(result, ExecutorDied):
@@ -231,6 +267,9 @@ class StageRunner:
         if isinstance(result, Nack):
             self._out_of_memory += result.code == "out-of-memory"
             self._not_finite += result.code == "not-finite"
+            if result.code in ("executor-failed", "not-finite"):
+                # The request may be the cause. Only a failed check restarts the executor.
+                self._checks.step_failed()
         elif not isinstance(result, ExecutorError):
             self.timings.add(step.rows, now - max(arrived, self._idle_since))
         self._idle_since = now
@@ -260,37 +299,45 @@ class StageRunner:
             except Exception as error:
                 log.exception("stage %s failed", self._label())
                 died, reason, pause = False, f"{type(error).__name__}: {error}", RETRY_FAILED_S
-            what = f"its executor died: {reason}" if died else reason
+            what = f"its executor died: {reason}" if died and not self._fault else reason
             log.error("stage %s: %s; it starts again in %g s", self._label(), what, pause)
-            enough = FAILURES if died else FAILED_LOADS
-            self._host.fitness.failed(self.model.name, trio.current_time(), what, enough)
+            self._count_failure(what, died=died)
             self.set(
                 state="restarting" if died else "failed",
                 restarts=self.report.restarts + died,
                 hangs=self._hangs,
                 reason=what[:2000],
             )
-            for step in self._lose():
+            lost = self._lose()
+            if self._fault and not lost and self._latest is not None:
+                # Later stages have cached what followed from wrong results: the session must end.
+                lost = [self._latest]
+            self._fault = ""
+            for step in lost:
                 await self._nack(step, "executor-died", reason)
             await trio.sleep(pause)
             if not died:
                 self.set(state="loading", progress=0.0, reason="")
 
+    def _count_failure(self, what: str, *, died: bool) -> None:
+        name, now, fitness = self.model.name, trio.current_time(), self._host.fitness
+        if self._fault:
+            self._host.cluster.faults.add(name, "self-check", what)
+            fitness.failed_check(name, now, what)
+        else:
+            fitness.failed(name, now, what, FAILURES if died else FAILED_LOADS)
+
     async def _load_and_serve(self) -> None:
-        fetched = await self._find_directory(
-            lambda done, words="": self._progress(done * FETCH_SHARE, words)
-        )
+        def progress(done: float, words: str = "") -> None:
+            self._progress(done * FETCH_SHARE, words)
+
+        fetched = await self._host.models.verified(*self.weights, progress)
         async with self._host.open_executor(fetched) as executor:
             try:
                 await self._serve(executor, fetched)
             finally:
                 self._executor = None
                 self._hangs += executor.hung
-
-    async def _find_directory(self, progress: FetchProgress) -> Path:
-        model, stage = self.model, self.stage
-        find = self._host.models.directory
-        return await find(model.name, model.fingerprint, stage.start, stage.end, progress)
 
     async def _serve(self, executor: WorkerExecutor, fetched: Path) -> None:
         """Load the layers and serve until the executor dies, which raises `ExecutorDied`."""
@@ -309,9 +356,14 @@ class StageRunner:
             spec, lambda done: self._progress(FETCH_SHARE + done * (1 - FETCH_SHARE))
         )
         # Raises if people replaced the files meanwhile, in which case some layers may be new.
-        if await self._find_directory(lambda _, __="": None) != fetched:
+        if await self._host.models.directory(*self.weights, lambda _, __="": None) != fetched:
             raise ModelError(f"the files of {self.model.name} were replaced while they were loaded")
+        expected = self._host.baselines.get(self.weights)
+        if expected is not None and (fault := difference(info.baseline, expected)):
+            self._fault = fault
+            raise ExecutorDied(FAILED_CHECK + fault)
         self._executor, self._told_coding = executor, None
+        self._checks = CheckSchedule(trio.current_time())
         self._hidden_bytes = info.hidden_bytes
         if self.report.skipped:
             executor.skip_to(self.stage.start + self.report.skipped)
@@ -335,11 +387,15 @@ class StageRunner:
             reason="",
         )
         async with trio.open_nursery() as nursery:
+            self._serving = nursery.cancel_scope
             nursery.start_soon(self._pass_on)
             nursery.start_soon(self._report_tier, executor)
             nursery.start_soon(self._watch_memory, executor)
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
+        if self._fault:
+            self._host.baselines[self.weights] = info.baseline
+            raise ExecutorDied(FAILED_CHECK + self._fault)
         raise ExecutorDied(death)
 
     def _progress(self, done: float, words: str = "") -> None:
@@ -441,6 +497,9 @@ class StageHost:
         self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
         """The drafts that this node runs beside its stages of a plan, where memory is left."""
         self.fitness = Fitness()
+        self.baselines: dict[Weights, Baseline] = {}
+        """Of stages that have failed a self-check. A new process on a device that is still faulty
+        would agree with itself."""
         self._slow, self._slow_until = 0.0, -math.inf
         self._slow_stages: set[Weights] = set()
         self._runners: dict[str, StageRunner] = {}
@@ -468,7 +527,9 @@ class StageHost:
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
         for key, runner in self._runners.items():
             runner.tell(heads.get(key, HeadReport()), retires=key in retiring)
-        self.cluster.update(unfit=self.fitness.unfit(trio.current_time()), slow=self._slowness())
+        now = trio.current_time()
+        faults = self.cluster.faults.recent(now)
+        self.cluster.update(unfit=self.fitness.unfit(now), faults=faults, slow=self._slowness())
 
     def _slowness(self) -> float:
         """How many times slower than usual this node works; 0 if it is normal."""
@@ -491,6 +552,8 @@ class StageHost:
     def forgive(self) -> None:
         """Forget past failures and slowness, because a person has dealt with them."""
         self.fitness.forgive()
+        self.baselines.clear()
+        self.cluster.faults.clear()
         self._slow, self._slow_until = 0.0, -math.inf
 
     async def run(self) -> None:

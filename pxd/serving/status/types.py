@@ -21,7 +21,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     others. `drained` nodes take no part in plans. Neither do `leaving` ones, which stop once others
     serve in their place. `unfit` lists the models that it keeps failing to run and leaves to
     others. `slow` is how many times slower than usual plans assume it to be, 0 if it is normal.
-    `files` lists the models of which it has files, perhaps not all.
+    `files` lists the models of which it has files, perhaps not all. `faults` says what it has
+    found damaged in its memory or on its disk within the last hour; `problem` includes that.
     """
 
     id: str
@@ -48,6 +49,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     unfit: list[str] = []
     slow: float = 0.0
     files: list[str] = []
+    faults: list[str] = []
 
 
 class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):

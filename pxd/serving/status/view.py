@@ -53,7 +53,7 @@ def node_views(
             device=_device(record),
             memory_gib=round(record.memory / GIB, 6),
             stages=[] if gone else list(record.stages),
-            problem="; ".join(filter(None, (*_troubles(record), problem))),
+            problem="; ".join(filter(None, (*_troubles(record), *_faults(record), problem))),
             since=round(now - member.since, 3),
             rtt_ms=None if member.rtt is None else round(member.rtt * 1000, 3),
             connected=peer in routes or peer == own_id,
@@ -71,6 +71,7 @@ def node_views(
             unfit=[unfit.model for unfit in record.unfit],
             slow=record.slow,
             files=[] if gone else [held.name for held in record.models],
+            faults=_faults(record),
         )
         views.append(view)
     return sorted(views, key=lambda node: (node.name, node.id))
@@ -88,6 +89,13 @@ def _troubles(record: NodeRecord) -> list[str]:
             f"it was {record.slow:g} times slower than usual; plans count on that for a while"
         )
     return found
+
+
+def _faults(record: NodeRecord) -> list[str]:
+    return [
+        f"{each.model}{f', {each.count} times lately' if each.count > 1 else ''}: {each.reason}"
+        for each in record.faults
+    ]
 
 
 def _model_state(model: ModelPlan, members: Members) -> tuple[ModelState, str]:

@@ -56,6 +56,8 @@ class Models:
         self.fetched.append(name)
         return Path("/models") / name
 
+    verified = directory
+
     def holders(self, name: str) -> list[str]:
         return ["ben"] if name in self.lent else []
 

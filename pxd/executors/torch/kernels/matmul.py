@@ -83,6 +83,11 @@ class Matrix:
         self._scales = _tiled(both).view(torch.int16).numpy()
         self._bits, self._kind = bits, KINDS[both.dtype]
 
+    @property
+    def arrays(self) -> tuple[np.ndarray, np.ndarray]:
+        """The memory of its codes and of its scales."""
+        return self._words, self._scales
+
     def joined(self, *others: "Matrix") -> "list[Matrix]":
         """Make one matrix with the outputs of all, if their formats allow it; else return all."""
         parts = [self, *others]

@@ -14,6 +14,7 @@ from pxd.executors.protocol import ExecutorError, Progress
 from pxd.executors.torch.weights.formats import Quantization
 from pxd.executors.torch.weights.mlx import one_by_one
 from pxd.executors.torch.weights.unread_tensors import DTYPES, Stored
+from pxd.models.chunks import journal_path
 from pxd.models.describe import Checkpoint
 
 
@@ -89,7 +90,9 @@ class _File:
         with contextlib.suppress(FileNotFoundError):
             now = self._path.stat()
             if now.st_ino == self._before.st_ino:
-                if now.st_mtime_ns != self._before.st_mtime_ns:
+                # Into its own copies, pxd writes other layers and repaired chunks.
+                is_copy = journal_path(self._path).exists()
+                if now.st_mtime_ns != self._before.st_mtime_ns and not is_copy:
                     raise ExecutorError(f"{self._path} has changed since the model was loaded")
                 return True
         return False

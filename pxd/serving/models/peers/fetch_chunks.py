@@ -14,9 +14,10 @@ from pxd.models.chunks import DIGEST_BYTES, Chunk, ChunkedFile, digest_of
 from pxd.models.errors import ModelError
 from pxd.models.manifest import Label, Manifest, WeightsFile
 from pxd.models.model_store import disk_error
-from pxd.p2p.network import CallTimeout, Network, NetworkError
+from pxd.p2p.network import CallFailed, CallTimeout, Network, NetworkError
 from pxd.serving.cluster import Cluster, Signal
 from pxd.serving.models.peers.protocol import (
+    DAMAGED,
     DIGESTS,
     MAX_DIGESTS,
     READ,
@@ -299,6 +300,8 @@ class Transfer:
                     self._renew()
             except NetworkError as error:
                 log.info("%s sent nothing: %s", self._cluster.name_of(peer), error)
+                if isinstance(error, CallFailed) and error.code == DAMAGED:
+                    self._put_aside(peer, f"has damaged bytes of {error}")
                 self._put_back(row)
                 await trio.sleep(RESTS_S[min(failures, len(RESTS_S) - 1)])
                 failures += 1

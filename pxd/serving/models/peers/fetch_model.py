@@ -14,6 +14,7 @@ from pxd.models import model_store
 from pxd.models.chunks import Chunk, ChunkedFile, digest_of
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
+from pxd.models.integrity import damaged_metadata
 from pxd.models.manifest import (
     Label,
     Manifest,
@@ -233,6 +234,8 @@ def _missing(files: list[ChunkedFile], tensors: frozenset[str]) -> tuple[list[Ch
 
 def _describe(directory: Path) -> Checkpoint | None:
     """None if the existing files cannot be used; their valid chunks stay."""
+    if damaged_metadata(directory):
+        return None
     try:
         return describe_checkpoint(directory)
     except ModelError as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import trio
 
-from pxd.models.chunks import NotHere
+from pxd.models.chunks import DamagedChunk, NotHere
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles, stamp_of
 from pxd.models.library import Library
@@ -14,6 +14,7 @@ from pxd.models.manifest import Manifest
 from pxd.p2p.network import CallFailed, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.peers.protocol import (
+    DAMAGED,
     DIGESTS,
     OPEN,
     READ,
@@ -94,7 +95,7 @@ class WeightsSource:
         files = await self._of(request.which)
         async with self._hashing:
             return Digests(
-                await _read(files.digests, request.which.file, request.first, request.count)
+                await self._read(files.digests, request.which, request.first, request.count)
             )
 
     async def _on_read(self, peer: str, request: Read) -> Sent:
@@ -102,19 +103,23 @@ class WeightsSource:
         busy = self._cluster.works
         self._reads.total_tokens = READS_WHILE_BUSY if busy else READS_AT_ONCE
         async with self._reads:
-            data = await _read(files.read, request.which.file, request.offset, request.size)
+            data = await self._read(files.read, request.which, request.offset, request.size)
             try:
                 await self._network.send(peer, Weights(number=request.number, size=len(data)), data)
             except NetworkError as error:
                 raise CallFailed("unreachable", str(error)) from error
             return Sent(busy)
 
-
-async def _read(call: Callable[[str, int, int], bytes], file: str, first: int, count: int) -> bytes:
-    try:
-        return await trio.to_thread.run_sync(call, file, first, count)
-    except NotHere as error:
-        raise CallFailed("not-here", str(error)) from error
-    except OSError as error:
-        log.warning("cannot read a model for another node: %s", error)
-        raise CallFailed("unreadable", error.strerror or str(error)) from error
+    async def _read(
+        self, call: Callable[[str, int, int], bytes], which: Which, first: int, count: int
+    ) -> bytes:
+        try:
+            return await trio.to_thread.run_sync(call, which.file, first, count)
+        except DamagedChunk as error:
+            self._library.damaged(which.model, str(error))
+            raise CallFailed(DAMAGED, str(error)) from error
+        except NotHere as error:
+            raise CallFailed("not-here", str(error)) from error
+        except OSError as error:
+            log.warning("cannot read a model for another node: %s", error)
+            raise CallFailed("unreadable", error.strerror or str(error)) from error

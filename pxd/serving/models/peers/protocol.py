@@ -11,6 +11,8 @@ from pxd.wire import MAX_WEIGHTS_BYTES, Count, Name
 
 MAX_DIGESTS = 1024
 """The most digests in one call. Computing one reads `CHUNK_BYTES`."""
+DAMAGED = "damaged"
+"""The code of a failed call whose data differs from its digest at the source."""
 
 
 class Open(msgspec.Struct, frozen=True):

@@ -196,7 +196,7 @@ async def test_damage_without_another_source_is_an_error_and_is_not_kept(
         await cluster.nodes["carl"].fetch(0, LAYERS)
         cluster.hub.cut("carl")
         flip(shard, place, secretly=True)
-        with pytest.raises(ModelError, match=r"anna sent damaged bytes of model\.layers"):
+        with pytest.raises(ModelError, match=r"anna has damaged bytes of .*model\.layers"):
             await cluster.nodes["ben"].fetch(0, LAYERS)
         flip(shard, place, secretly=True)
         check(await cluster.nodes["ben"].fetch(0, LAYERS), source, 0, LAYERS)

@@ -1,0 +1,93 @@
+"""Flipped bits in a copy, in the hub's cache and in somebody's own directory."""
+
+import hashlib
+from pathlib import Path
+
+import pytest
+
+from pxd.models.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_path
+from pxd.models.errors import Damaged
+from pxd.models.files_to_send import ModelFiles
+from pxd.models.integrity import HEADS, damaged_metadata, verify_weights
+from pxd.models.library import Library
+from pxd.models.manifest import LABEL
+from scripts.disorder.bit_flips import tensor_in
+from tests.models.files import flip, write_random
+
+UP = "model.layers.1.mlp.weight"
+
+
+def verify(directory: Path, start: int = 0, end: int | None = None) -> str:
+    return verify_weights(directory, start, end, directory.parent / "digests", lambda _: None)
+
+
+def flip_weight(directory: Path, *, secretly: bool = False) -> Path:
+    file = min(directory.glob("*.safetensors"))
+    flip(file, tensor_in(file, UP)[0], secretly=secretly)
+    return file
+
+
+@pytest.fixture
+def library(tmp_path: Path) -> Library:
+    library = Library(tmp_path)
+    write_random(library.store.workplace("copy"))
+    library.store.adopt("copy", "original")
+    return library
+
+
+def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: Library) -> None:
+    copy = library.store.find("copy")
+    assert copy is not None
+    file = flip_weight(copy)
+    assert not verify(copy, 2)
+    assert verify(copy) == f"{UP} in {file.name}"
+    assert library.find_layers("copy", "", 0, 1) == copy
+    assert library.find_layers("copy", "", 1, 2) is None
+    assert "`pxd models remove copy`" in library.advice("copy")
+    last = ChunkedFile(max(copy.glob("*.safetensors")))
+    chunk = next(last.chunks_of({"model.layers.3.mlp.weight"}))
+    flip(journal_path(last.path), chunk.number * DIGEST_BYTES)
+    assert verify(copy, 2)
+
+
+@pytest.mark.parametrize("name", ["config.json", "*1-of-*.safetensors", LABEL, HEADS])
+def test_a_copy_with_damaged_metadata_is_not_used(library: Library, name: str) -> None:
+    copy = library.find("copy")
+    assert copy is not None
+    flip(next(copy.glob(name)), 20)
+    assert damaged_metadata(copy)
+    assert library.find("copy") is library.find_layers("copy", "", 0, None) is None
+
+
+def test_the_hubs_files_are_compared_with_their_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+    snapshot = write_random(tmp_path / "hub/models--a--b/snapshots/c0ffee")
+    (blobs := snapshot.parents[1] / "blobs").mkdir()
+    for path in list(snapshot.iterdir()):
+        data = path.read_bytes()
+        small = hashlib.sha1(b"blob %d\0" % len(data) + data)
+        name = (hashlib.sha256(data) if path.suffix == ".safetensors" else small).hexdigest()
+        path.rename(blobs / name)
+        path.symlink_to(f"../../blobs/{name}")
+    assert (verify(snapshot), damaged_metadata(snapshot)) == ("", [])
+    first, second = sorted(snapshot.glob("*.safetensors"))
+    blob = flip_weight(snapshot).resolve()
+    assert first.name in verify(snapshot, 1, 2)
+    assert not blob.exists()
+    flip(second, second.stat().st_size - 1)
+    with pytest.raises(DamagedChunk):
+        ModelFiles(snapshot, tmp_path / "digests").digests(second.name, 0, 1)
+    flip(snapshot / "config.json", 20)
+    assert damaged_metadata(snapshot) == ["config.json"]
+
+
+def test_own_weights_may_change_but_not_behind_the_file_systems_back(tmp_path: Path) -> None:
+    own = write_random(tmp_path / "own")
+    assert not verify(own)
+    file = flip_weight(own, secretly=True)
+    with pytest.raises(Damaged, match=UP):
+        verify(own)
+    file.touch()
+    assert not verify(own)
