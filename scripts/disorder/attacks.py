@@ -54,17 +54,6 @@ def attacks() -> list[Attack]:
     schema = {"$ref": "#/$defs/d0", "$defs": chain | {"d2500": {"type": "integer"}}}
     prompts = {"prompt": [[number] for number in range(64)], "n": 16, "logprobs": 20}
     return [
-        *(Attack("flood", path, at_once=4) for path in READ),
-        *(
-            Attack("nested", path, b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}")
-            for path in WRITE
-        ),
-        *(Attack("empty arrays", path, {"x": [[]] * 200_000}) for path in WRITE),
-        *(Attack("unfinished body", path, b" " * (1 << 20), unfinished=True) for path in WRITE),
-        Attack("unfinished body", CHAT, b" " * (1 << 18), at_once=60, unfinished=True),
-        Attack("huge body", CHAT, _chat("x" * 15_000_000)),
-        Attack("wide characters", CHAT, _chat("x" * 7_000_000 + "🙂")),
-        Attack("long count", "/v1/messages/count_tokens", _chat("a1 " * 1_400_000)),
         Attack("stored responses", "/v1/responses", {"input": "Hi", "instructions": "x" * 10**6}),
         Attack("endless answers", CHAT, _chat(**endless, stream=True), at_once=20),
         Attack("1,024 answers", "/v1/completions", prompts | endless),
@@ -81,6 +70,18 @@ def attacks() -> list[Attack]:
         Attack("regex", CHAT, _chat(regex="((a{1,900}){1,900}){1,900}b")),
         Attack("code block", "/page/markdown", {"text": '```scala\n"' + "\\" * 80}),
         Attack("brackets", "/page/markdown", {"text": "[*a" * 40_000}),
+        # These come last, as the key has to wait long after them.
+        Attack("huge body", CHAT, _chat("x" * 15_000_000)),
+        Attack("wide characters", CHAT, _chat("x" * 7_000_000 + "🙂")),
+        Attack("long count", "/v1/messages/count_tokens", _chat("a1 " * 1_400_000)),
+        *(Attack("flood", path, at_once=4) for path in READ),
+        *(
+            Attack("nested", path, b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}")
+            for path in WRITE
+        ),
+        *(Attack("empty arrays", path, {"x": [[]] * 200_000}) for path in WRITE),
+        *(Attack("unfinished body", path, b" " * (1 << 20), unfinished=True) for path in WRITE),
+        Attack("unfinished body", CHAT, b" " * (1 << 18), at_once=60, unfinished=True),
     ]
 
 
