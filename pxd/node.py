@@ -190,7 +190,7 @@ class Node:
             notify(f"READY=1\nSTATUS=API at {self._http_url}")
             await self._stop.wait()
             notify("STOPPING=1")
-            await self._departure.prepare()
+            await self._departure.prepare(self.data_plane.stages.commit_offloaded)
         self._closing.set()
         # Others would take a copy's goodbye for that of the original.
         if not self.network.copied.is_set():

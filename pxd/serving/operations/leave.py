@@ -5,7 +5,7 @@ it, in which its pipelines retire like those of a drained node; see `pxd.serving
 """
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 import trio
@@ -80,8 +80,8 @@ class Departure:
         """Stop waiting for other nodes."""
         self._patience.cancel()
 
-    async def prepare(self) -> None:
-        """Return when other nodes have taken over, or after `limit` seconds.
+    async def prepare(self, save: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint) -> None:
+        """Return when `save` has run and other nodes have taken over, or after `limit` seconds.
 
         Requests that still run then end with an error.
         """
@@ -90,6 +90,7 @@ class Departure:
         began = trio.current_time()
         self._patience.deadline = began + self._limit
         with self._patience:
+            await save()
             while True:
                 event = cluster.changed.event
                 words = handing_over(cluster.me, cluster.plan, cluster.members)

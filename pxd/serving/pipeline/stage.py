@@ -39,6 +39,7 @@ MAX_UNDER_WAY = 64
 RETRY_FAILED_S = 30.0
 BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
 STABLE_AFTER_S = 60.0
+COMMIT_TIMEOUT_S = 10.0
 FAILED_CHECK = "its executor failed a self-check: "
 MEASURED_EVERY_S = 5.0
 """Measurements are published this rarely because a record travels to every node."""
@@ -96,6 +97,7 @@ class StageRunner:
         self._doubt = ""  # about the weights that are loaded
         self._measured_at = -math.inf
         self._checks = CheckSchedule(math.inf)
+        self._check_done = trio.Event()
         self._serving = trio.CancelScope()
         self._fault = ""
         self.report = StageReport(
@@ -236,6 +238,14 @@ class StageRunner:
                 self._told_coding = self._coding
             self._executor.submit(step, body, self._take)
 
+    async def commit_offloaded(self) -> None:
+        """Run a self-check now if offloaded KV blocks need one to outlive the process."""
+        self._checks.hurry()
+        while self._executor is not None and self._checks.has_unchecked_blocks:
+            self._check_done = trio.Event()
+            self._check_if_due()
+            await self._check_done.wait()
+
     def _check_if_due(self) -> None:
         if self._checks.begin(trio.current_time()):
             self._check()
@@ -251,6 +261,7 @@ class StageRunner:
             self._check()
             return
         self._checks.done(self._idle_since, result.seconds)
+        self._check_done.set()
         if result.damaged_blocks:
             reason = f"{result.damaged_blocks} damaged block(s) of its KV file were dropped"
             self._host.cluster.faults.add(self.model.name, "kv-file", reason)
@@ -548,6 +559,12 @@ class StageHost:
 
     def report_changed(self) -> None:
         self.cluster.update(stages=tuple(runner.report for runner in self._runners.values()))
+
+    async def commit_offloaded(self) -> None:
+        """Before the node stops: let the next start find what its stages have offloaded."""
+        with trio.move_on_after(COMMIT_TIMEOUT_S):
+            for runner in list(self._runners.values()):
+                await runner.commit_offloaded()
 
     def forgive(self) -> None:
         """Forget past failures and slowness, because a person has dealt with them."""

@@ -31,6 +31,20 @@ def test_checks_take_less_than_a_hundredth_of_the_time(seconds: float, offloads:
     assert checks >= 0.99 * duration / max(INTERVAL_S, 150 * seconds)
 
 
+def test_a_node_that_stops_checks_what_it_has_offloaded_at_once() -> None:
+    schedule = CheckSchedule(0)
+    schedule.offloaded(1)
+    assert not schedule.begin(1)
+    schedule.hurry()
+    assert schedule.begin(1)
+    schedule.offloaded(2)
+    for now in (2, 3):
+        assert schedule.has_unchecked_blocks
+        schedule.done(now, 1)
+        assert schedule.begin(now) == (now == 2)
+    assert not schedule.has_unchecked_blocks
+
+
 class Failing(Frail):
     fails = False
 
