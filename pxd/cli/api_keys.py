@@ -8,7 +8,7 @@ import typer
 from pxd.cli.access import parse_duration, told
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, say, with_examples
-from pxd.cli.output import Column, clean, show, table
+from pxd.cli.output import Column, clean, screen_width, show, table
 from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
 
 CREATE_HELP = with_examples(
@@ -82,11 +82,12 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 Column("name", [clean(key.name) for key in keys]),
                 Column("requests", [str(key.requests) for key in keys], right=True),
                 Column("tokens", [str(key.tokens) for key in keys], right=True),
-                Column("created", [_date(key.created) for key in keys]),
+                Column("created", [_date(key.created) for key in keys], rank=1),
                 Column("expires", [_date(key.expires) for key in keys]),
-                Column("models", [clean(", ".join(key.models)) or "all" for key in keys]),
+                Column("models", [clean(", ".join(key.models)) or "all" for key in keys], least=12),
                 Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
                 Column("cache", ["shared" if key.shares_cache else "own" for key in keys]),
+                width=screen_width(),
             )
         )
     else:

@@ -22,11 +22,15 @@ def has_unicode() -> bool:
     return sys.stdout.encoding.lower().startswith("utf")
 
 
+def screen_width() -> int:
+    """The columns that `show` has."""
+    console = Console()
+    return console.width if console.is_terminal else PIPE_WIDTH
+
+
 def show(*parts: RenderableType) -> None:
     """Write `parts` below each other. In a pipe, use no colour and wrap no line."""
-    console = Console(highlight=False, emoji=False, markup=False)
-    if not console.is_terminal:
-        console.width = PIPE_WIDTH
+    console = Console(highlight=False, emoji=False, markup=False, width=screen_width())
     with console.capture() as captured:
         console.print(Group(*parts))
     text = captured.get() if has_unicode() else captured.get().translate(_ASCII)
