@@ -54,6 +54,8 @@ def for_grammar(part: Any, root: Any) -> Any:
     for keyword, value in part.items():
         if keyword == "format" and isinstance(value, str) and value not in _FORMATS:
             continue
+        if keyword in ("description", "title") and isinstance(value, str):
+            continue  # They are most of an agent's tools, and a grammar's size is limited.
         if keyword == "pattern" and isinstance(value, str):
             value = _LOOKAROUND.sub("", value)
         elif keyword in PARTS_BY_NAME and isinstance(value, dict):

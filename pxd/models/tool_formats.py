@@ -109,11 +109,20 @@ def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
+_ARGUMENT_KEYS = ("arguments", "parameters", "args")
+_CALL_KEYS = ("name", "tool_name", "id", "tool_call_id", "type")
+
+
 def _from_object(value: Any) -> ToolCall:
     if not isinstance(value, dict):
         raise ValueError("not a call")
-    arguments = value.get("arguments", value.get("parameters", {}))
-    return _call(value.get("name", value.get("tool_name")), arguments, value.get("id"))
+    given = (value.get(key) for key in _ARGUMENT_KEYS)
+    arguments = next((each for each in given if each is not None), None)
+    if arguments is None and value.keys() - {*_ARGUMENT_KEYS, *_CALL_KEYS}:
+        # They may be arguments, and the tool must not run without them.
+        raise ValueError("not a call")
+    name = value.get("name", value.get("tool_name"))
+    return _call(name, {} if arguments is None else arguments, value.get("id"))
 
 
 def _read_tags(call: str, key: str, value_end: str, call_end: str) -> Read:
@@ -223,7 +232,7 @@ def _named_tags(call: str, key: str, *outer: str) -> Format:
     read = _read_tags(
         rf'(?:<(?:{"|".join(outer)})>\s*+)?<{call} name="?(?P<name>[^">]+)"?/?>',
         rf'<{key} name="?(?P<key>[^">]+)"?(?: string="(?P<type>\w+)")?>',
-        f"</{key}>",
+        rf"</{key}>(?=\s*+(?:<{key} |</{call}>))",
         rf"(?<=/>)|\s*+</{call}>",
     )
     return _or_json(read, *((f"<{name}>", f"</{name}>") for name in outer))
@@ -356,7 +365,7 @@ FORMATS = {
         _read_tags(
             '<function name="(?P<name>[^"]+)">',
             r'<param name="(?P<key>[^"]+)">(?:<!\[CDATA\[)?',
-            r"(?:\]\]>)?</param>",
+            r"(?:\]\]>)?</param>(?=\s*+(?:<param |</function>))",
             r"\s*+</function>",
         ),
         ("<function name=", "</function>"),

@@ -10,6 +10,7 @@ from pydantic import TypeAdapter, conint
 from pxd.models.conversation import Constraint
 from pxd.models.grammars import write_grammar
 from pxd.models.schemas import needs_validation, violation
+from pxd.wire import MAX_GRAMMAR
 from tests.models.test_grammars import fits, vocabulary
 
 
@@ -36,6 +37,11 @@ def allows(schema: dict[str, Any], value: Any) -> bool:
         (TypeAdapter(set[Literal["a", "b", "c"]]).json_schema(), ["c", "a"], ["a", "a"]),
         (TypeAdapter(set[conint(ge=1, le=4)]).json_schema() | {"minItems": 2}, [4, 1], [1]),
         ({"anyOf": [{"not": {}}, {"type": "string"}]}, "a", 1),
+        (
+            {"description": "x" * MAX_GRAMMAR, "properties": {"title": {"type": "string"}}},
+            {"title": "a"},
+            {"title": 1},
+        ),
     ],
 )
 def test_what_a_grammar_enforces(schema: dict[str, Any], right: Any, wrong: Any) -> None:

@@ -141,6 +141,27 @@ RECORDED = [
         "",
         [PARIS],
     ),
+    (
+        "<tool_call>",
+        '<tool_call>{"name": "get_weather", "args": {"city": "Paris"}}</tool_call>'
+        '<tool_call>{"name": "get_time", "arguments": null}</tool_call>',
+        "",
+        [PARIS, TIME],
+    ),
+    (
+        "<minimax:tool_call>",
+        '<minimax:tool_call><invoke name="get_weather"><parameter name="text">a </parameter> b'
+        "</parameter>\n</invoke></minimax:tool_call>",
+        "",
+        [("get_weather", {"text": "a </parameter> b"})],
+    ),
+    (
+        '<function name="',
+        '<function name="get_weather"><param name="text"><![CDATA[a </param> b]]></param>'
+        "</function>",
+        "",
+        [("get_weather", {"text": "a </param> b"})],
+    ),
 ]
 
 
@@ -178,6 +199,7 @@ def test_a_models_own_ids_count() -> None:
         ("<tool_call>", '<tool_call>{"name": "f", "arguments": {"a": 1e999}}</tool_call>'),
         ("<tool_call>", '<tool_call>{"name": "f", "arguments": {"a": "\\ud800"}}</tool_call>'),
         ("<tool_call>", "<tool_call>" + "[" * 5000 + "</tool_call>"),
+        ("<tool_call>", '<tool_call>{"name": "get_weather", "city": "Paris"}</tool_call>'),
         ("<arg_key>", "<tool_call>get_ti"),
         ("<|python_tag|>", '{"name": "Paris", "parameters": {}}'),
         ("<|python_tag|>", '{"a": 1} is a dict'),
