@@ -47,8 +47,8 @@ REQUEST_ID = "x-request-id"
 
 MOST_ANSWERS = 1024
 """To one request."""
-SCORE_BYTES = 160
-"""What one log probability takes until it is sent."""
+ANSWER_BYTES, SCORE_BYTES, NUMBER_BYTES = 512, 160, 4
+"""What an empty answer, a log probability and a number of an embedding take until they are sent."""
 
 _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
@@ -281,6 +281,7 @@ class _Work:
             self._hold_logprobs(answer.prompt_tokens)
 
     def _note_piece(self, answer: Answer, delta: Delta, source: ChatAnswer) -> None:
+        self._caller.hold(NUMBER_BYTES * (len(source.embedding) - len(answer.embedding)))
         answer.add(delta, source)
         if delta.logprobs and (self.reply.keeps_logprobs or not self._call.stream):
             self._hold_logprobs(len(delta.logprobs))
@@ -478,8 +479,9 @@ class Answering:
                 model, prompt, call.generation, caller.tenant()
             )
             return json_response(reply(tokens))
-        if len(call.prompts) * call.choices > MOST_ANSWERS:
+        if (answers := len(call.prompts) * call.choices) > MOST_ANSWERS:
             raise InvalidRequest(f"One request gets {MOST_ANSWERS} answers at most")
+        caller.hold(answers * ANSWER_BYTES)
         headers = (request.headers.get(name, "") for name in _SESSIONS)
         session = next(filter(None, headers), "") or call.session or call.user
         call = msgspec.structs.replace(call, model=model, session=session)

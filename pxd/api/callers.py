@@ -32,6 +32,8 @@ MAX_SEQUENCES = 64
 
 REQUEST_S, BYTE_S = 1e-3, 1e-8
 """About how long a request, and each byte of it, keep the event loop busy."""
+PIECE_S = 4e-5
+"""The same for a piece of a body, however small it is."""
 CPU_SHARE, CPU_BURST_S = 0.1, 0.5
 """A caller may use this share of the event loop, and this much at once. Then it has to wait."""
 MAX_CHARGE_S = 0.25
@@ -120,7 +122,7 @@ class Caller:
         if not self._shares.memory.take(self.name, size):
             raise Overloaded(
                 "your requests hold their share of this node's memory; send fewer at once, or ask "
-                "for fewer log probabilities"
+                "for fewer answers, embeddings or log probabilities"
             )
         self._held += size
 
@@ -158,7 +160,7 @@ class Identify:
         async def paced() -> Message:
             message = await receive()
             if size := len(message.get("body", b"")):
-                await caller.compute(size * BYTE_S)
+                await caller.compute(max(size * BYTE_S, PIECE_S))
             return message
 
         with closing(caller):

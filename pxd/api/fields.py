@@ -35,7 +35,8 @@ MAX_CONSTRAINT = 1 << 19
 StopString = Annotated[str, Meta(max_length=MAX_STOP_LENGTH)]
 Label = Annotated[str, Meta(max_length=MAX_LABEL)]
 """The name of a user or a session, which is hashed for every answer."""
-TokenCount = Annotated[int, Meta(ge=-1, lt=1 << 31)]
+TokenCount = Annotated[int, Meta(ge=-1)]
+"""Without an upper bound: clients write their largest integer for "no limit"."""
 Count = Annotated[int, Meta(ge=0, lt=1 << 31)]
 Penalty = Annotated[float, Meta(ge=-2, le=2)]
 Repetition = Annotated[float, Meta(ge=0.01, le=100)]

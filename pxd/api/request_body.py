@@ -12,6 +12,8 @@ MAX_BODY = 16 << 20
 MAX_DECODED = MAX_MEMORY // 2
 """Bytes that a body may take once it is decoded: the whole share of one caller."""
 VALUE_BYTES = 64
+EXPONENT_BYTES, DIGIT_BYTES, FREE_DIGITS = 1024, 8, 20
+"""What numbers that are slow to convert count for: `1e-320` takes as long as a KiB of text."""
 BODY_TIMEOUT_S = 60.0
 LINGER_S = 3.0
 LINGER_BYTES = 64 << 20
@@ -43,16 +45,28 @@ def decoded_size(body: bytes) -> int:
     """Estimate the bytes that a JSON text takes as Python objects, without making them.
 
     `[[],[],…]` grows twentyfold, and one emoji makes all characters of its string four bytes wide.
+    Time is charged by this size, too, so exponents and very long numbers count for more.
     """
     wide = any(mark in body for mark in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD"))
     width = 4 if wide else 1 if body.isascii() and b"\\u" not in body else 2
-    text, values, quoted = body.replace(b"\\\\", b"").replace(b'\\"', b""), 0, False
+    text, quoted = body.replace(b"\\\\", b"").replace(b'\\"', b""), False
+    counts, exponents = np.zeros(256, np.int64), 0
     for begin in range(0, len(text), 1 << 20):
         part = np.frombuffer(text, np.uint8)[begin : begin + (1 << 20)]
         in_string = np.logical_xor.accumulate(part == ord('"')) ^ quoted
-        counts, quoted = np.bincount(part[~in_string], minlength=256), in_string[-1]
-        values += int(counts[ord(",")] + counts[ord(":")] + counts[ord("[")] + 3 * counts[ord("{")])
-    return width * len(body) + VALUE_BYTES * values
+        bare, quoted = part[~in_string], in_string[-1]
+        counts += np.bincount(bare, minlength=256)
+        # `true` and `false` have an "e", too, but not after a digit.
+        exponents += int(np.count_nonzero((bare[1:] | 32 == ord("e")) & (bare[:-1] <= ord("9"))))
+
+    def count(characters: bytes) -> int:
+        return int(counts[list(characters)].sum())
+
+    values = count(b",:[") + 3 * count(b"{")
+    digits = max(0, count(b"0123456789") - FREE_DIGITS * values)
+    return (
+        width * len(body) + VALUE_BYTES * values + EXPONENT_BYTES * exponents + DIGIT_BYTES * digits
+    )
 
 
 async def read_json_body(request: Request) -> bytes:

@@ -6,6 +6,7 @@ the mean over the text's tokens, with a length of 1.
 
 import math
 from array import array
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, get_args
 
@@ -36,11 +37,11 @@ class Embedding(msgspec.Struct, frozen=True):
     size: int | None = None
     flaw: str = ""
 
-    def finish(self, vector: bytes, dimensions: int | None) -> list[float]:
+    def finish(self, vector: bytes, dimensions: int | None) -> Sequence[float]:
         """The embedding for a `pxd.wire.Vector`."""
         numbers = array("f", vector)[:dimensions]
         length = math.hypot(*numbers) if self.normalizes else 1.0
-        return array("f", (number / (length or 1.0) for number in numbers)).tolist()
+        return array("f", (number / (length or 1.0) for number in numbers))
 
 
 class _Module(msgspec.Struct):

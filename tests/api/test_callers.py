@@ -3,6 +3,7 @@
 import json
 import socket
 import tracemalloc
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, suppress
 
 import httpx
@@ -111,6 +112,34 @@ def test_a_small_body_that_would_grow_too_much_is_not_decoded(server: LiveServer
     url = f"{server.url}/v1/chat/completions"
     assert httpx.post(url, json=CHAT | {"x": [[]] * 300_000}).status_code == 413
     assert httpx.post(url, json=CHAT | {"x": "[]," * 300_000}).status_code == 200
+
+
+def test_numbers_that_are_slow_to_convert_count_for_more(server: LiveServer) -> None:
+    url = f"{server.url}/v1/chat/completions"
+    for slow in ([1e-320] * 30_000, [10**4000] * 1000):
+        assert httpx.post(url, json=CHAT | {"x": slow}).status_code == 413
+    assert httpx.post(url, json=CHAT | {"x": [True, 0.123456789, "1e-320"] * 30_000}).is_success
+
+
+async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.MockClock) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        for _ in range(round(1.2 * callers.CPU_BURST_S / callers.PIECE_S)):
+            yield b" "
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(create_app(FakeDaemon()))) as client:
+        began = trio.current_time()
+        await client.post("http://localhost/v1/completions", content=pieces())
+    assert trio.current_time() - began == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("cost", ["ANSWER_BYTES", "NUMBER_BYTES"])
+def test_answers_and_embeddings_count_for_the_share_of_memory(
+    server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
+) -> None:
+    monkeypatch.setattr(f"pxd.api.answers.{cost}", callers.MAX_MEMORY // 8)
+    for texts, status in ((1, 200), (5, 429)):
+        response = httpx.post(f"{server.url}/v1/embeddings", json={"input": ["a"] * texts})
+        assert response.status_code == status
 
 
 async def test_parallel_counts_answers(autojump_clock: trio.testing.MockClock) -> None:

@@ -43,7 +43,6 @@ def refused(fields: dict[str, Any]) -> InvalidRequest:
         ({"max_tokens": 0}, "max_tokens"),
         ({"max_tokens": 1.5}, "max_tokens"),
         ({"max_completion_tokens": -2}, "max_completion_tokens"),
-        ({"max_completion_tokens": 1 << 31}, "max_completion_tokens"),
         ({"stop": ["a"] * 65}, "stop"),
         ({"stop": 5}, "stop"),
         ({"top_k": -2}, "top_k"),

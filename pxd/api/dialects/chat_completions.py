@@ -271,7 +271,7 @@ class ChatReply(Reply):
         """`custom` has the names of the tools that take free text."""
         self._custom = custom
         self._include_usage = include_usage
-        self._began: set[int] = set()
+        self._began = 0
         self._head: dict[str, Any] = {}
 
     def _head_of(self, answers: Sequence[Answer], kind: str) -> dict[str, Any]:
@@ -314,11 +314,11 @@ class ChatReply(Reply):
         return self._role(answer) or self._chunk(answer.index, {"content": ""})
 
     def _role(self, answer: Answer) -> bytes:
-        """An answer's first chunk, unless it was sent."""
-        if answer.index in self._began:
-            return b""
-        self._began.add(answer.index)
-        return self._chunk(answer.index, {"role": "assistant", "content": ""})
+        """The first chunks of an answer and of all before it, unless they were sent. OpenAI's
+        library fails if choices begin out of order."""
+        new = range(self._began, answer.index + 1)
+        self._began += len(new)
+        return b"".join(self._chunk(index, {"role": "assistant", "content": ""}) for index in new)
 
     def _chunk(
         self,

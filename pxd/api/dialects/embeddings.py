@@ -75,6 +75,11 @@ def _call(model: str | None, texts: Texts, dimensions: int | None = None, user: 
     )
 
 
+def _as_json(embedding: Sequence[float]) -> msgspec.Raw:
+    """Encode one vector at a time: as Python's floats, a batch takes eight times its size."""
+    return msgspec.Raw(msgspec.json.encode(list(embedding)))
+
+
 class EmbeddingReply(Reply):
     def __init__(self, *, packed: bool) -> None:
         self._packed = packed
@@ -91,9 +96,9 @@ class EmbeddingReply(Reply):
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
         }
 
-    def _shown(self, embedding: Sequence[float]) -> str | list[float]:
+    def _shown(self, embedding: Sequence[float]) -> str | msgspec.Raw:
         if not self._packed:
-            return list(embedding)
+            return _as_json(embedding)
         return base64.b64encode(array("f", embedding).tobytes()).decode()
 
 
@@ -104,7 +109,7 @@ class EmbedReply(Reply):
     def whole(self, answers: Sequence[Answer]) -> Any:
         return {
             "model": answers[0].model,
-            "embeddings": [list(answer.embedding) for answer in answers],
+            "embeddings": [_as_json(answer.embedding) for answer in answers],
             "total_duration": time.monotonic_ns() - self._began,
             "load_duration": 0,
             "prompt_eval_count": sum(answer.prompt_tokens for answer in answers),

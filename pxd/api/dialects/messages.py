@@ -132,7 +132,7 @@ class CountRequest(msgspec.Struct, kw_only=True):
 
 
 class MessagesRequest(CountRequest, kw_only=True):
-    max_tokens: Annotated[int, Meta(ge=1, lt=1 << 31)]
+    max_tokens: Annotated[int, Meta(ge=1)]
     temperature: Annotated[float, Meta(ge=0, le=1)] | None = None
     top_p: Probability | None = None
     top_k: Count | None = None

@@ -3,6 +3,7 @@
 import httpx
 import openai
 import pytest
+import trio
 
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
@@ -34,6 +35,19 @@ def test_a_whole_answer(client: openai.OpenAI) -> None:
         "prompt_tokens_details": {"cached_tokens": 0},
         "completion_tokens_details": {"reasoning_tokens": 0},
     }
+
+
+def test_choices_begin_in_order(client: openai.OpenAI, server: LiveServer) -> None:
+    server.daemon.ingress.scripts += [[trio.Event()], [Delta("b", 1), trio.Event()]]
+    with client.chat.completions.stream(model="demo", messages=HELLO, n=2) as stream:
+        next(event for event in stream if event.type == "content.delta" and event.delta)
+        choices = stream.current_completion_snapshot.choices
+    assert [choice.message.content for choice in choices] == ["", "b"]
+
+
+def test_the_largest_integer_is_no_limit(client: openai.OpenAI) -> None:
+    completion = client.chat.completions.create(model="demo", messages=HELLO, max_tokens=2**63 - 1)
+    assert completion.choices[0].finish_reason == "stop"
 
 
 def test_a_streamed_answer(client: openai.OpenAI) -> None:
