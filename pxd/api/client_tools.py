@@ -90,7 +90,9 @@ def skip_server_tools(types: Sequence[str], *, alone: bool) -> None:
                 "no screenshots; offer a function instead",
             )
     if types:
-        log.info("leaving out server tools: %s", ", ".join(sorted({kind[:64] for kind in types})))
+        # Only known names: the rest of a type is the client's text.
+        known = (name for name in _OPTIONAL if any(kind.startswith(name) for kind in types))
+        log.info("leaving out server tools: %s", ", ".join(known))
 
 
 class LocalShell(msgspec.Struct, omit_defaults=True):

@@ -11,6 +11,7 @@ from openai.types.chat import ChatCompletion
 from openai.types.responses import Response, ResponseStreamEvent
 from pydantic import TypeAdapter
 
+from pxd.api.client_tools import skip_server_tools
 from pxd.api.dialects import chat_completions, messages, responses
 from pxd.serving.requests.generation import CallDelta, Delta, InvalidRequest, Message
 from tests.api.fakes import LiveServer
@@ -180,3 +181,9 @@ def test_what_one_of_codexs_agents_tells_another() -> None:
     assert READ_RESPONSES(json.dumps(body).encode())[0].prompts == (
         (Message("user", "Task:\nGo."),),
     )
+
+
+def test_the_log_has_no_text_of_the_client(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "pxd.api"):
+        skip_server_tools([f"web_search\n{number}" for number in range(9)], alone=False)
+    assert caplog.messages == ["leaving out server tools: web_search"]
