@@ -45,7 +45,7 @@ BEGIN_S = 40.0
 REQUEST_ID = "x-request-id"
 """A response's header with the name that its first answer has in the daemon's log."""
 
-MOST_ANSWERS = 1024
+MOST_ANSWERS = 2048
 """To one request."""
 ANSWER_BYTES, SCORE_BYTES, NUMBER_BYTES = 512, 160, 4
 """What an empty answer, a log probability and a number of an embedding take until they are sent."""

@@ -23,7 +23,7 @@ from pxd.cluster.api_keys import ApiKey
 from pxd.models.catalogue import asked_for
 from pxd.openfiles import connections_allowed
 from pxd.serving.pipeline.quota import Quota
-from pxd.serving.requests.generation import Overloaded, Tenant
+from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 
 MAX_MEMORY = 48 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
@@ -116,9 +116,15 @@ class Caller:
                 self._shares.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
 
     def hold(self, size: int) -> None:
-        """Count `size` bytes until the request ends. Raises `Overloaded`."""
+        """Count `size` bytes until the request ends. Raises `Overloaded`, or `InvalidRequest` if
+        no retry could help."""
         if size <= 0 or self.is_owner:
             return
+        if self._held + size > MAX_MEMORY // 2:
+            raise InvalidRequest(
+                f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
+                "fewer prompts, ask for fewer log probabilities, or stream them"
+            )
         if not self._shares.memory.take(self.name, size):
             raise Overloaded(
                 "your requests hold their share of this node's memory; send fewer at once, or ask "

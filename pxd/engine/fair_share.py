@@ -5,7 +5,7 @@ always keeps its first sequence, since computing a long prompt again costs more 
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from collections.abc import Sequence as Items
 
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -32,6 +32,34 @@ def for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
         if not each.can_decode or decodes[each.request.source] <= SHARED_DECODES:
             served.append(each)
     return served
+
+
+class PromptCredit:
+    """Limits each source's prompts to a budget of work per step, while other sources decode.
+
+    A step takes at least a block of a prompt, which on a CPU costs as much as ten decodes. What
+    exceeds the budget is a debt, which later steps pay off (deficit round robin, Shreedhar and
+    Varghese 1995).
+    """
+
+    def __init__(self) -> None:
+        self._debts: dict[str, float] = {}
+
+    def debtors(self, running: Iterable[Sequence]) -> Container[str]:
+        """The sources whose prompts have to wait. Debts that delay nobody are forgiven."""
+        decoding = {
+            each.request.source
+            for each in running
+            if (each.awaiting or each.can_decode) and not each.given
+        }
+        self._debts = {name: debt for name, debt in self._debts.items() if decoding - {name}}
+        return self._debts
+
+    def charge(self, work: Mapping[str, float], budget: float) -> None:
+        """Record a step with so much `work` on the prompts of each source."""
+        names = self._debts.keys() | work.keys()
+        debts = {name: self._debts.get(name, 0) + work.get(name, 0) - budget for name in names}
+        self._debts = {name: debt for name, debt in debts.items() if debt > 0}
 
 
 def _is_new(sequence: Sequence) -> bool:

@@ -11,6 +11,7 @@ queue to their end; `Continuous` decides which to admit, allocates KV blocks, an
 
 import math
 from bisect import bisect_left, bisect_right, insort
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Sequence as Items
 from typing import Literal
@@ -119,6 +120,7 @@ class Continuous:
         self.max_in_flight = config.max_in_flight
         self.budget = math.inf
         self.shared = False
+        self._credit = fair_share.PromptCredit()
 
     def hashes(self, salt: bytes) -> BlockHashes:
         return BlockHashes(self.config.root, BLOCK_TOKENS, salt)
@@ -202,7 +204,12 @@ class Continuous:
         share = min(-(-decoding // self.max_in_flight), room)
         served = list(running.values())
         if self.shared:
-            served = fair_share.for_shared_step(each for each in served if not self._waits(each))
+            debtors = self._credit.debtors(served)
+            served = fair_share.for_shared_step(
+                each
+                for each in served
+                if not self._waits(each) and not (_unread(each) and each.request.source in debtors)
+            )
         for sequence in served:
             if len(step.rows) >= share:
                 break
@@ -222,6 +229,7 @@ class Continuous:
         ]
         work = self.budget - work_of(step.rows)
         room = self._pressure.positions - len(step.tokens)
+        decodes = len(step.rows)
         for sequence, count in self._divide(prompts, work, room):
             if not step.accepts(sequence):
                 continue
@@ -230,6 +238,11 @@ class Continuous:
             elif (most := min(count, MAX_SCORED - step.scored)) > 0:
                 # These are guesses that always come true.
                 self._take(sequence, 1, running, step, sequence.given[: most - 1])
+        if self.shared and step.rows:
+            spent: defaultdict[str, float] = defaultdict(float)
+            for row in step.rows[decodes:]:
+                spent[running[row.request].request.source] += work_of([row])
+            self._credit.charge(spent, self.budget)
         step.store = self._store
         if step.rows or self._short:
             # Avoid resending these in a step of their own: a stage in trouble would fail it again

@@ -137,7 +137,7 @@ def test_answers_and_embeddings_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
 ) -> None:
     monkeypatch.setattr(f"pxd.api.answers.{cost}", callers.MAX_MEMORY // 8)
-    for texts, status in ((1, 200), (5, 429)):
+    for texts, status in ((1, 200), (5, 400)):
         response = httpx.post(f"{server.url}/v1/embeddings", json={"input": ["a"] * texts})
         assert response.status_code == status
 
@@ -168,7 +168,7 @@ def test_log_probabilities_count_for_the_share_of_memory(
 ) -> None:
     monkeypatch.setattr("pxd.api.answers.SCORE_BYTES", callers.MAX_MEMORY // 8)
     scored = Delta("a", 1, logprobs=(TokenLogprobs(ScoredPiece(b"a", -1.0), ()),))
-    for stream, status in ((False, 429), (True, 200)):
+    for stream, status in ((False, 400), (True, 200)):
         server.daemon.ingress.scripts.append([*[scored] * 5, Delta("", 0, "stop")])
         response = chat(server, "none", logprobs=True, stream=stream)
         assert (response.status_code, "error" in response.text) == (status, not stream)

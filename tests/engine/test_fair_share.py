@@ -1,5 +1,7 @@
 """One source cannot keep another from its share of slots and KV blocks, or read its cache."""
 
+from collections import Counter
+
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -64,3 +66,20 @@ def test_only_the_same_salt_finds_a_prompt_cached() -> None:
         while (step := scheduler.next_step()) is not None:
             cached += [each.cached for each in scheduler.step_done(step.number, pipeline.run(step))]
     assert cached == [0, 0, 0, BLOCK_TOKENS]
+
+
+@pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
+def test_another_sources_prompts_get_no_more_than_the_budget_of_each_step(length: int) -> None:
+    scheduler, pipeline = make(prefix_cache=False), Pipeline()
+    scheduler.policy.shared, scheduler.policy.budget = True, 8
+    scheduler.add(request(0, QUESTION, ENDLESS, source="owner"))
+    positions = Counter[bool]()
+    for number in range(1, 300):
+        if len(scheduler.requests) == 1:
+            scheduler.add(request(number, [1] * length, 1, source="guest"))
+        step = scheduler.next_step()
+        assert step is not None
+        scheduler.step_done(step.number, pipeline.run(step))
+        for row in step.rows:
+            positions[row.request == 0] += row.count
+    assert 4 < positions[False] / positions[True] < 12

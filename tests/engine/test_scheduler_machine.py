@@ -109,6 +109,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     @rule(shared=st.booleans())
     def keys_come_and_go(self, shared: bool) -> None:
         self.policy.shared = shared
+        self.policy.budget = 8 if shared else float("inf")
 
     @rule(most=st.sampled_from([0, 1, 4, MAX_GUESSES]))
     def guesses_are_made(self, most: int) -> None:
