@@ -7,10 +7,12 @@ import json
 import re
 import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
 import msgspec
+import psutil
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect, sync_playwright
@@ -60,15 +62,22 @@ def test_an_answer_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
     with cluster(tmp_path, ("anna", "ben", "carl"), *options, ready=ready) as daemons:
         anna = daemons[0]
         page.goto(anna.url)
+        # Every pipeline needs one of these, so the answer cannot end before the kill.
+        stopped = [executor for each in daemons[1:] for executor in each.executors()]
+        for executor in stopped:
+            executor.suspend()
         page.keyboard.type("Count from 1 to 20.")
         page.keyboard.press("Enter")
         answer = page.locator(".assistant").last
-        expect(answer.locator(".text")).to_contain_text("2")
+        wait_for(lambda: any(node["running"] for node in anna.status()["nodes"]), "it has begun")
         # There may be a better plan already, but the answer goes on where it began.
         [demo] = anna.status()["models"]
         holders = {stage["node"] for stage in (demo["retiring"] or demo["pipelines"])[0]}
         lost = next(each for each in daemons[1:] if each.id in holders)
         lost.process.kill()
+        for executor in stopped:
+            with suppress(psutil.NoSuchProcess):
+                executor.resume()
         expect(page.locator("#send")).to_have_text("Send")
         expect(answer.locator(".text")).to_contain_text("20")
         expect(answer.locator(".foot")).to_contain_text("moved to other machines")

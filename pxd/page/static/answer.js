@@ -57,6 +57,8 @@ export function writer(place) {
 
   return more => {
     text = more
+    // The node's renderer may have to start first.
+    if (!shown) Object.assign(rest, { textContent: text, className: 'plain' })
     if (!drawing) draw()
   }
 }
