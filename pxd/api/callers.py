@@ -20,6 +20,7 @@ from pxd.api.errors import ApiError
 from pxd.api.http_connection import MAX_CONNECTIONS, Usage
 from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import ApiKey
+from pxd.cluster.token_bucket import TokenBucket
 from pxd.models.catalogue import asked_for
 from pxd.openfiles import connections_allowed
 from pxd.serving.pipeline.quota import Quota
@@ -49,17 +50,17 @@ class Shares:
         self.memory = Quota(MAX_MEMORY)
         self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
         self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
-        self._paid_until: dict[str, float] = {}
+        self._cpu: dict[str, TokenBucket] = {}
 
     def charge(self, caller: str, seconds: float) -> float:
-        """Charge seconds of the event loop. Returns when the caller may go on, by the generic cell
-        rate algorithm."""
+        """Charge seconds of the event loop. Returns when the caller may go on."""
         now = trio.current_time()
-        if caller not in self._paid_until:
-            self._paid_until = {name: at for name, at in self._paid_until.items() if at > now}
-        paid = max(self._paid_until.get(caller, now), now) + seconds / CPU_SHARE
-        self._paid_until[caller] = paid
-        return paid - CPU_BURST_S / CPU_SHARE
+        if caller not in self._cpu:
+            # A full bucket is the same as none.
+            self._cpu = {name: b for name, b in self._cpu.items() if not b.has(now, CPU_BURST_S)}
+            self._cpu[caller] = TokenBucket(CPU_SHARE, CPU_BURST_S)
+        self._cpu[caller].charge(now, seconds)
+        return self._cpu[caller].ready_at(0)
 
 
 class Caller:
