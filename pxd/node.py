@@ -28,10 +28,10 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.tcp import endpoint
 from pxd.serving.cluster import Cluster, StateFile
-from pxd.serving.models.node_models import Shelf
+from pxd.serving.models.manager import Shelf
+from pxd.serving.operations.access_control import Door
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
-from pxd.serving.operations.keys_and_bans import Door
 from pxd.serving.operations.leave import Clients, Departure
 from pxd.serving.operations.served_models import Choices, from_state
 from pxd.serving.pipeline.data_plane import DataPlane
@@ -43,8 +43,7 @@ from pxd.serving.plan.verify import audit
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import Survey
-from pxd.serving.status.proposals import propose
-from pxd.serving.status.types import ClusterStatus, Proposal, Started
+from pxd.serving.status.recommendations import propose
 from pxd.serving.status.view import (
     Planning,
     model_views,
@@ -52,6 +51,7 @@ from pxd.serving.status.view import (
     planning,
     with_forecasts,
 )
+from pxd.serving.status_types import ClusterStatus, Proposal, Started
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEFAULT_MODEL, Settings, StartupError
 from pxd.startup import Identity, memory_offer
 from pxd.wire import Buffer, Filler, Frame, Weights

@@ -8,17 +8,17 @@ import trio
 
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors import scratch
 from pxd.executors.executor_choice import spread, stored_device
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.worker_process import open_executor
 from pxd.lean_imports import import_quickly
+from pxd.process import scratch
 from pxd.settings import Settings, StartupError
 from pxd.signals import stop_on_signal
 
 if TYPE_CHECKING:
     from pxd.node import Node
-    from pxd.serving.status.types import Started
+    from pxd.serving.status_types import Started
 
 
 async def run(settings: Settings, *, started: Callable[["Started"], None]) -> None:

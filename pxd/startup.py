@@ -13,7 +13,7 @@ from pxd.executors.executor_choice import choose_executor, device_key
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.transport.noise import peer_id_of
-from pxd.serving.operations.keys_and_bans import read_api_keys, read_bans
+from pxd.serving.operations.access_control import read_api_keys, read_bans
 from pxd.serving.operations.served_models import with_given_names
 from pxd.settings import Settings, StartupError
 

@@ -122,7 +122,7 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     draws the same token. Penalties also depend on earlier tokens, see `History`. Tokens in `barred`
     are not drawn at positions below `min_length`, which includes the prompt. `logprobs` asks for
     the log probabilities of that many likeliest tokens besides that of the drawn one; None asks for
-    none. An answer with a `grammar` fits it; `pxd.models.grammars` writes it for llguidance.
+    none. An answer with a `grammar` fits it; `pxd.chat.grammars` writes it for llguidance.
 
     With a `penalty_window`, all penalties count that many last tokens of prompt and answer, as in
     llama.cpp. With 0, they count as in vLLM.

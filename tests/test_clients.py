@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from pxd.models.chat import ChatTokenizer
-from pxd.models.conversation import Message, Tool, ToolCall
+from pxd.chat.conversation import Message, Tool, ToolCall
+from pxd.chat.tokenizer import ChatTokenizer
+from pxd.chat.tool_calls import ToolCalls
+from pxd.chat.tool_formats import PLAIN
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.models.tool_calls import ToolCalls
-from pxd.models.tool_formats import PLAIN
 from scripts import clients
 from scripts.real_clients import try_client as trial
 from scripts.real_clients.scripted_answers import FILE, PERSON, answer_to

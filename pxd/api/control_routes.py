@@ -19,7 +19,7 @@ from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.identity import IdentityError, Ticket
 from pxd.serving.operations.types import Bits
-from pxd.serving.status.types import Leaving
+from pxd.serving.status_types import Leaving
 from pxd.wire import DECODE_ERRORS, Identifier
 
 BodyT = TypeVar("BodyT")

@@ -5,14 +5,14 @@ from typing import Protocol
 from pxd.doctor.findings import Report
 from pxd.identity import Invited, Ticket
 from pxd.serving.models.downloads import Added
+from pxd.serving.operations.access_control import Door
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
-from pxd.serving.operations.keys_and_bans import Door
 from pxd.serving.operations.leave import Clients
 from pxd.serving.operations.served_models import Choices
 from pxd.serving.requests.ingress import ChatIngress
-from pxd.serving.status.types import ClusterStatus, Proposal, Started
 from pxd.serving.status.view import Planning
+from pxd.serving.status_types import ClusterStatus, Proposal, Started
 from pxd.settings import Settings
 
 

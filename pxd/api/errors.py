@@ -11,8 +11,8 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, ExceptionHandler, Message, Receive, Scope, Send
 
 from pxd.cluster.model_choice import ChoiceError
+from pxd.serving.operations.access_control import DoorError
 from pxd.serving.operations.drain import DrainError
-from pxd.serving.operations.keys_and_bans import DoorError
 from pxd.serving.requests.generation import (
     ContextExceeded,
     DeadlineExceeded,

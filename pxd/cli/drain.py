@@ -9,7 +9,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, say, with_examples
 from pxd.cli.output import clean, layers
 from pxd.serving.operations.types import Drained
-from pxd.serving.status.types import ClusterStatus, NodeView
+from pxd.serving.status_types import ClusterStatus, NodeView
 
 HELP = with_examples(
     "Take a node out of service: others take over its layers and its requests. It stays in the "

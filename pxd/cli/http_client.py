@@ -14,7 +14,7 @@ import msgspec
 
 from pxd.cli.find_daemon import Found, find_controlled, find_daemon
 from pxd.cli.options import Failed
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 from pxd.settings import is_loopback
 from pxd.wire import DECODE_ERRORS
 

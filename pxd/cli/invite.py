@@ -10,7 +10,7 @@ from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
 from pxd.cli.output import clean
 from pxd.doctor.words import listed, plural
 from pxd.identity import Invited
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 
 HELP = with_examples(
     "Let another machine join: show a code that works once, for ten minutes, and say who came. "

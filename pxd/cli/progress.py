@@ -18,7 +18,7 @@ from pxd.cli.options import Failed, fail
 from pxd.cli.output import BLUE, GREY, clean, layers
 from pxd.cluster.records import FETCH_SHARE, StageReport
 from pxd.doctor.words import gib, listed, seconds
-from pxd.serving.status.types import ClusterStatus, NodeView
+from pxd.serving.status_types import ClusterStatus, NodeView
 
 EVERY_S = 0.5
 QUIET_S = 1.0

@@ -18,7 +18,7 @@ from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.installation import command_path
 from pxd.cli.options import BadUse, fail, with_examples
-from pxd.serving.status.types import Started
+from pxd.serving.status_types import Started
 from pxd.settings import (
     DEFAULT_MODEL,
     GGUF,

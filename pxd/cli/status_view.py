@@ -25,7 +25,7 @@ from pxd.cluster.model_names import split_adapter, with_adapter
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
 from pxd.doctor.words import GIB, gib, seconds, told_apart
-from pxd.serving.status.types import (
+from pxd.serving.status_types import (
     ClusterStatus,
     KvView,
     ModelView,

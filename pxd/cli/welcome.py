@@ -4,7 +4,7 @@ import sys
 
 from pxd import __version__
 from pxd.cli.output import clean
-from pxd.serving.status.types import Started
+from pxd.serving.status_types import Started
 from pxd.settings import DEFAULT_MODEL, Settings, data_dir_option
 
 

@@ -20,6 +20,7 @@ import numpy as np
 
 from pxd.cluster.anti_entropy import ENTRIES, compare, deltas, digests
 from pxd.cluster.dissemination import FLAT_MEMBERS, BroadcastQueue, OwnNews
+from pxd.cluster.gossip_filter import IgnoredNews, NewsFilter
 from pxd.cluster.member_list import EventKind, Member, MemberEvent, MemberTable, standing
 from pxd.cluster.messages import (
     Ack,
@@ -33,7 +34,6 @@ from pxd.cluster.messages import (
     PingRequest,
     SignedRecord,
 )
-from pxd.cluster.news_filter import IgnoredNews, NewsFilter
 from pxd.cluster.probing import PROBE_TIMEOUT_S, Prober, sample
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import Signer, goodbye, seal

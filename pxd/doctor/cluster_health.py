@@ -3,7 +3,7 @@
 from pxd.doctor import findings, words
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
-from pxd.serving.status.types import ModelView
+from pxd.serving.status_types import ModelView
 
 SETTLING_S = 30.0
 

@@ -36,7 +36,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, Clock
 from pxd.p2p.nat.dial_back import DIAL, Reach
 from pxd.serving.cluster import Cluster
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_LISTEN, Settings, parse_endpoint
 
 log = logging.getLogger("pxd.doctor")

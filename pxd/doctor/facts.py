@@ -16,7 +16,7 @@ from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import Discovered
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import direct
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 from pxd.settings import Settings
 
 

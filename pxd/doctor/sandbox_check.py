@@ -5,7 +5,7 @@ from pathlib import Path
 
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.executors.sandbox import VARIABLE, is_turned_off, landlock_version, system_paths
+from pxd.process.sandbox import VARIABLE, is_turned_off, landlock_version, system_paths
 
 
 def sandbox(data_dir: Path) -> list[Finding]:

@@ -22,7 +22,7 @@ from pxd.engine import fair_share
 from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
 from pxd.engine.draft import Draft
-from pxd.engine.kv_tier_moves import Part, Tier
+from pxd.engine.kv_offload import Part, Tier
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import Generated, NewRequest, Sequence
 from pxd.engine.waiting_queue import WaitingQueue

@@ -7,7 +7,7 @@ from typing import Any, cast
 import msgspec
 
 from pxd.cluster.records import Device
-from pxd.executors.kv_tier_storage import Report
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, ModelDescription, Progress
 from pxd.executors.sglang.required_release import check_version
 from pxd.lean_imports import import_quickly
@@ -82,7 +82,7 @@ class Backend:
     def doubt(self, spec: LoadSpec) -> str:
         """What looks damaged about weights that are loaded, whose files are still in memory."""
         from pxd.models.describe import describe_checkpoint
-        from pxd.models.odd_weights import find_odd_weights
+        from pxd.weights.odd_weights import find_odd_weights
 
         directory = Path(spec.path)
         return find_odd_weights(directory, describe_checkpoint(directory), spec.start, spec.end)

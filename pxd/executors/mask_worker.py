@@ -13,10 +13,10 @@ from functools import partial
 import msgspec
 from llguidance import LLMatcher, LLTokenizer
 
-from pxd.executors.fork_server import kill_after, serve_forks
-from pxd.executors.worker_socket import FrameSocket
-from pxd.models.detokenizer import Vocabulary
-from pxd.models.grammars import LIMITS, error_of, table_of
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import LIMITS, error_of, table_of
+from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.worker_socket import FrameSocket
 from pxd.wire import Limits
 
 FRAMES = Limits(header=128 << 20, body=0)

@@ -9,12 +9,10 @@ from typing import Protocol, runtime_checkable
 
 import torch
 
-from pxd.engine.block_tables import BlockTables, TableError
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.constraints import Samplers
-from pxd.executors.kv_tier import Tier, open_tier
-from pxd.executors.kv_tier_storage import Report
-from pxd.executors.open_request import Request
+from pxd.executors.block_tables import BlockTables, TableError
+from pxd.executors.kv_offload import Tier, open_tier
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -24,6 +22,7 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
+from pxd.executors.request_state import Request
 from pxd.executors.self_check import probe_step
 from pxd.executors.step_checks import (
     check_copies,
@@ -36,6 +35,7 @@ from pxd.executors.step_checks import (
     requests_of,
 )
 from pxd.executors.step_errors import NotFinite, code_of
+from pxd.executors.structured_output import Samplers
 from pxd.executors.torch.decode import draw
 from pxd.executors.torch.tensors import to_wire
 from pxd.wire import Buffer, Coding, DType, Row, Step, Tensor
@@ -107,7 +107,7 @@ Load = Callable[[LoadSpec, Progress], PagedStage]
 
 
 class _TableBlocks:
-    """Implements `pxd.executors.kv_tier.KvBlocks`."""
+    """Implements `pxd.executors.kv_offload.KvBlocks`."""
 
     def __init__(
         self, stage: ByteStage, tables: BlockTables, requests: Mapping[int, Request]

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from pxd.executors.open_request import Request
 from pxd.executors.protocol import StepRejected
+from pxd.executors.request_state import Request
 from pxd.wire import MAX_DRAWS, Buffer, Limits, Row, Step
 
 FRAME_BYTES = Limits().body

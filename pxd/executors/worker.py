@@ -28,7 +28,6 @@ from pxd.executors.protocol import (
     StageInfo,
     StepRejected,
 )
-from pxd.executors.sandbox import confine
 from pxd.executors.self_check import SelfCheck
 from pxd.executors.step_checks import draws_of
 from pxd.executors.worker_messages import (
@@ -52,9 +51,10 @@ from pxd.executors.worker_messages import (
     SkipTo,
     command_decoder,
 )
-from pxd.executors.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.containment import model_paths
+from pxd.process.sandbox import confine
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.wire import (
     Buffer,
     Nack,
@@ -111,8 +111,8 @@ def _try_chat(path: Path) -> None:
 
     This runs in the worker because both are untrusted and may take any time.
     """
-    from pxd.models.chat import ChatTokenizer, has_code
-    from pxd.models.chat_worker import CHAT_S, LOAD_S
+    from pxd.chat.tokenizer import ChatTokenizer, has_code
+    from pxd.chat.tokenizer_worker import CHAT_S, LOAD_S
     from pxd.models.errors import ModelError
 
     try:

@@ -21,9 +21,7 @@ from typing import Self, TypeVar
 import trio
 
 from pxd.cluster.records import Device
-from pxd.executors import scratch
 from pxd.executors.backends import check_kind
-from pxd.executors.child_process import EXIT_GRACE_S, ChildProcess, worker_environment
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
@@ -56,6 +54,8 @@ from pxd.executors.worker_messages import (
     SkipTo,
     reply_decoder,
 )
+from pxd.process import scratch
+from pxd.process.child_process import EXIT_GRACE_S, ChildProcess, worker_environment
 from pxd.wire import (
     Buffer,
     Coding,

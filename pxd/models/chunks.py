@@ -12,7 +12,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.models.safetensors import read_header
+from pxd.weights.safetensors import read_header
 
 log = logging.getLogger("pxd.models")
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
+from pxd.chat.conversation import Message
 from pxd.models.containment import check_directory
-from pxd.models.conversation import Message
 from pxd.models.errors import ModelError
-from pxd.models.safetensors import check_pointer
+from pxd.weights.safetensors import check_pointer
 
 MAX_CONFIG_BYTES = 16 << 20
 MAX_LAYERS = 2000

@@ -17,7 +17,6 @@ from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
 from pxd.models.manifest import MAX_FILES, read_label
-from pxd.models.safetensors import TensorInfo, read_header
 from pxd.models.weight_digests import tensor_digests
 from pxd.planning.cost.tensors import (
     EMBEDDING,
@@ -28,6 +27,7 @@ from pxd.planning.cost.tensors import (
     layer_number,
     sort_tensors,
 )
+from pxd.weights.safetensors import TensorInfo, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
 MAX_INDEX_BYTES = 256 << 20

@@ -4,8 +4,8 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from pxd.chat.tokenizer import TOKENIZERS
 from pxd.models import hugging_face
-from pxd.models.chat import TOKENIZERS
 from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint as mark_of

@@ -9,10 +9,10 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.chat.template_files import NAMED
 from pxd.models.chunks import DIGEST_BYTES, SIDE_DIRECTORY
 from pxd.models.errors import ModelError
-from pxd.models.safetensors import MAX_HEADER_BYTES
-from pxd.models.template_files import NAMED
+from pxd.weights.safetensors import MAX_HEADER_BYTES
 from pxd.wire import DECODE_ERRORS, Count, Name
 
 METADATA = ("*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", "*_Pooling/config.json", NAMED)

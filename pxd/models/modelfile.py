@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
+from pxd.chat.conversation import Message
+from pxd.chat.go_template import GoTemplate
 from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile
-from pxd.models.conversation import Message
 from pxd.models.errors import ModelError
-from pxd.models.go_template import GoTemplate
 from pxd.models.local_models import layers_of
 
 _LLAMA_CPP = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05, "repeat_last_n": 64}

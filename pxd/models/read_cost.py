@@ -8,9 +8,9 @@ from pxd.models.config import read_json
 from pxd.models.containment import check_directory
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError
-from pxd.models.safetensors import read_header
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.model import Experts, ModelCost
+from pxd.weights.safetensors import read_header
 
 
 def read_cost(directory: Path) -> ModelCost:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from pxd.models.errors import ModelError
-from pxd.models.safetensors import TensorInfo, read_header
+from pxd.weights.safetensors import TensorInfo, read_header
 
 WHOLE_BYTES = 64 << 20
 PLACES = 512

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 import msgspec
 
-from pxd.executors.fork_server import ForkServer, kill_after, serve_forks
-from pxd.executors.worker_socket import FrameSocket
+from pxd.process.fork_server import ForkServer, kill_after, serve_forks
+from pxd.process.worker_socket import FrameSocket
 from pxd.wire import Limits, WireError
 
 log = logging.getLogger("pxd.page")

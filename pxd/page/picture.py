@@ -13,7 +13,7 @@ from pxd.cli.status_view import Overview
 from pxd.cluster.records import StageReport
 from pxd.doctor.words import GIB, gib, listed, plural, seconds
 from pxd.models.hugging_face import DEMO
-from pxd.serving.status.types import (
+from pxd.serving.status_types import (
     AddedView,
     ClusterStatus,
     Figures,

@@ -29,7 +29,7 @@ from pxd.doctor.words import gib
 from pxd.page.advice import advice
 from pxd.page.markdown_worker import Renderer
 from pxd.page.picture import draw
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"

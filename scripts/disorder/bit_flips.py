@@ -15,7 +15,7 @@ import trio
 
 from pxd.models.chunks import DIGEST_BYTES, ChunkedFile
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.models.safetensors import read_header
+from pxd.weights.safetensors import read_header
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.errors import BenchError
 from scripts.disorder.clients import learn

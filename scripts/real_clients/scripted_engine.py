@@ -10,15 +10,15 @@ from pathlib import Path
 
 import numpy as np
 
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.sampling import Sampler
 from pxd.executors.backends import Backend
-from pxd.executors.constraints import Samplers
 from pxd.executors.draw_tokens import draw_tokens, rows_to_copy
-from pxd.executors.kv_tier_storage import Report
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import Engine, LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
 from pxd.executors.step_checks import draws_of
+from pxd.executors.structured_output import Samplers
 from pxd.executors.worker import serve
-from pxd.models.chat import ChatTokenizer
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import Buffer, Coding, Opening, Step, Tensor
 from scripts.real_clients.scripted_answers import answer_to

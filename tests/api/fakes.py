@@ -18,9 +18,9 @@ from pxd.cluster.records import ModelChoice, StageReport
 from pxd.doctor.findings import Finding, Report, note, ok
 from pxd.identity import Invited, Ticket
 from pxd.serving.cluster import Signal
+from pxd.serving.operations.access_control import MAX_GRACE_S, DoorError
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import DrainError
-from pxd.serving.operations.keys_and_bans import MAX_GRACE_S, DoorError
 from pxd.serving.operations.leave import Clients
 from pxd.serving.operations.types import Chosen, Drained, Kick, NodeRef, Removed, Rotation, Told
 from pxd.serving.requests.generation import (
@@ -33,7 +33,8 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
     UnknownModel,
 )
-from pxd.serving.status.types import (
+from pxd.serving.status.view import Planning
+from pxd.serving.status_types import (
     AddedView,
     ClusterStatus,
     ModelView,
@@ -42,7 +43,6 @@ from pxd.serving.status.types import (
     Proposal,
     Started,
 )
-from pxd.serving.status.view import Planning
 from pxd.settings import Settings
 from tests.memory_network import MemoryHub
 from tests.serving.views import view

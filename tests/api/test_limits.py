@@ -15,8 +15,8 @@ UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
 
 ON_THE_WAY = (
     *("api/**/*.py", "serving/requests/*.py", "serving/pipeline/head.py", "wire.py"),
-    *("models/chat*.py", "models/tool*.py", "models/grammars.py", "models/templates.py"),
-    *("models/schemas.py", "models/argument_types.py", "models/thinking.py"),
+    *("models/chat*.py", "models/tool*.py", "chat/grammars.py", "chat/templates.py"),
+    *("chat/schemas.py", "chat/argument_types.py", "chat/reasoning.py"),
 )
 """The code that a request passes."""
 BOUND = re.compile(r"_?(MAX|MOST|LONGEST)(_\w+)?|\w+_(TIMEOUT|DEADLINE)_S")

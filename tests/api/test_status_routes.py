@@ -11,7 +11,7 @@ from pxd.api.control_token import require_control
 from pxd.api.errors import ApiError
 from pxd.cluster.model_names import with_adapter
 from pxd.doctor.findings import Report
-from pxd.serving.status.types import ClusterStatus, ModelView
+from pxd.serving.status_types import ClusterStatus, ModelView
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
 
 CONTROL = {"X-Pxd-Control": TOKEN}

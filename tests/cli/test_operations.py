@@ -11,7 +11,7 @@ from pxd.cli import progress
 from pxd.cli.drain import _left
 from pxd.cli.http_client import Client
 from pxd.cluster.model_names import with_adapter
-from pxd.serving.status.types import AddedView, ClusterStatus, ModelView, SpareView
+from pxd.serving.status_types import AddedView, ClusterStatus, ModelView, SpareView
 from tests.api.fakes import PEERS, LiveServer, node, pipeline, serving_status, stage
 
 from .tools import pxd, write_daemon_file

@@ -13,7 +13,7 @@ from rich.console import Console
 from pxd.cli.output import bar, clean, clean_answer, device
 from pxd.cli.status_view import Overview
 from pxd.doctor.words import GIB, figure, gib, seconds
-from pxd.serving.status.types import (
+from pxd.serving.status_types import (
     ClusterStatus,
     Figures,
     KvView,

@@ -136,8 +136,8 @@ def test_versions_of_a_record_are_taken_at_a_bounded_rate_and_the_last_one_in_th
 
 
 def test_a_flood_of_forgeries_is_not_even_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.news_filter.PEER_RATE", 10.0)
-    monkeypatch.setattr("pxd.cluster.news_filter.PEER_BURST", 64.0)
+    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_RATE", 10.0)
+    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_BURST", 64.0)
     checked = 0
 
     membership = member(record("a"))
@@ -195,8 +195,8 @@ def test_load_is_told_less_often_the_more_members_there_are() -> None:
 
 
 def test_a_digest_is_answered_only_so_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.news_filter.PEER_RATE", 10.0)
-    monkeypatch.setattr("pxd.cluster.news_filter.PEER_BURST", 1000.0)
+    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_RATE", 10.0)
+    monkeypatch.setattr("pxd.cluster.gossip_filter.PEER_BURST", 1000.0)
     """Few bytes ask for the whole table."""
     others = tuple(record(f"n{index:03}") for index in range(300))
     membership = member(*others)

@@ -5,10 +5,10 @@ import hashlib
 import msgspec
 import pytest
 
+from pxd.cluster.gossip_filter import IgnoredNews
 from pxd.cluster.member_list import DROP_AFTER_S
 from pxd.cluster.membership import Membership
 from pxd.cluster.messages import Claim, Delta, Digest, DigestEntry, News, SignedRecord
-from pxd.cluster.news_filter import IgnoredNews
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import seal
 from pxd.wire import LAST_COUNT

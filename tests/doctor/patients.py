@@ -8,7 +8,7 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.p2p.address.own_addresses import Local, Medium
 from pxd.p2p.discovery.mdns import Discovered, Sighting
-from pxd.serving.status.types import ClusterStatus, ModelView
+from pxd.serving.status_types import ClusterStatus, ModelView
 from pxd.settings import Settings
 
 IDS = {

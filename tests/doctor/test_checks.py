@@ -22,7 +22,7 @@ from pxd.doctor.disk_and_memory import Machine
 from pxd.doctor.facts import Peer
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import Offset
-from pxd.serving.status.types import ModelView
+from pxd.serving.status_types import ModelView
 
 from .patients import IDS, facts, levels, only, peer, record, status
 

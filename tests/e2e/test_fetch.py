@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from pxd.models.describe import describe_checkpoint
-from pxd.models.safetensors import read_header
+from pxd.weights.safetensors import read_header
 from tests.models.adapters import write_mlx
 from tests.models.files import flip
 from tests.tiny_models import make_tiny_model

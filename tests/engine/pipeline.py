@@ -4,10 +4,10 @@ import random
 from collections.abc import Sequence
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.block_mirror import BlockMirror
-from pxd.engine.block_tables import BlockTables
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import NewRequest
+from pxd.executors.block_tables import BlockTables
+from pxd.executors.mlx.block_mirror import BlockMirror
 from pxd.wire import SampledToken, Sampling
 
 GREEDY = Sampling(temperature=0)

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.engine.block_mirror import BlockMirror, MirrorError, Run
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
+from pxd.executors.mlx.block_mirror import BlockMirror, MirrorError, Run
 from pxd.wire import Grant, Opening, Sampling
 
 GREEDY = Sampling(temperature=0)

@@ -6,11 +6,11 @@ from collections.abc import Callable
 import pytest
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.block_tables import BlockTables
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.engine.draft import Draft, Pace, best_count
 from pxd.engine.requests import Sequence
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.executors.block_tables import BlockTables
 from pxd.wire import SampledToken
 
 from .pipeline import EOS, Pipeline, answer, next_token, request

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pxd.cluster.records import Device
 from pxd.executors.backends import Backend
-from pxd.executors.kv_tier_storage import Report
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import (
     Engine,
     ExecutorError,
@@ -26,9 +26,9 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
-from pxd.executors.scratch import own_directory
 from pxd.executors.worker import serve
 from pxd.lean_imports import without_torch
+from pxd.process.scratch import own_directory
 from pxd.wire import Buffer, Coding, Copied, Step, Tensor
 
 

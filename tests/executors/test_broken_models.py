@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.models.chat import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.tiny_models import make_tiny_model
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from pxd.models.chat import ChatTokenizer
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
 from pxd.wire import Coding

@@ -8,10 +8,10 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from pxd.engine.blocks import blocks_for
 from pxd.executors.torch.attention import NAME, Passing, kept_by
-from pxd.executors.torch.fused import Attention, fuse
+from pxd.executors.torch.cpu.fused import Attention, fuse
+from pxd.executors.torch.cpu.packed_layer import SHORT, PackedLayer
 from pxd.executors.torch.kv import KvPool, Rows
 from pxd.executors.torch.packed import OnCpu
-from pxd.executors.torch.packed_layer import SHORT, PackedLayer
 from pxd.executors.torch.weights.unread_tensors import Grouped
 
 CPU = torch.device("cpu")

@@ -7,9 +7,9 @@ import torch.nn.functional as F
 
 from pxd.engine.blocks import blocks_for
 from pxd.executors.torch.attention import Manner
-from pxd.executors.torch.kernels.compiler import kernel
-from pxd.executors.torch.kernels.layer_parts import attend, gated
-from pxd.executors.torch.kernels.matmul import Matrix
+from pxd.executors.torch.cpu.kernels.compiler import kernel
+from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated
+from pxd.executors.torch.cpu.kernels.matmul import Matrix
 from pxd.executors.torch.kv import KvPool, Rows
 
 CPU = torch.device("cpu")

@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from pxd.executors.torch import linear as module
-from pxd.executors.torch.linear import FEWEST, PART, use_linear
+from pxd.executors.torch.cpu import linear as module
+from pxd.executors.torch.cpu.linear import FEWEST, PART, use_linear
 
 
 @pytest.mark.parametrize("bias", [False, True])

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 import trio
 
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
 from pxd.executors.watchdog import Patience
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import open_executor
-from pxd.models.chat import ChatTokenizer
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
 from pxd.wire import Coding, Copy, Grant, Opening, Row, Sampled, Sampling, Step, Stored, Tensor

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from pxd.executors.child_process import worker_environment
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker_process import quantize_model
 from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.process.child_process import worker_environment
 from tests.models.files import write_model
 
 pytestmark = pytest.mark.slow

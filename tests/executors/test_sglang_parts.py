@@ -21,7 +21,7 @@ from pxd.executors.sglang.model_code import DISABLED, can_be_staged, read_config
 from pxd.executors.sglang.passes import Entry, layout_of, passes_of
 from pxd.executors.sglang.stage_view import TIED_HEAD, make_view
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
-from pxd.models.safetensors import read_header
+from pxd.weights.safetensors import read_header
 from pxd.wire import Row
 from tests.models.files import model_shapes, write_model, write_sharded
 

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from pxd.executors.torch import threads
-from pxd.executors.torch.threads import MOST_WAITING, ThreadCount, waited_for_cores
+from pxd.executors.torch.cpu import threads
+from pxd.executors.torch.cpu.threads import MOST_WAITING, ThreadCount, waited_for_cores
 
 BUSY, CALM = 2 * MOST_WAITING, MOST_WAITING / 2
 

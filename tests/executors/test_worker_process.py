@@ -13,11 +13,11 @@ import pytest
 import trio
 import trio.testing
 
-from pxd.executors import scratch
-from pxd.executors.child_process import worker_environment
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
 from pxd.executors.watchdog import Patience
 from pxd.executors.worker_process import WorkerExecutor, open_executor
+from pxd.process import scratch
+from pxd.process.child_process import worker_environment
 from pxd.wire import Copy, Nack, Row, Sampled, SampledToken, Step, Tensor
 from tests.executors.steps import run_step
 

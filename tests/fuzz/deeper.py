@@ -18,6 +18,7 @@ import trio
 from pxd import hardware, identity, wire
 from pxd.api.control_routes import KickBody, NodeBody, RotateBody, parse_body
 from pxd.api.errors import ApiError
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.cli import http_client
 from pxd.cli.find_daemon import NoDaemon, NotRunning, read_daemon_file
 from pxd.cli.http_client import Client, StreamFailed, Unreachable
@@ -34,19 +35,18 @@ from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
 from pxd.executors.step_checks import check_hidden
 from pxd.identity import IdentityError, Keyring, State
-from pxd.models.chat import ChatTokenizer
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Exchange, Hello, KeyProof, ProofFailed, Role
 from pxd.p2p.transport.noise import answer, select
 from pxd.p2p.transport.yamux import StreamClosed
-from pxd.serving.operations.keys_and_bans import DoorState, read_bans
+from pxd.serving.operations.access_control import DoorState, read_bans
 from pxd.serving.requests.generation import Message
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS, greatest_count
+from tests.chat.test_reasoning import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
-from tests.models.test_thinking import THINKING_TEMPLATE, tokenizer_with
 from tests.tiny_models import CHAT_TEMPLATE
 
 _NOW = 1.8e9

@@ -17,7 +17,6 @@ from pxd.api.dialects import chat_completions, completions, messages, ollama, re
 from pxd.executors.worker_messages import Command, Reply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
-from pxd.models.safetensors import read_header
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.address_book import AddressBook, RememberedPeer
 from pxd.p2p.address.multiaddrs import parse_address
@@ -30,6 +29,7 @@ from pxd.planning.cluster_file import parse_cluster
 from pxd.planning.cost.config import cost_from_config
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.settings import parse_endpoint
+from pxd.weights.safetensors import read_header
 from tests.fuzz import deeper
 from tests.fuzz.examples import encoded
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file

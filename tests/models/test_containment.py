@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
-from pxd.models.chat import ChatTokenizer
 from pxd.models.chunks import NotHere
 from pxd.models.containment import check_directory, model_paths
 from pxd.models.describe import describe_checkpoint

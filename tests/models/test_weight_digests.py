@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from pxd.models import weight_digests
-from pxd.models.safetensors import read_header
 from pxd.models.weight_digests import PAGE_BYTES, tensor_digests
+from pxd.weights.safetensors import read_header
 
 from .files import flip, write_random
 

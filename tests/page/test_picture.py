@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.page.picture import HUES, draw
-from pxd.serving.status.types import AddedView, Figures, KvView, PipelineFigures
+from pxd.serving.status_types import AddedView, Figures, KvView, PipelineFigures
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from pxd.page.routes import STATIC
-from pxd.serving.status.types import ClusterStatus
+from pxd.serving.status_types import ClusterStatus
 from tests.api.fakes import DEADLINE_S, TOKEN, FakeDaemon, live_server
 
 BROWSER = {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}

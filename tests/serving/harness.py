@@ -14,6 +14,12 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.chat.grammars import Calls, write_grammar
+from pxd.chat.reasoning import Thoughts
+from pxd.chat.schemas import violation
+from pxd.chat.tokenizer import MOST_TOKENS, ChatTokenizer, PromptTooLong
+from pxd.chat.tokenizer_worker import Written
+from pxd.chat.tool_formats import PLAIN
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.engine.blocks import blocks_for
@@ -27,15 +33,9 @@ from pxd.executors.protocol import (
     StepResult,
 )
 from pxd.executors.worker_messages import Checked
-from pxd.models.chat import MOST_TOKENS, ChatTokenizer, PromptTooLong
-from pxd.models.chat_worker import Written
 from pxd.models.config import Defaults
 from pxd.models.errors import ModelError
-from pxd.models.grammars import Calls, write_grammar
 from pxd.models.pooling import Embedding
-from pxd.models.schemas import violation
-from pxd.models.thinking import Thoughts
-from pxd.models.tool_formats import PLAIN
 from pxd.serving.pipeline.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings

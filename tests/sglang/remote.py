@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from pxd.executors import scratch
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -36,7 +35,8 @@ from pxd.executors.worker_messages import (
     reply_decoder,
 )
 from pxd.executors.worker_process import worker_environment
-from pxd.executors.worker_socket import FrameSocket
+from pxd.process import scratch
+from pxd.process.worker_socket import FrameSocket
 from pxd.wire import Buffer, Coding, Nack, Sampled, Step
 
 TIMEOUT_S = 600.0

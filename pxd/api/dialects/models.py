@@ -18,7 +18,7 @@ from pxd.api.rules import READ, RuledRoute
 from pxd.cluster.model_names import split_adapter
 from pxd.models.catalogue import asked_for
 from pxd.serving.requests.dispatch import not_served
-from pxd.serving.status.types import ModelView
+from pxd.serving.status_types import ModelView
 from pxd.wire import Name
 
 

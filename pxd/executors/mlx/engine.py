@@ -11,9 +11,8 @@ from mlx_lm.utils import maybe_set_recommended_wired_limit
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.checkpoints import explained, read_checkpoint
-from pxd.executors.constraints import Samplers
-from pxd.executors.kv_tier import Tier
-from pxd.executors.kv_tier_storage import Report
+from pxd.executors.kv_offload import Tier
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_guesses
 from pxd.executors.mlx.checksums import checksum, weights_of
 from pxd.executors.mlx.kv_blocks import open_tier
@@ -52,6 +51,7 @@ from pxd.executors.step_checks import (
     requests_of,
 )
 from pxd.executors.step_errors import code_of
+from pxd.executors.structured_output import Samplers
 from pxd.wire import Buffer, Coding, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors.mlx")

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 import mlx.core as mx
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors import kv_tier
-from pxd.executors.kv_tier_storage import Report
+from pxd.executors import kv_offload as kv_tier
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.mlx.measure import has_own_memory
 from pxd.executors.mlx.prefix_cache import PrefixStore
 from pxd.executors.mlx.request_caches import Request, own_caches
@@ -20,7 +20,7 @@ log = logging.getLogger("pxd.executors.mlx")
 
 
 class CacheBlocks:
-    """Implements `pxd.executors.kv_tier.KvBlocks`. A block holds each cache's keys and values, one
+    """Implements `pxd.executors.kv_offload.KvBlocks`. A block holds each cache's keys and values, one
     cache after the other, and is padded while the stage skips layers."""
 
     def __init__(self, used_caches: Callable[[], Caches], prefixes: PrefixStore) -> None:
@@ -72,7 +72,7 @@ def open_tier(
     requests: Mapping[int, Request],
     report: Report,
 ) -> kv_tier.Tier[Request] | None:
-    """See `pxd.executors.kv_tier.open_tier`."""
+    """See `pxd.executors.kv_offload.open_tier`."""
     try:
         blocks = CacheBlocks(used_caches, prefixes)
     except TypeError as error:

@@ -30,8 +30,8 @@ from pxd.executors.mlx.stage import PartialModel, Stage, vocabulary_of
 from pxd.executors.protocol import ExecutorError, Progress
 from pxd.executors.stage_memory import stage_bytes
 from pxd.models.describe import Checkpoint
-from pxd.models.safetensors import read_header
 from pxd.planning.cost.tensors import EMBEDDING, HEAD
+from pxd.weights.safetensors import read_header
 
 Weights = dict[str, mx.array]
 ARRAYS_AT_A_TIME = 16

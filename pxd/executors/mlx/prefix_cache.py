@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 import mlx.core as mx
 from mlx_lm.models.cache import KVCache
 
-from pxd.engine.block_mirror import BlockMirror, MirrorError, Run
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
+from pxd.executors.mlx.block_mirror import BlockMirror, MirrorError, Run
 from pxd.executors.mlx.request_caches import Request, copy_of, own_caches, positions_of
 from pxd.executors.mlx.stage import Caches
 from pxd.executors.protocol import StepRejected

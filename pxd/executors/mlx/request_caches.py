@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import mlx.core as mx
 from mlx_lm.models.cache import BatchKVCache, KVCache
 
-from pxd.executors import open_request
+from pxd.executors import request_state as open_request
 from pxd.executors.mlx.stage import Caches
 
 

@@ -9,9 +9,9 @@ import torch
 
 from pxd.executors.checkpoints import describe_with, open_checkpoint
 from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.executors.scratch import own_directory
 from pxd.executors.sglang.model_code import can_be_staged, read_config
 from pxd.executors.sglang.runtime import choose_device, model_config, server_settings
+from pxd.process.scratch import own_directory
 
 
 def describe(path: Path) -> ModelDescription:

@@ -22,7 +22,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.executors.sglang.passes import Pass, passes_of
 from pxd.executors.sglang.runtime import RankSpec
 from pxd.executors.sglang.stage import RankStage
-from pxd.executors.worker_socket import FrameSocket, exit_with_parent, when_gone
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, when_gone
 from pxd.wire import Buffer, Row, Tensor
 
 log = logging.getLogger("pxd.executors.sglang")

@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-from pxd.executors.torch.linear import is_slow
+from pxd.executors.torch.cpu.linear import is_slow
 
 NAME = "pxd"
 MOST_SCORES = 1 << 28

@@ -10,7 +10,7 @@ import torch
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import NAME
-from pxd.executors.torch.fused import fuse
+from pxd.executors.torch.cpu.fused import fuse
 from pxd.executors.torch.kv import KvPool, Rows
 from pxd.executors.torch.stage import Stage
 

@@ -10,7 +10,7 @@ import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.checkpoints import explained, read_checkpoint
-from pxd.executors.kv_tier_storage import Report
+from pxd.executors.kv_offload_storage import Report
 from pxd.executors.paged_engine import PagedEngine
 from pxd.executors.protocol import LoadSpec, Progress
 from pxd.executors.stage_memory import ADVICE, DEFAULT_KV_TOKENS, kv_room

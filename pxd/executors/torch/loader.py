@@ -17,8 +17,8 @@ from pxd.executors.protocol import Progress
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.attention_trial import try_attention
+from pxd.executors.torch.cpu.linear import use_linear
 from pxd.executors.torch.device import free_memory
-from pxd.executors.torch.linear import use_linear
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config

@@ -7,8 +7,8 @@ import torch
 
 from pxd.cluster.records import Device
 from pxd.executors.device_speed import measure_speed
+from pxd.executors.torch.cpu.linear import linear
 from pxd.executors.torch.device import choose_device, wait_for
-from pxd.executors.torch.linear import linear
 from pxd.executors.torch.packed import packs
 from pxd.hardware import device_name
 

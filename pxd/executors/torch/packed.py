@@ -99,7 +99,7 @@ class OnCpu(PackedWeight):
     @cached_property
     def matrix(self) -> Any:
         """The `Matrix`, which is read when it is first used."""
-        from pxd.executors.torch.kernels.matmul import Matrix
+        from pxd.executors.torch.cpu.kernels.matmul import Matrix
 
         return Matrix(*self.stored.apart(), self._bits, self.stored.order)
 

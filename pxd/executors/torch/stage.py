@@ -14,10 +14,10 @@ from torch import nn
 
 from pxd.executors.checkpoints import check_skip
 from pxd.executors.torch.attention import Keeper, kept_by
+from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
 from pxd.executors.torch.split import SplitPlan, find_layers
-from pxd.executors.torch.threads import ThreadCount, adapted
 
 
 class _Boundary:

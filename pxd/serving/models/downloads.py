@@ -15,11 +15,11 @@ from pxd.models.errors import ModelError
 from pxd.models.library import Library
 from pxd.serving.cluster import Cluster, Signal
 from pxd.serving.models.given_names import known_sources, named
+from pxd.serving.models.inventory import Held
 from pxd.serving.models.quantized_copies import Quantize, Quantizing, Recipe
 from pxd.serving.models.source import ModelSource
-from pxd.serving.models.watch_files import Held
 from pxd.serving.operations.types import Removed
-from pxd.serving.status.types import AddedView
+from pxd.serving.status_types import AddedView
 
 log = logging.getLogger("pxd.serving.added")
 

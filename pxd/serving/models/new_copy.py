@@ -12,10 +12,10 @@ from pathlib import Path
 
 import trio
 
-from pxd.executors.child_process import worker_environment
 from pxd.models.errors import ModelError
 from pxd.models.manifest import read_label
 from pxd.models.model_store import Store
+from pxd.process.child_process import worker_environment
 
 Look = Callable[[str], None]
 """Gets what is being done."""
@@ -70,7 +70,7 @@ async def have_copy(
 
 
 async def run_copier(module: str, *paths: Path, doing: str, look: Look) -> None:
-    """Run `module` with `paths`; it uses `pxd.models.copy_process`. Raises `ModelError` with its
+    """Run `module` with `paths`; it uses `pxd.process.copy_process`. Raises `ModelError` with its
     reason."""
     # -P keeps the daemon's working directory out of the module search path.
     command = [sys.executable, "-P", "-m", module, *map(str, paths)]

@@ -12,13 +12,15 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from pxd.chat.shared_vocabulary import shares_vocabulary
+from pxd.chat.template_files import read_templates
+from pxd.chat.tokenizer import check_tokenizer, has_code
+from pxd.chat.tokenizer_process import ChatProcess
 from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
 from pxd.models.catalogue import repository_of
-from pxd.models.chat import check_tokenizer, has_code
-from pxd.models.chat_process import ChatProcess
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_checkpoint, revision_of
 from pxd.models.errors import CodeRefused, Damaged, ModelError, NoRoom
@@ -28,8 +30,6 @@ from pxd.models.library import Library
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
-from pxd.models.shared_vocabulary import shares_vocabulary
-from pxd.models.template_files import read_templates
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted

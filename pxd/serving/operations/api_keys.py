@@ -1,6 +1,6 @@
 """Creates, lists and revokes API keys, and enforces per-key limits.
 
-The keys travel among the members with the cluster key; see `pxd.serving.operations.keys_and_bans`.
+The keys travel among the members with the cluster key; see `pxd.serving.operations.access_control`.
 Each node counts what it did for a key since it started.
 """
 
@@ -16,7 +16,7 @@ import trio
 from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, hash_of
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.operations.keys_and_bans import Door, DoorError
+from pxd.serving.operations.access_control import Door, DoorError
 from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.serving.requests.generation import Overloaded
 from pxd.wire import Count

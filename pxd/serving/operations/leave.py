@@ -13,8 +13,8 @@ import trio
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.notify import notify
 from pxd.serving.cluster import Cluster, Signal
-from pxd.serving.plan.readiness import Members, is_loaded
 from pxd.serving.plan.rollout import is_replaced
+from pxd.serving.readiness import Members, is_loaded
 from pxd.serving.requests.generation import NotReady
 
 log = logging.getLogger("pxd.serving.departure")

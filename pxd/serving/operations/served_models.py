@@ -26,7 +26,7 @@ from pxd.models.catalogue import asked_for
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.given_names import known_name, known_sources, named, put_down
-from pxd.serving.models.node_models import Shelf
+from pxd.serving.models.manager import Shelf
 from pxd.serving.operations.types import Chosen, not_stored, nothing_changed
 from pxd.settings import DEFAULT_MODEL
 

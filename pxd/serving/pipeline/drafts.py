@@ -15,7 +15,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.stage import StageHost
 from pxd.serving.plan.inputs import PLAN_SETTINGS, basis_of, inputs_of
-from pxd.serving.plan.readiness import readiness, stage_report
+from pxd.serving.readiness import readiness, stage_report
 
 KV_TOKENS = 16384
 """How many tokens of all requests together a draft can hold. Longer ones have none."""

@@ -28,7 +28,7 @@ from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage import HeadReport, StageHost
 from pxd.serving.pipeline.timings import PipelineTimings
-from pxd.serving.plan.readiness import Members, Readiness, readiness, stage_report
+from pxd.serving.readiness import Members, Readiness, readiness, stage_report
 from pxd.wire import (
     MAX_CONTEXT,
     MAX_ENDS,

@@ -12,9 +12,9 @@ from functools import partial
 
 import trio
 
+from pxd.chat.probes import Probes
 from pxd.cluster.plans import PipelinePlan
 from pxd.models.errors import CodeRefused, ModelError
-from pxd.models.probes import Probes
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource

@@ -11,7 +11,7 @@ from pxd.executors.backends import KINDS
 from pxd.planning.links import Link
 from pxd.planning.model import Chain, Measured, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.result import Basis, PlanInputs, Spare
-from pxd.serving.plan.readiness import Members, is_loaded, readiness
+from pxd.serving.readiness import Members, is_loaded, readiness
 
 # The rest is for activations and the library's own buffers.
 PLAN_SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)

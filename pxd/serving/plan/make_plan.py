@@ -16,8 +16,8 @@ from pxd.planning.capacity import most_copies
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
+from pxd.serving.models.inventory import are_replaced
 from pxd.serving.models.source import ModelSource
-from pxd.serving.models.watch_files import are_replaced
 from pxd.serving.plan.inputs import (
     PLAN_SETTINGS,
     Key,
@@ -29,10 +29,10 @@ from pxd.serving.plan.inputs import (
     surviving_stages,
     taking_part,
 )
-from pxd.serving.plan.readiness import is_coming, is_stranded, readiness, resumes
 from pxd.serving.plan.rollout import Handover, end_unwanted
 from pxd.serving.plan.several_models import Order, plan_beside
 from pxd.serving.plan.sync import PlanSync
+from pxd.serving.readiness import is_coming, is_stranded, readiness, resumes
 
 log = logging.getLogger("pxd.serving.planner")
 

@@ -19,7 +19,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelChoice
 from pxd.planning.model import PlanSettings
 from pxd.serving.plan.inputs import unfit_for
-from pxd.serving.plan.readiness import Members, is_loaded, readiness, stage_report
+from pxd.serving.readiness import Members, is_loaded, readiness, stage_report
 
 GRACE_S = 30.0
 """How long requests may go on where they are before they are moved to another pipeline."""

@@ -16,7 +16,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import SUBMIT, Submission
 from pxd.serving.pipeline.quota import Quota
-from pxd.serving.plan.readiness import Members, Readiness, is_stalled, readiness, stage_report
+from pxd.serving.readiness import Members, Readiness, is_stalled, readiness, stage_report
 from pxd.serving.requests.choose_pipeline import Candidate, Router, Wish
 from pxd.serving.requests.generation import NotReady, UnknownModel
 from pxd.serving.requests.throttle import Throttle

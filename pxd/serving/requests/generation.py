@@ -4,11 +4,11 @@ from typing import Any
 
 import msgspec
 
-from pxd.models.conversation import Constraint as Constraint
-from pxd.models.conversation import Message as Message
-from pxd.models.conversation import Tool as Tool
-from pxd.models.conversation import ToolCall as ToolCall
-from pxd.models.tool_calls import CallDelta as CallDelta
+from pxd.chat.conversation import Constraint as Constraint
+from pxd.chat.conversation import Message as Message
+from pxd.chat.conversation import Tool as Tool
+from pxd.chat.conversation import ToolCall as ToolCall
+from pxd.chat.tool_calls import CallDelta as CallDelta
 from pxd.wire import Finish
 
 

@@ -10,19 +10,19 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import Calls
+from pxd.chat.tokenizer import MOST_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenizer_process import ChatProcess, ChatStopped
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.models.chat import MOST_TOKENS, OptionRefused, PromptTooLong
-from pxd.models.chat_process import ChatProcess, ChatStopped
 from pxd.models.config import Defaults
-from pxd.models.detokenizer import Vocabulary
 from pxd.models.errors import ModelError
-from pxd.models.grammars import Calls
 from pxd.models.pooling import Embedding
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
-from pxd.serving.plan.readiness import Members, context_of, readiness
+from pxd.serving.readiness import Members, context_of, readiness
 from pxd.serving.requests.dispatch import Dispatch, find_model, pipeline_states, refuse_stopped
 from pxd.serving.requests.generation import (
     NO_KEY,

@@ -3,9 +3,9 @@
 from collections import deque
 from collections.abc import Sequence
 
-from pxd.models.detokenizer import Vocabulary
-from pxd.models.tool_calls import ToolCalls
-from pxd.models.tool_formats import FORMATS
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.tool_calls import ToolCalls
+from pxd.chat.tool_formats import FORMATS
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.wire import Finish, Logprobs
 

@@ -15,14 +15,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import trio
 
+from pxd.chat.detokenizer import Vocabulary
 from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.engine.sampling import GRAMMAR_FAILED, STUCK
-from pxd.models.detokenizer import Vocabulary
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.head import ONE_AT_A_TIME, Submission
-from pxd.serving.plan.readiness import context_of, readiness
+from pxd.serving.readiness import context_of, readiness
 from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, Wish
 from pxd.serving.requests.dispatch import (
     SILENCE,

@@ -2,9 +2,9 @@
 
 import json
 
-from pxd.models.chat_process import ChatProcess
+from pxd.chat.schemas import needs_validation
+from pxd.chat.tokenizer_process import ChatProcess
 from pxd.models.errors import ModelError
-from pxd.models.schemas import needs_validation
 from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 
 

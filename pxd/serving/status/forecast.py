@@ -13,8 +13,8 @@ from pxd.planning.links import Links
 from pxd.planning.replan import is_served
 from pxd.planning.result import PlanInputs, Workload
 from pxd.serving.plan.inputs import inputs_of
-from pxd.serving.plan.readiness import Members, stage_report
-from pxd.serving.status.types import Figures, PipelineFigures
+from pxd.serving.readiness import Members, stage_report
+from pxd.serving.status_types import Figures, PipelineFigures
 
 log = logging.getLogger("pxd.serving.forecast")
 

@@ -14,7 +14,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.bandwidth import Interrupted, Meter
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.node_models import Shelf
+from pxd.serving.models.manager import Shelf
 
 log = logging.getLogger("pxd.serving.survey")
 

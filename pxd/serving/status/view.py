@@ -11,9 +11,9 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.result import PlanInputs
 from pxd.serving.plan.inputs import inputs_of
-from pxd.serving.plan.readiness import Members, context_of, readiness, stage_report
+from pxd.serving.readiness import Members, context_of, readiness, stage_report
 from pxd.serving.status.forecast import forecast
-from pxd.serving.status.types import (
+from pxd.serving.status_types import (
     KvView,
     ModelState,
     ModelView,

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.models.chat import ChatTokenizer
-from pxd.models.conversation import Constraint
-from pxd.models.detokenizer import Vocabulary
-from pxd.models.grammars import write_grammar
+from pxd.chat.conversation import Constraint
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import write_grammar
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.wire import History, Sampling
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model

@@ -20,8 +20,8 @@ from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles
 from pxd.models.library import Library
 from pxd.serving.models.downloads import MAX_ADDED, QUANTIZE_AGAIN_S, RETRY_S, Added
+from pxd.serving.models.inventory import Held
 from pxd.serving.models.quantized_copies import Quantize
-from pxd.serving.models.watch_files import Held
 from pxd.serving.operations.served_models import with_given_names
 from tests.models.files import write_random
 from tests.serving.views import Described, Remembered, view

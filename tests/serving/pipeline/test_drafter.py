@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import StageReport
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.serving.plan.readiness import stage_report
+from pxd.serving.readiness import stage_report
 from pxd.wire import Step
 from tests.serving.harness import (
     LAYERS,

@@ -8,8 +8,8 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.chat.probes import Probe, Probes
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.models.probes import Probe, Probes
 from pxd.serving.pipeline.self_test import (
     LIKE_NOISE,
     TOO_SURE,
@@ -17,7 +17,7 @@ from pxd.serving.pipeline.self_test import (
     SelfTest,
     find_doubt,
 )
-from pxd.serving.plan.readiness import readiness
+from pxd.serving.readiness import readiness
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.status.view import model_views
 from pxd.wire import Buffer, Logprobs, Nack, NackCode, Sampled, SampledToken, Step

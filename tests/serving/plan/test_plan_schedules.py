@@ -11,8 +11,8 @@ from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import NodeOffer
-from pxd.serving.plan.readiness import readiness
 from pxd.serving.plan.verify import mismatch, overcommitted
+from pxd.serving.readiness import readiness
 from tests.serving.conftest import inline_clock
 from tests.serving.plan.leader import GIB, Leader, Models, description
 

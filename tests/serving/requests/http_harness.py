@@ -21,12 +21,12 @@ import trio
 
 from pxd.api.app import create_app
 from pxd.api.server import serve
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.sampling import Sampler
-from pxd.executors.constraints import GrammarMask, mask_server
-from pxd.executors.fork_server import ForkServer
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
-from pxd.models.chat import ChatTokenizer
-from pxd.models.detokenizer import Vocabulary
+from pxd.executors.structured_output import GrammarMask, mask_server
+from pxd.process.fork_server import ForkServer
 from pxd.wire import Buffer, Logprobs, Nack, Opening, Sampled, Step
 from tests.api.fakes import FakeDaemon
 from tests.serving.harness import (

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from transformers import AutoTokenizer
 
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.models.chat import ChatTokenizer
 from tests.serving import harness
 from tests.serving.requests import http_harness
 from tests.serving.requests.http_harness import Client, encode, serving

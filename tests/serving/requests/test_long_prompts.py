@@ -11,10 +11,10 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.chat.tokenizer import ChatTokenizer
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
 from pxd.executors.step_checks import draws_of
-from pxd.models.chat import ChatTokenizer
 from pxd.serving.requests.generation import Message
 from pxd.wire import Buffer, Sampled, SampledToken, Step
 from tests.executors.pipeline import Pipeline

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from pxd.serving.requests.generation import Tool
 from pxd.serving.requests.output_text import AnswerText, StopMatcher
 from pxd.wire import Logprobs
-from tests.models.test_detokenizer import BYTE_LEVEL, vocabulary_of
+from tests.chat.test_detokenizer import BYTE_LEVEL, vocabulary_of
 
 VOCABULARY = vocabulary_of(BYTE_LEVEL)
 NAMES = {VOCABULARY.piece(token): token for token in reversed(range(256))}

@@ -26,9 +26,9 @@ from pxd.models.manifest import (
 )
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
+from pxd.serving.models.inventory import Held
 from pxd.serving.models.peers.fetch_chunks import Arrivals, Progress, Transfer
 from pxd.serving.models.peers.protocol import OPEN, Open, Which
-from pxd.serving.models.watch_files import Held
 from pxd.wire import MAX_WEIGHTS_BYTES
 
 log = logging.getLogger("pxd.serving.weights")

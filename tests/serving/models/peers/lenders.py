@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from pxd.cluster.records import HeldModel, NodeRecord
 from pxd.models.library import Library
 from pxd.serving.models.peers.fetch_model import WeightsFetch
-from pxd.serving.models.peers.lend import WeightsSource
+from pxd.serving.models.peers.serve_files import WeightsSource
 from pxd.wire import Buffer, Frame, Weights
 from tests.memory_network import MemoryHub, MemoryNetwork
 from tests.serving.views import Described, Member, view

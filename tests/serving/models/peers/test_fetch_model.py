@@ -20,7 +20,6 @@ from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles
 from pxd.models.manifest import Manifest
-from pxd.models.safetensors import read_header
 from pxd.p2p.network import CallFailed, Method
 from pxd.serving.models.peers.fetch_chunks import HOPE_S
 from pxd.serving.models.peers.protocol import (
@@ -34,6 +33,7 @@ from pxd.serving.models.peers.protocol import (
     Sent,
     Which,
 )
+from pxd.weights.safetensors import read_header
 from pxd.wire import Weights
 from tests.memory_network import MemoryNetwork
 from tests.models.files import LAYER_KIB, flip, write_random

@@ -1,0 +1,100 @@
+"""Turns an answer's token ids into text, with a table made from the model's tokenizer.
+
+The daemon uses only this table: full tokenizers are untrusted and run in `pxd.chat.tokenizer_worker`.
+"""
+
+import codecs
+from collections.abc import Sequence
+
+import msgspec
+
+from pxd.chat.reasoning import THINK, Markers, Thoughts
+from pxd.chat.tool_formats import PLAIN
+from pxd.models.config import Defaults
+from pxd.models.pooling import Embedding
+
+_LAST_TOKENS = 16
+"""How many tokens at the end of a prompt can hold the longest marker of thoughts."""
+
+
+class Vocabulary(msgspec.Struct, frozen=True):
+    """`pieces` are the bytes that each id adds to a text; None for an unused id.
+
+    `drops_space` says that a leading space is not part of an answer. `eos` are the ids that end
+    one, and `stops` are texts that do so in a chat. `control` are ids that never stand for text,
+    such as those around messages. `tool_format` is a key of `FORMATS`. `embedding` says how texts
+    become vectors. The other fields are the model's defaults for requests that do not set them.
+    """
+
+    pieces: list[bytes | None]
+    drops_space: bool = False
+    markers: Markers | None = None
+    tool_format: str = PLAIN
+    eos: tuple[int, ...] = ()
+    stops: tuple[str, ...] = ()
+    control: tuple[int, ...] = ()
+    temperature: float | None = None
+    top_p: float = 1.0
+    top_k: int = 0
+    min_p: float = 0.0
+    repetition_penalty: float = 1.0
+    penalty_window: int | None = None
+    embedding: Embedding = Embedding()
+    defaults: Defaults = Defaults()
+
+    def knows(self, token: int) -> bool:
+        """Whether an id is in use."""
+        return token < len(self.pieces) and self.pieces[token] is not None
+
+    def piece(self, token: int) -> bytes:
+        """The bytes that a token adds in the middle of a text; none for an unknown id."""
+        return (self.pieces[token] if token < len(self.pieces) else None) or b""
+
+    def thoughts(self, prompt: Sequence[int]) -> Thoughts:
+        """Make a separator for the answer to `prompt`, which may end inside a thought."""
+        return Thoughts(self.markers, begun=self.thinks(prompt))
+
+    def thinks(self, prompt: Sequence[int]) -> bool:
+        """Whether a prompt ends inside a thought."""
+        if self.markers is None:
+            return False
+        # Only the very end counts, because clients may write markers into their messages.
+        end = b"".join(map(self.piece, prompt[-_LAST_TOKENS:])).decode(errors="replace").rstrip()
+        return end.endswith(self.markers.begin)
+
+    def detokenizer(self) -> "Detokenizer":
+        """A fresh one for one answer."""
+        return Detokenizer(self)
+
+    def with_think_tags(self) -> "Vocabulary":
+        """The same, but an answer may begin with `<think>` even if the model's files never say so.
+
+        Grammars do not allow for that: any model could leave its schema that way.
+        """
+        return msgspec.structs.replace(self, markers=self.markers or THINK)
+
+    def without_chat(self) -> "Vocabulary":
+        """The same for answers that continue a text: every character of them counts."""
+        return msgspec.structs.replace(
+            self, drops_space=False, markers=None, stops=(), tool_format=PLAIN
+        )
+
+
+class Detokenizer:
+    """Turns one growing sequence of ids into text that is never taken back."""
+
+    def __init__(self, vocabulary: Vocabulary) -> None:
+        self._piece = vocabulary.piece
+        self._drops_space = vocabulary.drops_space
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+
+    def add(self, ids: Sequence[int]) -> str:
+        """Return the text that is now certain; empty while a character is unfinished."""
+        data = b"".join(map(self._piece, ids))
+        if data and self._drops_space:
+            data, self._drops_space = data.removeprefix(b" "), False
+        return self._decoder.decode(data)
+
+    def finish(self) -> str:
+        """Return the rest; no ids come after this."""
+        return self._decoder.decode(b"", final=True)

@@ -1,0 +1,212 @@
+"""Rewrites chat messages into a form that the model's chat template accepts.
+
+Each rewriting leaves the beginning of a growing conversation as it was, so that its KV can be used
+again.
+"""
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import groupby
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.chat.conversation import Message, Tool, ToolCall
+
+Chat = Sequence[Message]
+
+SYSTEM = ("system", "developer")
+
+_OFFER = """You may call functions to help with what the user asks. These are their signatures:
+<tools>
+{tools}
+</tools>
+To call a function, answer with a JSON object of its name and arguments, like this:
+<tool_call>
+{{"name": "function-name", "arguments": {{"argument-name": "value"}}}}
+</tool_call>"""
+
+
+_QUOTED_ARGUMENTS = 200
+"""Characters of a call's arguments by which a result names it."""
+
+
+def canonical(chat: Chat) -> list[Message]:
+    """The chat in the one form that it has in all dialects, and that says by order and text alone
+    who speaks and which call a result answers: most templates print neither names nor ids."""
+    assistants = {message.name for message in chat if message.role == "assistant"} - {""}
+    results, written = _Results(), list[Message]()
+    for are_results, messages in groupby(chat, lambda message: message.role == "tool"):
+        if are_results:
+            written += results.in_order(list(messages))
+            continue
+        for message in messages:
+            # A single assistant would only learn to begin its answers with its name.
+            named = message.role != "assistant" or len(assistants) > 1
+            if named and message.content and message.name not in ("", message.role):
+                message = replace(message, content=f"{message.name}: {message.content}")
+            if message.role == "assistant":
+                message = replace(message, calls=tuple(map(_respelled, message.calls)))
+                same_turn = bool(written) and written[-1].role == "assistant"
+                results.expect(message.calls, same_turn=same_turn)
+            written.append(message)
+    return written
+
+
+def _respelled(call: ToolCall) -> ToolCall:
+    """The call with its arguments as `pxd.chat.tool_formats` writes them, if they are JSON."""
+    with suppress(ValueError):
+        value = json.loads(call.arguments or "{}")
+        text = json.dumps(value, ensure_ascii=False, allow_nan=False)
+        # Raises for half a character, which no tokenizer takes.
+        text.encode()
+        return replace(call, arguments=text)
+    return call
+
+
+class _Results:
+    """Matches results with calls. Calls are numbered through the whole chat."""
+
+    def __init__(self) -> None:
+        self._calls: list[ToolCall] = []
+        self._by_id: dict[str, int] = {}
+        self._by_name: dict[str, int] = {}
+        self._unanswered: list[int] = []
+        # The call that a model takes the next result for.
+        self._next = 0
+        # Each call's position in its turn, from 1.
+        self._positions: list[int] = []
+
+    def expect(self, calls: Sequence[ToolCall], *, same_turn: bool) -> None:
+        """Note the calls of an assistant's message."""
+        if not same_turn:
+            self._unanswered, self._next = [], len(self._calls)
+        for call in calls:
+            self._by_id[call.id] = self._by_name[call.name] = len(self._calls)
+            self._unanswered.append(len(self._calls))
+            self._positions.append(len(self._unanswered))
+            self._calls.append(call)
+
+    def in_order(self, results: Sequence[Message]) -> list[Message]:
+        """Sort results by their calls. Where that is not enough, because a result is missing or
+        late, its text names the call."""
+        # Those with an id choose first.
+        results = sorted(results, key=lambda result: result.answers not in self._by_id)
+        matched = [(self._match(result), result) for result in results]
+        first, ordered = self._next, []
+        for number, result in sorted(matched, key=lambda pair: (pair[0] < first, pair[0])):
+            if number >= 0:
+                call = self._calls[number]
+                result = replace(result, answers=call.id)
+                if number != self._next:
+                    called = f"{call.name}({call.arguments[:_QUOTED_ARGUMENTS]})"
+                    label = f"Result of call {self._positions[number]}, {called}:"
+                    result = replace(result, content=f"{label}\n{result.content}")
+            self._next += 1
+            ordered.append(result)
+        return ordered
+
+    def _match(self, result: Message) -> int:
+        """The number of a result's call; -1 if there is none. Without a known id, it is a call of
+        the tool that the result names, or else of any: the first unanswered one, or the latest."""
+        calls, unanswered = self._calls, self._unanswered
+        if result.answers in self._by_id:
+            fitting = (number for number in unanswered if calls[number].id == result.answers)
+            number = next(fitting, self._by_id[result.answers])
+        elif result.name in self._by_name:
+            fitting = (number for number in unanswered if calls[number].name == result.name)
+            number = next(fitting, self._by_name[result.name])
+        else:
+            number = unanswered[0] if unanswered else -1
+        if number in unanswered:
+            unanswered.remove(number)
+        return number
+
+
+def as_function(tool: Tool) -> dict[str, object]:
+    """A tool as OpenAI's API and most templates have it."""
+    function = {
+        "name": tool.name,
+        "description": tool.description,
+        # Many templates go through the properties without looking whether there are any.
+        "parameters": {"type": "object", "properties": {}, **tool.parameters},
+    }
+    return {"type": "function", "function": function}
+
+
+def with_tools(chat: Chat, tools: Sequence[Tool]) -> list[Message]:
+    """Have the system message say which tools there are, and how to call them."""
+    listed = "\n".join(msgspec.json.encode(as_function(tool)).decode() for tool in tools)
+    offer = Message("system", _OFFER.format(tools=listed))
+    return [*chat[:1], offer, *chat[1:]] if chat[0].role in SYSTEM else [offer, *chat]
+
+
+def calls_apart(chat: Chat) -> list[Message]:
+    """Give each call a message of its own, with its result right behind it."""
+    apart: list[Message] = []
+    for message in chat:
+        if message.calls:
+            if message.content:
+                apart.append(Message("assistant", message.content))
+            thoughts = [message.thought, *[""] * len(message.calls)]
+            apart += [
+                Message("assistant", "", thought, (call,))
+                for thought, call in zip(thoughts, message.calls, strict=False)
+            ]
+        elif message.role == "tool":
+            apart.insert(_behind_call(apart, message.answers), message)
+        else:
+            apart.append(message)
+    return apart
+
+
+def _behind_call(chat: Chat, name: str) -> int:
+    for place in range(len(chat) - 1, -1, -1):
+        if any(call.id == name for call in chat[place].calls):
+            return place + 1
+        if chat[place].role == "user":
+            break
+    return len(chat)
+
+
+def calls_told(chat: Chat) -> list[Message]:
+    """Write calls and their results as text, as `with_tools` asks for it."""
+    told = []
+    for message in chat:
+        if message.role == "tool":
+            message = Message("user", f"<tool_response>\n{message.content}\n</tool_response>")
+        elif message.calls:
+            texts = filter(None, (message.content, *map(_told, message.calls)))
+            message = Message(message.role, "\n".join(texts), message.thought)
+        told.append(message)
+    return told
+
+
+def _told(call: ToolCall) -> str:
+    name = msgspec.json.encode(call.name).decode()
+    return f'<tool_call>\n{{"name": {name}, "arguments": {call.arguments}}}\n</tool_call>'
+
+
+def taking_turns(chat: Chat, *, system: bool) -> list[Message]:
+    """Have user and assistant take turns, after at most one system message, if the template takes
+    one at all. What further ones say, users say."""
+    system = system and any(message.role == "user" for message in chat)
+    turns: list[Message] = []
+    for message in chat:
+        before = turns[-1] if turns else None
+        if message.role in SYSTEM:
+            leads = system and (before is None or before.role == "system")
+            message = Message("system" if leads else "user", message.content)
+        if message.role == "assistant" and not (message.content.strip() or message.calls):
+            continue
+        if before is None or before.role != message.role or message.role == "tool":
+            turns.append(message)
+            continue
+        turns[-1] = Message(
+            message.role,
+            "\n\n".join(filter(None, (before.content, message.content))),
+            "\n\n".join(filter(None, (before.thought, message.thought))),
+            before.calls + message.calls,
+        )
+    return turns

@@ -1,0 +1,75 @@
+"""Builds short test prompts with a model's own tokenizer and chat template."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from pxd.chat.conversation import Message
+from pxd.models.errors import ModelError
+
+SENTENCES = (
+    "Monday, Tuesday, Wednesday, Thursday",
+    "The capital of France is Paris",
+    "one, two, three, four",
+    "Once upon a time",
+    "The United States of America",
+    "The opposite of hot is cold",
+    "a, b, c, d",
+    "import numpy as np",
+)
+"""Every language model knows how these end. They are short, because some nodes take a second for a
+few positions."""
+
+QUESTIONS = (
+    ("What is the capital of France?", "Paris"),
+    ("What is the opposite of hot?", "cold"),
+    ("What day comes after Monday?", "Tuesday"),
+    ("What is 2 + 2?", "4"),
+)
+"""For models that only know chats, like the bundled one."""
+
+
+class Probe(msgspec.Struct, frozen=True, array_like=True):
+    """Tokens, and the one that should follow them."""
+
+    before: tuple[int, ...]
+    token: int
+
+
+class Probes(msgspec.Struct, frozen=True, array_like=True):
+    sentences: tuple[Probe, ...]
+    answers: tuple[Probe, ...]
+
+
+def probes_of(tokenizer: Any, encode_chat: Callable[[Sequence[Message]], list[int]]) -> Probes:
+    """Raises `ModelError` if a question does not survive the chat template and tokenizer."""
+    sentences = [list(tokenizer.encode(sentence)) for sentence in SENTENCES]
+    end = tokenizer.eos_token_id
+    # Some tokenizers append an end-of-text token.
+    sentences = [ids[:-1] if ids and ids[-1] == end else ids for ids in sentences]
+    answers = []
+    for question, answer in QUESTIONS:
+        prompt = encode_chat([Message("user", question)])
+        _check(tokenizer, question, prompt)
+        ids = list(tokenizer.encode(answer, add_special_tokens=False))
+        answers.append([*prompt, *ids[:1]])
+    return Probes(_probes(sentences), _probes(answers))
+
+
+def _check(tokenizer: Any, question: str, prompt: list[int]) -> None:
+    read = tokenizer.decode(prompt)
+    if _letters(question) not in _letters(read):
+        raise ModelError(
+            f"its tokenizer changes texts: {question!r} becomes {read[-200:]!r}; "
+            "fetch tokenizer.json and tokenizer_config.json again"
+        )
+
+
+def _letters(text: str) -> str:
+    """Ignore case and spaces, which some tokenizers drop."""
+    return "".join(text.split()).casefold()
+
+
+def _probes(texts: Sequence[Sequence[int]]) -> tuple[Probe, ...]:
+    return tuple(Probe(tuple(ids[:-1]), ids[-1]) for ids in texts if len(ids) > 1)

@@ -1,0 +1,38 @@
+"""Checks that a draft model and its target model have compatible vocabularies."""
+
+import hashlib
+from pathlib import Path
+
+from pxd.chat.tokenizer import TOKENIZERS
+from pxd.models.config import ModelConfig, read_json
+from pxd.models.errors import ModelError
+
+MAX_TOKENIZER_BYTES = 256 << 20
+
+
+def shares_vocabulary(model: Path, draft: Path) -> bool:
+    """Whether all tokens of `draft` are tokens of `model`. Blocks. Raises `ModelError`."""
+    own, others = ModelConfig.read(draft).vocabulary, ModelConfig.read(model).vocabulary
+    # A model may draw ids that its tokenizer does not have.
+    if own is None or others is None or own > others:
+        return False
+    return _tokens(draft).items() <= _tokens(model).items()
+
+
+def _tokens(directory: Path) -> dict[int, str]:
+    """The text of each token, in the tokenizer's own writing."""
+    path = directory / "tokenizer.json"
+    if not path.exists():
+        # Other formats are compared as they are.
+        files = {file for pattern in TOKENIZERS for file in directory.glob(pattern)}
+        digests = sorted(hashlib.sha256(file.read_bytes()).hexdigest() for file in files)
+        return dict(enumerate(digests))
+    content = read_json(path, MAX_TOKENIZER_BYTES)
+    try:
+        vocabulary = content["model"]["vocab"]
+        if isinstance(vocabulary, list):
+            vocabulary = {text: token for token, (text, _) in enumerate(vocabulary)}
+        found = {token: text for text, token in vocabulary.items()}
+        return found | {each["id"]: each["content"] for each in content["added_tokens"]}
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise ModelError(f"{path} has no vocabulary that pxd can read") from error

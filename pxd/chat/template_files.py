@@ -1,0 +1,73 @@
+"""Finds a model's chat templates, in all the files where its makers may have put them."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from pxd.models.config import MAX_CONFIG_BYTES, read_json
+from pxd.models.errors import ModelError
+from pxd.weights.safetensors import check_pointer
+
+DEFAULT, TOOL_USE = "default", "tool_use"
+JINJA, NAMED = "chat_template.jinja", "additional_chat_templates/*.jinja"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+
+_CONFIGS = (
+    "preprocessor_config.json",
+    "processor_config.json",
+    "chat_template.json",
+    TOKENIZER_CONFIG,
+)
+"""A later one overrides an earlier one. transformers' tokenizers read only the last."""
+
+
+def read_templates(directory: Path) -> dict[str, str]:
+    """The Jinja templates by name, with a `DEFAULT` if there are any. Raises `ModelError`."""
+    found: dict[str, str] = {}
+    for path in (directory / name for name in _CONFIGS):
+        if path.is_file():
+            found |= _by_name(path, read_json(path).get("chat_template"))
+    for path in (*sorted(directory.glob(NAMED)), *directory.glob(JINJA)):
+        if text := _read_text(path):
+            found[DEFAULT if path.parent == directory else path.stem] = text
+    if found and DEFAULT not in found:
+        if len(found) > 1 and TOOL_USE not in found:
+            raise ModelError(
+                f"{directory} has the chat templates {', '.join(sorted(found))[:200]}, but none "
+                f"called {DEFAULT}: save the one for chats as {JINJA} there"
+            )
+        found[DEFAULT] = found.get(TOOL_USE) or next(iter(found.values()))
+    return found
+
+
+def write_templates(directory: Path, templates: dict[str, str]) -> None:
+    """Make `templates` the ones that count in a copy of a model, if there are any. Raises
+    `ModelError` and `OSError`."""
+    if not templates or templates == read_templates(directory):
+        return
+    for path in (*directory.glob(NAMED), *directory.glob(JINJA)):
+        path.unlink()
+    path = directory / TOKENIZER_CONFIG
+    named = [{"name": name, "template": text} for name, text in templates.items()]
+    value = templates[DEFAULT] if templates.keys() == {DEFAULT} else named
+    settings = read_json(path) if path.is_file() else {}
+    path.write_text(json.dumps(settings | {"chat_template": value}, indent=2))
+
+
+def _by_name(path: Path, value: Any) -> dict[str, str]:
+    if isinstance(value, list) and all(isinstance(each, dict) for each in value):
+        value = {str(each.get("name")): each.get("template") for each in value}
+    named = value if isinstance(value, dict) else {DEFAULT: value or ""}
+    if not all(isinstance(text, str) for text in named.values()):
+        raise ModelError(f"{path} is damaged: its chat_template is no text")
+    return {name: text for name, text in named.items() if text}
+
+
+def _read_text(path: Path) -> str:
+    check_pointer(path)
+    try:
+        if path.stat().st_size > MAX_CONFIG_BYTES:
+            raise ModelError(f"{path} is larger than {MAX_CONFIG_BYTES} bytes")
+        return path.read_text("utf-8")
+    except (OSError, ValueError) as error:
+        raise ModelError(f"cannot read {path}: {error}") from error

@@ -1,0 +1,264 @@
+"""Converts chats to token ids and back to text, with the model's tokenizer and chat template."""
+
+import inspect
+import logging
+import os
+from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+from pxd.chat.conversation import Message, Tool
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.go_template import GoTemplate
+from pxd.chat.probes import Probes, probes_of
+from pxd.chat.reasoning import markers_of
+from pxd.chat.template_files import DEFAULT, read_templates
+from pxd.chat.templates import (
+    PLAIN_STOPS,
+    ChatTemplate,
+    Render,
+    plain_template,
+    python_template,
+)
+from pxd.chat.token_pieces import decode_each, pieces_of
+from pxd.chat.tokenizer_settings import safe_options
+from pxd.chat.tool_calls import format_of
+from pxd.models.config import ModelConfig, Modelfile, read_json
+from pxd.models.errors import ModelError
+from pxd.models.pooling import read_embedding
+from pxd.weights.safetensors import check_pointer
+
+log = logging.getLogger("pxd.models")
+
+TOKENIZERS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", "*.bpe")
+"""Every model directory with a tokenizer has at least one of these."""
+
+_BESIDE = ("*.json", "*.jinja", "merges.txt")
+
+MOST_TOKENS = 1 << 24
+CHARACTERS_PER_TOKEN = 8
+AT_A_CUT = 64
+
+
+def check_tokenizer(path: Path) -> None:
+    """Raises `ModelError` if a model directory has no tokenizer, or only pointers to one.
+
+    For some models, transformers would make up an empty one.
+    """
+    for file in (each for pattern in (*TOKENIZERS, *_BESIDE) for each in path.glob(pattern)):
+        check_pointer(file)
+    if not any(any(path.glob(pattern)) for pattern in TOKENIZERS):
+        raise ModelError(
+            f"{path} has no tokenizer; copy tokenizer.json and tokenizer_config.json there from "
+            "the original model"
+        )
+
+
+def has_code(path: Path) -> bool:
+    """Whether a model has code of its makers for its tokenizer. Raises `ModelError`."""
+    config = path / "tokenizer_config.json"
+    found = read_json(config).get("auto_map") if config.is_file() else None
+    return isinstance(found, list) or (isinstance(found, dict) and "AutoTokenizer" in found)
+
+
+class OptionRefused(ModelError):
+    """A template option that requests may not set, or that the template cannot use."""
+
+
+class PromptTooLong(ModelError):
+    """The prompt has `tokens` tokens. Of one that is far too long, only a part is counted."""
+
+    def __init__(self, tokens: int) -> None:
+        super().__init__(f"the conversation has at least {tokens} tokens")
+        self.tokens = tokens
+
+
+class ChatTokenizer:
+    """A model's tokenizer and chat template; `render` replaces the tokenizer's own template.
+
+    Both are untrusted and may take any time and memory, so the daemon runs them in
+    `pxd.chat.tokenizer_worker`.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Any,
+        eos: tuple[int, ...] = (),
+        *more: Any,
+        render: Render | None = None,
+        modelfile: Modelfile | None = None,
+    ) -> None:
+        """`eos` and `more` are fields of `Vocabulary`. Raises `ModelError`."""
+        self._tokenizer = tokenizer
+        self._modelfile = modelfile or Modelfile()
+        self._is_plain = render is None and not tokenizer.chat_template
+        self._render = plain_template if self._is_plain else render
+        pieces = pieces_of(tokenizer)
+        added = tokenizer.added_tokens_decoder
+        [first] = decode_each(tokenizer, [[_spaced(pieces)]])
+        self.vocabulary = Vocabulary(
+            pieces,
+            self._is_plain or not first.startswith(" "),
+            markers_of(tokenizer),
+            format_of(tokenizer),
+            eos,
+            PLAIN_STOPS if self._is_plain else (),
+            tuple(token for token, each in added.items() if each.special),
+            *more,
+        )
+
+    @classmethod
+    def load(cls, path: Path, *, run_code: bool = False) -> "ChatTokenizer":
+        """Load from a model directory, which may take seconds. `run_code` lets a tokenizer that is
+        code of its makers do anything. Raises `ModelError`."""
+        config = ModelConfig.read(path)
+        tokenizer = _load_tokenizer(path, run_code=run_code)
+        if templates := read_templates(path):
+            tokenizer.chat_template = templates if len(templates) > 1 else templates[DEFAULT]
+        own = tokenizer.eos_token_id
+        eos = dict.fromkeys([*config.eos, *([own] if isinstance(own, int) else [])])
+        render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
+        if (modelfile := config.modelfile).template:
+            render = GoTemplate(modelfile.template, tokenizer.decode(tokenizer.encode("")))
+        more = (*config.sampling, *config.penalties, read_embedding(path), config.defaults)
+        ours = cls(tokenizer, tuple(eos), *more, render=render, modelfile=modelfile)
+        if ours._is_plain:
+            log.warning(
+                "%s has no chat template: chats are written as plain dialogues; if it is a chat "
+                "model, put its chat_template.jinja beside config.json",
+                path,
+            )
+        return ours
+
+    def probes(self) -> Probes:
+        """Prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
+        return probes_of(self._tokenizer, self.encode_chat)
+
+    def encode_chat(
+        self,
+        messages: Sequence[Message],
+        options: Mapping[str, Any] | None = None,
+        most: int = MOST_TOKENS,
+        tools: Sequence[Tool] = (),
+    ) -> list[int]:
+        """Token ids of the templated chat, up to where the assistant's answer begins. If the last
+        message is the assistant's, the answer goes on with it.
+
+        `options` are variables of the template. Raises `OptionRefused` for options that are not
+        allowed, `PromptTooLong` for more than `most` tokens, and `ModelError` if the template
+        refuses the messages.
+        """
+        options, begun = options or {}, ""
+        self._check_options(options)
+        if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
+            *messages, last = messages
+            begun = last.content
+            # Whoever has begun to answer has thought already.
+            options = {**options, "enable_thinking": False, "thinking": False}
+        from jinja2 import TemplateError
+
+        try:
+            text = self._template.write(self._modelfile.complete(messages), options, tools)
+        except ModelError:
+            raise
+        except Exception as error:
+            if options and not isinstance(error, TemplateError):
+                # Templates expect values of certain types, but clients may send any.
+                raise OptionRefused(
+                    f"the model's chat template cannot use these options: {error}"
+                ) from error
+            raise ModelError(f"the model's chat template refuses this chat: {error}") from error
+        if begun:
+            text = self._before_answer(text) + begun
+        # Templates write special tokens at the beginning themselves.
+        return self.encode_text(text, most) if self._is_plain else self._encode(text, most)
+
+    def _before_answer(self, text: str) -> str:
+        """Let a prompt end where the answer itself begins, after any thoughts."""
+        if self.vocabulary.markers is None:
+            return text
+        begin, end, plain, after = self.vocabulary.markers
+        if text.rstrip().endswith(begin):
+            # This template opens a thought whatever the options say.
+            return text + end + (after or "\n\n")
+        return text.removesuffix(plain) + plain
+
+    def encode_text(self, text: str, most: int = MOST_TOKENS, *, whole: bool = False) -> list[int]:
+        """Token ids of a text, after the special tokens with which the model's texts begin. Unless
+        it is `whole`, the model is to continue it. Raises `PromptTooLong`."""
+        ids = self._encode(text, most, special=True)
+        if whole:
+            return ids
+        end = self._tokenizer.eos_token_id
+        # Some tokenizers append an end-of-text token.
+        appended = len(ids) > 1 and ids[-1] == end and not text.endswith(self._tokenizer.eos_token)
+        return ids[:-1] if appended else ids
+
+    def _encode(self, text: str, most: int, *, special: bool = False) -> list[int]:
+        """Encode a long text's beginning first, so that one far too long is not read whole."""
+        end = CHARACTERS_PER_TOKEN * (most + AT_A_CUT)
+        while True:
+            ids = list(self._tokenizer.encode(text[:end], add_special_tokens=special))
+            if end >= len(text):
+                break
+            # Only tokens near the cut differ from those of the whole text.
+            if len(ids) - AT_A_CUT > most:
+                raise PromptTooLong(len(ids) - AT_A_CUT)
+            end *= 4
+        if len(ids) > most:
+            raise PromptTooLong(len(ids))
+        return ids
+
+    @cached_property
+    def _template(self) -> ChatTemplate:
+        if self._render is not None:
+            return ChatTemplate(self._render)
+        render = partial(self._tokenizer.apply_chat_template, tokenize=False)
+        names_developers = "developer" in str(self._tokenizer.chat_template)
+        return ChatTemplate(render, names_developers=names_developers)
+
+    def _check_options(self, options: Mapping[str, Any]) -> None:
+        # These include `chat_template`: clients must not choose which template runs here.
+        taken = {*inspect.signature(self._tokenizer.apply_chat_template).parameters, "messages"}
+        for name in options:
+            if name in taken or not name.isidentifier():
+                raise OptionRefused(f"{name[:64]!r} cannot be set by a request")
+
+
+def _spaced(pieces: list[bytes | None]) -> int:
+    """A token that begins with a space; token 0 if there is none."""
+    spaced = (token for token, piece in enumerate(pieces) if piece and piece[:1] == b" ")
+    return next(spaced, 0)
+
+
+def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
+    check_tokenizer(path)
+    if has_code(path) and not run_code and not (path / "tokenizer.json").is_file():
+        # For some models, transformers would make up another one.
+        raise ModelError(f"the tokenizer in {path} is code of its makers, which may not run here")
+    # Without this, the import warns about frameworks that are not needed here.
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    from huggingface_hub.errors import StrictDataclassError
+    from transformers import AutoTokenizer, PreTrainedConfig
+
+    safe = safe_options(path)
+
+    def load(**options: Any) -> Any:
+        return AutoTokenizer.from_pretrained(
+            str(path), trust_remote_code=run_code, local_files_only=True, **safe, **options
+        )
+
+    try:
+        try:
+            return load()
+        except StrictDataclassError:
+            # transformers rejects the model's configuration, but the tokenizer may still load.
+            return load(config=PreTrainedConfig.from_pretrained(str(path), local_files_only=True))
+    except Exception as error:
+        # Tokenizers from any maker run here, and a bad one must not end the daemon.
+        words = " ".join(str(error).split())
+        raise ModelError(
+            f"the tokenizer in {path} cannot be loaded; fetch it again or copy the original "
+            f"model's tokenizer there: {words}"
+        ) from error

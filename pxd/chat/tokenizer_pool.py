@@ -1,0 +1,185 @@
+"""Gives each tenant its own workers of a tokenizer's fork server, and limits what they use.
+
+A tenant has one queue for each kind of job, so a short chat waits neither for other tenants nor for
+long chats and grammars. A queue that uses more than its share of a processor runs at the lowest
+priority.
+"""
+
+import math
+import socket
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from typing import Literal
+
+import psutil
+import trio
+
+from pxd.chat.tokenizer_worker import LIMITS, Job, Reply, reply_decoder
+from pxd.cluster.token_bucket import TokenBucket
+from pxd.wire import WireError, encode, read_frame
+
+Kind = Literal["short", "long", "grammar"]
+Fork = Callable[[socket.socket], Awaitable[psutil.Process]]
+"""Starts a worker that reads from this socket."""
+
+CPU_SHARE, CPU_BURST_S = 0.05, 1.0
+"""What a queue may use of a processor at normal priority."""
+LOWEST_PRIORITY = 19
+BYTES_PER_S = 16 << 20
+"""Of a queue's jobs, which the event loop has to copy. One request may have many answers."""
+MAX_LARGE = 4
+"""Long chats and grammars that run at once, of all tenants. Each may take much memory."""
+MAX_KEPT = 64 << 20
+"""A worker that has grown by more bytes is ended after its job."""
+IDLE_S = 60.0
+TIMEOUT_S = 180.0
+"""The longest wait by the clock. The real limit is processor time, as machines may be busy."""
+POLL_S = 0.05
+
+
+class LimitExceeded(Exception):
+    """A worker was killed. The message is the limit, such as "10 s of processor time"."""
+
+
+class WorkerEnded(Exception):
+    """A worker ended by itself, for example with a stack overflow."""
+
+
+class _Worker:
+    def __init__(self, stream: trio.SocketStream, process: psutil.Process) -> None:
+        self.stream, self.process = stream, process
+        self.is_demoted = False
+        self.seconds = 0.0
+        """The processor time that it had used when it was last measured."""
+        self.base = process.memory_info().rss
+
+    async def read_exactly(self, size: int) -> bytearray:
+        data = bytearray()
+        while len(data) < size:
+            if not (more := await self.stream.receive_some(min(size - len(data), 1 << 20))):
+                raise EOFError
+            data += more
+        return data
+
+
+class _Queue:
+    """Runs one job at a time, in a worker that it keeps for the next."""
+
+    def __init__(self) -> None:
+        self.lock = trio.Lock()
+        self.used_at = trio.current_time()
+        self._budget = TokenBucket(CPU_SHARE, CPU_BURST_S)
+        self._bytes = TokenBucket(BYTES_PER_S, BYTES_PER_S)
+        self._worker: _Worker | None = None
+
+    def close(self) -> None:
+        worker, self._worker = self._worker, None
+        if worker is not None:
+            with suppress(psutil.NoSuchProcess):
+                worker.process.kill()
+            trio.lowlevel.notify_closing(worker.stream.socket)
+            worker.stream.socket.close()
+
+    async def run(self, fork: Fork, job: Job, memory: int) -> Reply:
+        await trio.sleep_until(self._bytes.ready_at(0))
+        # Only now, so that jobs that wait hold no copies.
+        frame, reply = encode(job, 0, LIMITS), None
+        self._bytes.charge(trio.current_time(), len(frame))
+        try:
+            reply = await self._ask(await self._ready(fork), frame, job.seconds, memory)
+        except psutil.Error as error:
+            raise WorkerEnded from error
+        finally:
+            self.used_at = trio.current_time()
+            # Also if the caller has left: nobody waits for that work.
+            if reply is None:
+                self.close()
+        return reply
+
+    async def _ready(self, fork: Fork) -> _Worker:
+        if worker := self._worker:
+            # Only a new process gets the normal priority back.
+            recovered = worker.is_demoted and self._budget.has(trio.current_time(), CPU_BURST_S / 2)
+            # An idle worker sends nothing, unless it has ended.
+            if not recovered and not worker.stream.socket.is_readable():
+                return worker
+            self.close()
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            process = await fork(theirs)
+            stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup()))
+        self._worker = _Worker(stream, process)
+        return self._worker
+
+    def _measure(self, worker: _Worker) -> int:
+        """Charge the worker's processor time. Returns by how many bytes it has grown."""
+        now, seconds = trio.current_time(), sum(worker.process.cpu_times()[:2])
+        if not worker.is_demoted:
+            self._budget.charge(now, seconds - worker.seconds)
+            if not self._budget.has(now, 0):
+                worker.process.nice(LOWEST_PRIORITY)
+                worker.is_demoted = True
+        worker.seconds = seconds
+        return int(worker.process.memory_info().rss - worker.base)
+
+    async def _ask(self, worker: _Worker, frame: bytes, seconds: float, memory: int) -> Reply:
+        exceeded, reply, until = "", None, worker.seconds + seconds
+
+        async def watch() -> None:
+            nonlocal exceeded
+            with suppress(psutil.Error):
+                # Count polls instead of using the clock: a laptop's sleep is not the job's time.
+                for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
+                    await trio.sleep(POLL_S)
+                    if self._measure(worker) > memory:
+                        exceeded = f"{memory >> 20} MiB of memory"
+                        break
+                    if worker.seconds > until:
+                        exceeded = f"{seconds:.0f} s of processor time"
+                        break
+                else:
+                    exceeded = f"{TIMEOUT_S:.0f} s"
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            with suppress(EOFError, trio.BrokenResourceError, trio.ClosedResourceError, WireError):
+                await worker.stream.send_all(frame)
+                reply, _ = await read_frame(worker.read_exactly, reply_decoder, LIMITS)
+            nursery.cancel_scope.cancel()
+        if reply is None:
+            raise LimitExceeded(exceeded) if exceeded else WorkerEnded()
+        if self._measure(worker) > MAX_KEPT:
+            self.close()
+        return reply
+
+
+class TokenizerPool:
+    """The workers of one model. Its owner must run `close_idle`."""
+
+    def __init__(self, fork: Fork) -> None:
+        self._fork = fork
+        self._queues: defaultdict[tuple[str, Kind], _Queue] = defaultdict(_Queue)
+        self._large = trio.Semaphore(MAX_LARGE)
+
+    async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> Reply:
+        """Have a worker do a job, for which it may grow by `memory` bytes.
+
+        Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.
+        """
+        queue = self._queues[tenant, kind]
+        async with queue.lock, nullcontext() if kind == "short" else self._large:
+            return await queue.run(self._fork, job, memory)
+
+    async def close_idle(self) -> None:
+        """End workers that are not used any more, and all when this is cancelled."""
+        try:
+            while True:
+                await trio.sleep(IDLE_S / 2)
+                for key, queue in list(self._queues.items()):
+                    if not queue.lock.locked() and queue.used_at < trio.current_time() - IDLE_S:
+                        self._queues.pop(key).close()
+        finally:
+            for queue in self._queues.values():
+                queue.close()

@@ -1,0 +1,333 @@
+"""Runs a model's tokenizer and chat template in processes with a deadline and a memory limit.
+
+Both are untrusted, like the chats and grammars of clients: any of them can compute for ever, or
+take all memory. One process loads the tokenizer and forks the workers of `tokenizer_pool`. A worker
+that exceeds its limits is killed, and only the job it was working on fails.
+"""
+
+import logging
+import math
+import signal
+import socket
+import sys
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import trio
+
+from pxd.chat.conversation import Constraint, Message, Tool
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import TOO_COMPLEX, Calls, GrammarRefused
+from pxd.chat.probes import Probes
+from pxd.chat.tokenizer import MOST_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenizer_pool import (
+    POLL_S,
+    TIMEOUT_S,
+    Kind,
+    LimitExceeded,
+    TokenizerPool,
+    WorkerEnded,
+)
+from pxd.chat.tokenizer_worker import (
+    CHAT_S,
+    LIMITS,
+    Command,
+    Counted,
+    Encode,
+    Encoded,
+    Job,
+    Loaded,
+    LoadTokenizer,
+    Probed,
+    ReadProbes,
+    Refused,
+    Reply,
+    TooLong,
+    Validate,
+    WriteGrammar,
+    Written,
+    reply_decoder,
+)
+from pxd.models.errors import ModelError
+from pxd.process.child_process import ChildProcess, worker_environment
+from pxd.process.fork_server import PID
+from pxd.wire import WireError, encode, read_frame
+
+log = logging.getLogger("pxd.models")
+
+MEMORY = 2 << 30
+GRAMMAR_S, GRAMMAR_MEMORY = 3.0, 512 << 20
+CHARACTERS_PER_S = 250_000
+"""Long chats get another second of processor time for every this many characters."""
+MAX_SHORT = 64 << 10
+"""Bytes of a short chat."""
+
+
+class ChatStopped(ModelError):
+    """A tokenizer or template exceeded its limits, or its process ended by itself."""
+
+
+class _Fork:
+    """Asks for a worker on `connection`; its caller may have gone."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.connection = connection
+        self.done = trio.Event()
+        self.outcome: psutil.Process | ModelError | None = None
+
+    def end(self, outcome: psutil.Process | ModelError) -> None:
+        self.outcome = outcome
+        self.done.set()
+
+
+class ChatProcess:
+    """Runs the processes of the model `name`, whose files are in `path`; `run` keeps them alive.
+
+    A `tenant` is the id of the key whose share a job uses.
+    """
+
+    vocabulary: Vocabulary
+
+    def __init__(self, name: str, path: Path, *, run_code: bool = False) -> None:
+        """`run_code` lets the tokenizer run code of its makers."""
+        self._name, self._path, self._run_code = name, path, run_code
+        self._whose = f"the tokenizer and chat template of {name}"
+        # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
+        self._hand_in, self._forks = trio.open_memory_channel[_Fork](0)
+        self._pool = TokenizerPool(self._fork)
+        self._scope = trio.CancelScope()
+
+    async def encode(
+        self,
+        prompt: tuple[Message, ...] | str,
+        options: Mapping[str, Any],
+        most: int,
+        tools: tuple[Tool, ...] = (),
+        *,
+        whole: bool = False,
+        tenant: str = "",
+    ) -> list[int]:
+        """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
+        raise `ChatStopped` too."""
+        reply = await self._encode(Encode(prompt, dict(options), most, tools, whole), tenant)
+        assert isinstance(reply, Encoded)
+        return reply.tokens
+
+    async def count(
+        self,
+        prompt: tuple[Message, ...] | str,
+        options: Mapping[str, Any],
+        tools: tuple[Tool, ...] = (),
+        *,
+        tenant: str = "",
+    ) -> int:
+        """Like `encode`, but the tokens stay in the worker."""
+        command = Encode(prompt, dict(options), MOST_TOKENS, tools, count=True)
+        reply = await self._encode(command, tenant)
+        assert isinstance(reply, Counted)
+        return reply.tokens
+
+    async def _encode(self, command: Encode, tenant: str) -> Reply:
+        try:
+            size = len(encode(command, 0, LIMITS))
+        except (OverflowError, RecursionError, WireError) as error:
+            raise OptionRefused(f"an option or a tool is too large or too deep: {error}") from error
+        kind: Kind = "short" if size <= MAX_SHORT else "long"
+        return await self._run(tenant, kind, command, CHAT_S + size // CHARACTERS_PER_S)
+
+    async def write_grammar(
+        self,
+        constraint: Constraint | None,
+        calls: Calls | None,
+        prompt: Sequence[int],
+        *,
+        is_chat: bool,
+        tenant: str = "",
+    ) -> Written:
+        """See `write_grammar` and `try_grammar` in `pxd.chat.grammars`, also for their errors;
+        may raise `ChatStopped`, too."""
+        if self._run_code:
+            raise ModelError(
+                "answers of a given form are not possible with this model, because the last stage "
+                "would have to run the code of its tokenizer"
+            )
+        command = WriteGrammar(
+            constraint, calls, is_chat and self.vocabulary.thinks(prompt), is_chat
+        )
+        reply = await self._run(tenant, "grammar", command, GRAMMAR_S)
+        assert isinstance(reply, Written)
+        return reply
+
+    async def validate(self, schema: str, text: str, *, tenant: str = "") -> None:
+        """Raises `ModelError` if the JSON `text` violates the schema, or cannot be checked."""
+        await self._run(tenant, "long", Validate(schema, text), CHAT_S)
+
+    async def probes(self) -> Probes:
+        """See `ChatTokenizer.probes`."""
+        reply = await self._run("", "short", ReadProbes(), CHAT_S)
+        assert isinstance(reply, Probed)
+        return reply.probes
+
+    async def _run(self, tenant: str, kind: Kind, command: Command, seconds: float) -> Reply:
+        """Have a worker carry out a command. Raises `ModelError` for a refusal."""
+        memory = GRAMMAR_MEMORY if kind == "grammar" else MEMORY
+        try:
+            reply = await self._pool.run(tenant, kind, Job(command, seconds), memory)
+        except (OverflowError, RecursionError, WireError) as error:
+            raise ModelError(f"it is too large or too deep: {error}") from error
+        except (LimitExceeded, WorkerEnded) as error:
+            if self._scope.cancel_called:
+                raise self._stopped() from error
+            if kind == "grammar":
+                raise GrammarRefused(TOO_COMPLEX) from error
+            stopped = self._exceeded(str(error))
+            log.error("%s", stopped)
+            raise stopped from error
+        match reply:
+            case TooLong(tokens):
+                raise PromptTooLong(tokens)
+            case Refused(reason, options):
+                raise OptionRefused(reason) if options else ModelError(reason)
+        return reply
+
+    def _exceeded(self, limit: str) -> ChatStopped:
+        if limit:
+            return ChatStopped(f"{self._whose} took more than {limit} and were stopped")
+        return ChatStopped(f"the process of {self._whose} ended")
+
+    async def _fork(self, connection: socket.socket) -> psutil.Process:
+        fork = _Fork(connection)
+        try:
+            await self._hand_in.send(fork)
+        except trio.BrokenResourceError:
+            raise self._stopped() from None
+        await fork.done.wait()
+        if isinstance(fork.outcome, ModelError):
+            raise fork.outcome
+        assert fork.outcome is not None
+        return fork.outcome
+
+    def stop(self) -> None:
+        self._scope.cancel()
+
+    def _stopped(self) -> ChatStopped:
+        return ChatStopped(f"{self._name} is no longer served, or its files have changed")
+
+    async def run(
+        self, *, task_status: "trio.TaskStatus[ChatProcess]" = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
+        fork = None
+        with self._scope, self._forks:
+            try:
+                fork = await self._serve(None, task_status)
+                while True:
+                    # Do not start a process again before the next chat.
+                    fork = first = fork or await self._forks.receive()
+                    try:
+                        fork = await self._serve(first)
+                    except ModelError as error:
+                        first.end(error)
+                        fork = None
+            finally:
+                if fork is not None and not fork.done.is_set():
+                    fork.end(self._stopped())
+
+    async def _serve(
+        self,
+        first: _Fork | None,
+        task_status: "trio.TaskStatus[ChatProcess]" = trio.TASK_STATUS_IGNORED,
+    ) -> _Fork | None:
+        """Run one fork server from start to end, for `first` first. Returns the request that found
+        it ended, for the next one.
+
+        Raises `ModelError` if the process cannot take chats.
+        """
+        async with self._process() as child:
+            self.vocabulary = await self._load(child)
+            task_status.started(self)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(child.read_output)
+                nursery.start_soon(self._pool.close_idle)
+                fork = first or await self._forks.receive()
+                try:
+                    while await _pass_on(fork, child):
+                        fork = await self._forks.receive()
+                except BaseException:
+                    if not fork.done.is_set():
+                        fork.end(self._stopped())
+                    raise
+                nursery.cancel_scope.cancel()
+        if fork is first:
+            raise ChatStopped(f"the process of {self._whose} ended: {child.explain()}")
+        return fork
+
+    @asynccontextmanager
+    async def _process(self) -> AsyncIterator[ChildProcess]:
+        # -P keeps the daemon's working directory out of the module search path.
+        command = [sys.executable, "-P", "-m", "pxd.chat.tokenizer_worker"]
+        try:
+            child = await ChildProcess.start(command, "tokenizer", worker_environment())
+        except OSError as error:
+            raise ChatStopped(f"cannot start the tokenizer of {self._name}: {error}") from error
+        try:
+            yield child
+        finally:
+            with trio.CancelScope(shield=True):
+                await child.reap()
+
+    async def _load(self, child: ChildProcess) -> Vocabulary:
+        """Have a new process load the tokenizer. Raises `ModelError`."""
+        over, reply = "", None
+
+        async def watch() -> None:
+            nonlocal over
+            # Count checks instead of using the clock: a laptop's sleep is not the model's time.
+            for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
+                await trio.sleep(POLL_S)
+                if child.resident > MEMORY:
+                    over = f"{MEMORY >> 20} MiB of memory"
+                    break
+            else:
+                over = f"{TIMEOUT_S:.0f} s"
+            child.kill()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            nursery.start_soon(child.read_output)
+            with suppress(EOFError, OSError, trio.BrokenResourceError, WireError):
+                load = LoadTokenizer(str(self._path), self._run_code)
+                await child.stream.send_all(encode(load, 0, LIMITS))
+                reply, _ = await read_frame(child.read_exactly, reply_decoder, LIMITS)
+            nursery.cancel_scope.cancel()
+        if isinstance(reply, Loaded):
+            return reply.vocabulary
+        if isinstance(reply, Refused):
+            raise ModelError(reply.reason)
+        await child.reap()
+        if child.signal == signal.SIGXCPU:
+            over = "its share of processor time"
+        if over:
+            raise self._exceeded(over)
+        raise ChatStopped(f"the process of {self._whose} ended: {child.explain()}")
+
+
+async def _pass_on(fork: _Fork, server: ChildProcess) -> bool:
+    """Have the server start a worker; False if the server is of no more use."""
+    if fork.connection.fileno() < 0:
+        # Its caller has gone.
+        return True
+    with trio.move_on_after(TIMEOUT_S), suppress(EOFError, OSError):
+        socket.send_fds(server.socket, [b"f"], [fork.connection.fileno()])
+        [pid] = PID.unpack(await server.read_exactly(PID.size))
+        fork.outcome = ChatStopped("a worker of the tokenizer ended at its start")
+        with suppress(psutil.Error):
+            # The server is not trusted to say which process may be killed.
+            if (worker := psutil.Process(pid)).ppid() == server.pid:
+                fork.outcome = worker
+        fork.done.set()
+        return True
+    return False

@@ -1,0 +1,210 @@
+"""Runs a model's tokenizer and chat template: the process `python -m pxd.chat.tokenizer_worker FD`.
+
+It loads the tokenizer, and is a fork server from then on, for exactly as long as the daemon holds
+the other end of the socket FD. Each of its workers answers each job with one reply, in order.
+"""
+
+import logging
+import signal
+import socket
+import sys
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from llguidance import LLTokenizer
+
+from pxd.chat.conversation import Constraint, Message, Tool
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import Calls, trial_table, try_grammar, write_grammar
+from pxd.chat.probes import Probes
+from pxd.chat.schemas import violation
+from pxd.chat.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
+from pxd.lean_imports import index_transformers, without_torch
+from pxd.models.containment import model_paths
+from pxd.models.errors import ModelError
+from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.sandbox import confine
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
+from pxd.wire import Limits
+
+log = logging.getLogger("pxd.chat.tokenizer_worker")
+
+LIMITS = Limits(header=128 << 20, body=0)
+"""A request of 16 MiB can grow to a few times that size here, and large vocabularies take several
+MiB."""
+
+REASON_CHARACTERS = 2000
+
+
+LOAD_S, CHAT_S = 60, 10
+
+
+class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
+    """See `ChatTokenizer.load`."""
+
+    path: str
+    run_code: bool = False
+
+
+class Encode(msgspec.Struct, frozen=True, tag="encode"):
+    """See `ChatTokenizer.encode_chat`, and `encode_text` for a text. With `count`, the reply is
+    only the number of tokens."""
+
+    prompt: tuple[Message, ...] | str
+    options: dict[str, Any]
+    most: int
+    tools: tuple[Tool, ...] = ()
+    whole: bool = False
+    count: bool = False
+
+
+class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
+    """See `pxd.chat.grammars.write_grammar`."""
+
+    constraint: Constraint | None
+    calls: Calls | None
+    thinks: bool
+    chat: bool
+
+
+class Validate(msgspec.Struct, frozen=True, tag="validate"):
+    """See `pxd.chat.schemas.violation`."""
+
+    schema: str
+    text: str
+
+
+class ReadProbes(msgspec.Struct, frozen=True, tag="read-probes"):
+    pass
+
+
+class Loaded(msgspec.Struct, frozen=True, tag="loaded"):
+    vocabulary: Vocabulary
+
+
+class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
+    tokens: list[int]
+
+
+class Written(msgspec.Struct, frozen=True, tag="written"):
+    grammar: bytes
+    seconds: float
+    """The processor time that its matcher took to build."""
+
+
+class Counted(msgspec.Struct, frozen=True, tag="counted"):
+    tokens: int
+
+
+class Valid(msgspec.Struct, frozen=True, tag="valid"):
+    pass
+
+
+class Probed(msgspec.Struct, frozen=True, tag="probed"):
+    probes: Probes
+
+
+class TooLong(msgspec.Struct, frozen=True, tag="too-long"):
+    tokens: int
+
+
+class Refused(msgspec.Struct, frozen=True, tag="refused"):
+    reason: str
+    options: bool = False
+
+
+Command = Encode | WriteGrammar | Validate | ReadProbes
+Reply = Loaded | Encoded | Counted | Written | Valid | Probed | TooLong | Refused
+
+
+class Job(msgspec.Struct, frozen=True):
+    command: Command
+    seconds: float
+    """Of processor time. The daemon enforces it; the worker does so later, if that is gone."""
+
+
+reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
+
+
+def _refusal(error: Exception) -> Reply:
+    if isinstance(error, PromptTooLong):
+        return TooLong(error.tokens)
+    if isinstance(error, ModelError):
+        return Refused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
+    log.error("a job failed", exc_info=error)
+    return Refused(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
+
+
+class Worker:
+    def __init__(self, load: LoadTokenizer) -> None:
+        limit_time(LOAD_S)
+        if not load.run_code:
+            confine(model_paths(Path(load.path)))
+        self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
+        # Compile the template once for all workers. Each chat will get its own refusal.
+        limit_time(CHAT_S)
+        with suppress(ModelError):
+            self.tokenizer.encode_chat([Message("user", "Hello")])
+
+    def work(self, connection: socket.socket) -> None:
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
+        while True:
+            job, _ = frames.receive()
+            kill_after(job.seconds + 2)
+            try:
+                reply = self._carry_out(job.command)
+            except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
+                reply = _refusal(error)
+            frames.send(reply)
+
+    @cached_property
+    def _table(self) -> LLTokenizer:
+        return trial_table(self.tokenizer.vocabulary)
+
+    def _carry_out(self, command: Command) -> Reply:
+        if isinstance(command, ReadProbes):
+            return Probed(self.tokenizer.probes())
+        if isinstance(command, Validate):
+            wrong = violation(command.schema, command.text)
+            return Refused(wrong[:REASON_CHARACTERS]) if wrong else Valid()
+        if isinstance(command, WriteGrammar):
+            vocabulary = self.tokenizer.vocabulary
+            if not command.chat:
+                vocabulary = vocabulary.without_chat()
+            text = write_grammar(
+                vocabulary, command.constraint, command.calls, thinks=command.thinks
+            )
+            return Written(text, try_grammar(self._table, text))
+        prompt, most = command.prompt, command.most
+        if isinstance(prompt, str):
+            tokens = self.tokenizer.encode_text(prompt, most, whole=command.whole)
+        else:
+            tokens = self.tokenizer.encode_chat(prompt, command.options, most, command.tools)
+        return Counted(len(tokens)) if command.count else Encoded(tokens)
+
+
+def main(descriptor: int) -> None:
+    # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
+    without_torch()
+    index_transformers()
+    connection = socket.socket(fileno=descriptor)
+    exit_with_parent(connection)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)
+    with suppress(EOFError, ConnectionError):
+        load, _ = frames.receive()
+        try:
+            worker = Worker(load)
+        except Exception as error:  # noqa: BLE001 - whatever a model contains
+            frames.send(_refusal(error))
+            return
+        frames.send(Loaded(worker.tokenizer.vocabulary))
+        serve_forks(connection, worker.work)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

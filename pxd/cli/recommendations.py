@@ -1,0 +1,43 @@
+"""`pxd models` alone: propose models for the machines of the cluster."""
+
+import typer
+
+from pxd.cli.http_client import Client
+from pxd.cli.options import BadUse, DataDir, Json, Node, print_json
+from pxd.cli.output import Column, rate, show, table
+from pxd.doctor.words import gib
+from pxd.serving.status_types import Proposal
+
+
+def propose(
+    context: typer.Context, node: Node = None, data_dir: DataDir = None, as_json: Json = False
+) -> None:
+    """The models that the cluster serves. Without a command: propose some that fit."""
+    if context.invoked_subcommand:
+        if node or data_dir or as_json:
+            raise BadUse(f"write options after `pxd models {context.invoked_subcommand}`")
+        return
+    found = Client(node, data_dir).control("proposals", list[Proposal])
+    if as_json:
+        print_json(found)
+        return
+    fitting = [each for each in found if not each.missing]
+    show(
+        table(
+            Column("model", [each.name for each in found]),
+            Column("size", [gib(each.size) for each in found], right=True),
+            Column("memory", [gib(each.memory) for each in found], right=True),
+            Column("expected", [_speed(each) for each in found]),
+            Column("good at", [each.good_at for each in found]),
+        ),
+        "",
+    )
+    if fitting:
+        print(f"`pxd models use {fitting[0].name}` fetches and serves the first.")
+    print("Others go by their ids on Hugging Face. `pxd models list` shows what is served.")
+
+
+def _speed(proposal: Proposal) -> str:
+    if proposal.missing:
+        return f"needs {gib(proposal.missing)} more"
+    return f"{rate(proposal.tokens_per_s)} tokens/s"

@@ -1,0 +1,122 @@
+"""Tracks which request uses each KV block, on stages that store KV by block number.
+
+The head names blocks, and a block's number is its place in the stage's storage. This module tracks
+which request's table each block is in, and how many positions it holds. See
+`pxd.executors.mlx.block_mirror` for stages that keep each request's KV in one piece.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.wire import Grant, Opening
+
+
+class TableError(Exception):
+    """The head contradicts its earlier messages; nothing has been changed."""
+
+
+class BlockTables:
+    """Tracks blocks 0 to `capacity` - 1. For each step, call `release`, `check`, `open`, and then
+    `written` for each row."""
+
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
+        self._tables: dict[int, list[int]] = {}
+        # By block: its index in the sequence, and the number of positions written.
+        self._held: dict[int, tuple[int, int]] = {}
+
+    @property
+    def used(self) -> int:
+        """The number of blocks in a table."""
+        return len({block for table in self._tables.values() for block in table})
+
+    @property
+    def kept(self) -> int:
+        """The number of blocks that are in no table but still hold KV."""
+        tabled = {block for table in self._tables.values() for block in table}
+        return sum(block not in tabled and held > 0 for block, (_, held) in self._held.items())
+
+    def clear(self) -> None:
+        """Forget all tables and what the blocks hold."""
+        self._tables.clear()
+        self._held.clear()
+
+    def table(self, request: int) -> Sequence[int]:
+        """The request's blocks in the order of its positions."""
+        return self._tables[request]
+
+    def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
+        """The request in whose table each block is, and its place there."""
+        owners: dict[int, tuple[int | None, int]] = {
+            block: (request, place)
+            for request, table in self._tables.items()
+            for place, block in enumerate(table)
+        }
+        return [owners.get(block, (None, 0)) for block in blocks]
+
+    def is_full(self, block: int) -> bool:
+        """Whether all of the block's positions are written. It need not be in a table."""
+        _, held = self._held.get(block, (0, 0))
+        return held == BLOCK_TOKENS
+
+    def check(
+        self, openings: Sequence[Opening], grants: Iterable[Grant], lengths: Mapping[int, int]
+    ) -> None:
+        """Raises `TableError` unless all hits are present and each request will have enough blocks
+        for its positions in `lengths`."""
+        for opening in openings:
+            if opening.cached != len(opening.hits) * BLOCK_TOKENS:
+                raise TableError(f"{len(opening.hits)} blocks for {opening.cached} positions")
+            for place, block in enumerate(opening.hits):
+                if self._held.get(block) != (place, BLOCK_TOKENS):
+                    raise TableError(f"block {block} does not hold block {place} of a prefix")
+        blocks = {number: len(table) for number, table in self._tables.items()}
+        blocks.update((opening.request, 0) for opening in openings)
+        for grant in grants:
+            beyond = [block for block in grant.blocks if block >= self.capacity]
+            if beyond:
+                raise TableError(f"no block {beyond[0]}: this stage has {self.capacity}")
+            if grant.request in blocks:
+                blocks[grant.request] += len(grant.blocks)
+        for request, length in lengths.items():
+            if blocks.get(request, 0) * BLOCK_TOKENS < length:
+                raise TableError(f"request {request} has too few blocks for {length} positions")
+
+    def open(self, openings: Iterable[Opening], grants: Iterable[Grant]) -> list[tuple[int, int]]:
+        """Create and extend tables; returns (from, to) pairs of blocks. Copy them all before
+        writing to any block."""
+        hits = {opening.request: opening.hits for opening in openings}
+        self._tables.update((request, []) for request in hits)
+        copies = []
+        for grant in grants:
+            table = self._tables.get(grant.request)
+            if table is None:
+                continue
+            wanted = hits.get(grant.request, ())
+            for block in grant.blocks:
+                place = len(table)
+                if place < len(wanted) and wanted[place] != block:
+                    copies.append((wanted[place], block))
+                table.append(block)
+                self._held[block] = place, BLOCK_TOKENS if place < len(wanted) else 0
+        return copies
+
+    def written(self, request: int, begin: int, end: int) -> None:
+        """Record that the request holds its positions [begin, end), and none after them."""
+        table = self._tables[request]
+        for place in range(begin // BLOCK_TOKENS, -(-end // BLOCK_TOKENS)):
+            self._held[table[place]] = place, min(end - place * BLOCK_TOKENS, BLOCK_TOKENS)
+
+    def release(self, requests: Iterable[int]) -> None:
+        """End requests; their blocks keep their content. Unknown requests are ignored."""
+        for request in requests:
+            self._tables.pop(request, None)
+
+    def lose(self, request: int) -> None:
+        """Forget a request and the content of its blocks, which can no longer be relied on.
+
+        Blocks shared with other requests keep theirs: they are full, so nothing writes to them.
+        """
+        lost = set(self._tables.pop(request, ()))
+        for block in lost.difference(*self._tables.values()):
+            self._held.pop(block, None)

@@ -1,0 +1,107 @@
+"""Masks the tokens of constrained answers. `pxd.executors.mask_worker` computes the masks."""
+
+import weakref
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import TOO_COMPLEX
+from pxd.chat.tokenizer import ChatTokenizer
+from pxd.engine.sampling import GrammarFailed, Sampler, Stuck
+from pxd.executors.mask_worker import FRAMES, Advance, Masked
+from pxd.process.fork_server import ForkServer
+from pxd.process.worker_socket import FrameSocket
+from pxd.wire import Opening
+
+_decoder = msgspec.msgpack.Decoder(Masked)
+
+
+class Samplers:
+    """Makes the samplers of the last stage of the model in `path`.
+
+    The model's tokenizer is read at the first constrained request, by another thread, so that steps
+    without such requests go on.
+    """
+
+    def __init__(self, path: Path, vocabulary: int) -> None:
+        self._path, self._vocabulary = path, vocabulary
+        self._server: Future[ForkServer] | None = None
+
+    def open(self, opening: Opening) -> Sampler:
+        mask = None
+        if opening.sampling.grammar:
+            if self._server is None or _is_gone(self._server):
+                path = self._path
+                self._server = ThreadPoolExecutor(1).submit(
+                    lambda: mask_server(ChatTokenizer.load(path).vocabulary)
+                )
+            mask = GrammarMask(opening, self._server, self._vocabulary)
+        return Sampler(opening.sampling, self._vocabulary, opening.history, mask)
+
+
+def _is_gone(server: "Future[ForkServer]") -> bool:
+    return server.done() and (server.exception() is not None or server.result().ended)
+
+
+def mask_server(vocabulary: Vocabulary) -> ForkServer:
+    """Start the server and wait until it is ready. Raises `OSError` and `EOFError`."""
+    server = ForkServer("pxd.executors.mask_worker")
+    frames = FrameSocket(server.connection, msgspec.msgpack.Decoder(type(None)), FRAMES)
+    frames.send(vocabulary)
+    frames.receive()
+    return server
+
+
+class GrammarMask:
+    """Implements `pxd.engine.sampling.Mask` for the request of `opening`. Its worker computes the
+    next mask while the model computes the next logits."""
+
+    def __init__(self, opening: Opening, server: "Future[ForkServer]", vocabulary: int) -> None:
+        self._grammar = opening.sampling.grammar
+        self._tokens = list(opening.history.answer) if opening.history else []
+        self._server, self._vocabulary = server, vocabulary
+        self._worker: FrameSocket[Masked] | None = None
+        self._masked, self._unread = Masked(b"", ""), 0
+
+    def allowed(self) -> NDArray[np.bool_]:
+        try:
+            worker = self._worker or self._begin()
+            while self._unread:
+                self._masked, _ = worker.receive()
+                self._unread -= 1
+        except (EOFError, OSError) as error:
+            self._masked, self._unread = Masked(b"", TOO_COMPLEX), 0
+            raise GrammarFailed(TOO_COMPLEX) from error
+        if self._masked.error:
+            raise GrammarFailed(self._masked.error)
+        bits = np.frombuffer(self._masked.bits, np.uint8)
+        # The model may have logits for more tokens than its tokenizer, or for fewer.
+        allowed = np.unpackbits(bits, count=self._vocabulary, bitorder="little").view(np.bool_)
+        if not allowed.any():
+            raise Stuck("the model has none of the tokens that may follow")
+        return allowed
+
+    def add(self, token: int) -> None:
+        if self._worker is None:
+            self._tokens.append(token)
+            return
+        self._unread += 1
+        # `allowed` finds that the worker has ended.
+        with suppress(OSError):
+            self._worker.send(Advance([token]))
+
+    def _begin(self) -> FrameSocket[Masked]:
+        try:
+            connection = self._server.result().fork()
+        except Exception as error:
+            # Tokenizers from any maker are read there.
+            raise Stuck(f"the model's tokenizer cannot be used: {error}") from error
+        self._worker, self._unread = FrameSocket(connection, _decoder, FRAMES), 1
+        weakref.finalize(self, self._worker.close)
+        self._worker.send(Advance(self._tokens, self._grammar))
+        return self._worker

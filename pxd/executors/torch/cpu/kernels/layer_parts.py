@@ -1,0 +1,196 @@
+"""Computes a decoder layer's norms, RoPE, attention and SwiGLU.
+
+Activations are contiguous float32. For one position, PyTorch takes longer to start these operations
+than to compute them.
+"""
+
+import math
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.cpu.kernels.compiler import (
+    inlined,
+    kernel,
+    on_all_threads,
+    share,
+    thread,
+    threads,
+)
+from pxd.executors.torch.cpu.kernels.simd import (
+    BFLOAT16,
+    KINDS,
+    load,
+    load_kind,
+    plus,
+    prefetch,
+    store,
+    times,
+    total,
+    zeros,
+)
+from pxd.executors.torch.kv import Rows
+
+LANES = 16
+"""The size of a norm must be a multiple of this."""
+AHEAD = 16
+"""How many slots ahead attention prefetches."""
+_TAYLOR = tuple(np.float32(math.log(2) ** n / math.factorial(n)) for n in reversed(range(7)))
+
+
+def normed(numbers: np.ndarray, weight: np.ndarray, epsilon: float) -> np.ndarray:
+    """Compute RMSNorm of every ``len(weight)`` numbers."""
+    out = numbers.copy()
+    _norm(out.reshape(-1, len(weight)), weight, epsilon)
+    return out
+
+
+@kernel("(f4[:, ::1], f4[::1], f4)")
+def _norm(rows: Any, weight: Any, epsilon: float) -> None:
+    for row in rows:
+        squares = zeros(LANES)
+        for place in range(0, len(row), LANES):
+            some = load(row, place, squares)
+            squares = plus(squares, times(some, some))
+        factor = np.float32(1 / np.sqrt(total(squares) / len(row) + epsilon))
+        for place in range(len(row)):
+            row[place] *= factor * weight[place]
+
+
+@kernel("(f4[:, :, ::1], i8, f4[:, ::1], f4[:, ::1])")
+def rotate(heads: Any, count: int, cosines: Any, sines: Any) -> None:
+    """Apply RoPE in place to the first `count` of ``(positions, heads, n)``, with angles
+    ``(positions, n / 2)``."""
+    half = heads.shape[2] // 2
+    for row in range(len(heads)):
+        for head in heads[row][:count]:
+            for place in range(half):
+                left, right = head[place], head[half + place]
+                head[place] = left * cosines[row, place] - right * sines[row, place]
+                head[half + place] = right * cosines[row, place] + left * sines[row, place]
+
+
+@inlined
+def _exp(number: Any) -> Any:
+    """Compute ``e ** number`` to five digits, in a way that LLVM vectorises: as a whole power of
+    two, times Taylor's series of the rest."""
+    power, most = number * np.float32(1 / math.log(2)), np.float32(126)
+    power = -most if power < -most else most if power > most else power  # NaN stays
+    # Adding this rounds to a whole number, and leaves it in the lowest bits as a float's exponent.
+    rounder = np.float32(1.5 * 2**23 + 127)
+    whole, series = np.float32(power + rounder), np.float32(0)
+    for factor in _TAYLOR:
+        series = series * (power - (whole - rounder)) + factor
+    return series * np.int32(whole.view(np.int32) << 23).view(np.float32)
+
+
+def gated(both: np.ndarray) -> np.ndarray:
+    """Multiply the SiLU of the first half of each row by its second half."""
+    out = np.empty((len(both), both.shape[1] // 2), np.float32)
+    _gate(both, out)
+    return out
+
+
+@inlined
+def _gate_share(both: Any, out: Any) -> None:
+    count, width = out.shape
+    for row in share(count, thread(), threads()):
+        gates, inner = both[row][:width], both[row][width:]
+        for place in range(width):
+            out[row, place] = inner[place] * gates[place] / (np.float32(1) + _exp(-gates[place]))
+
+
+@kernel("(f4[:, ::1], f4[:, ::1])")
+def _gate(both: Any, out: Any) -> None:
+    on_all_threads(_gate_share, (both, out))
+
+
+def attend(new: np.ndarray, rows: Rows, layer: int, manner: Manner) -> np.ndarray:
+    """Store new keys and values in their blocks, and attend. `new` has the heads of queries, keys
+    and values; it and the result are ``(positions, heads, numbers)``.
+
+    Blocks are read where they are, once for each position. Of `manner`, scale and window count.
+    """
+    kind, kept = KINDS[rows.pool.dtype], rows.pool.as_int16[layer]
+    count, heads, size = new.shape
+    out = np.empty((count, heads - 2 * kept[0].shape[1], size), np.float32)
+    scores = np.empty((torch.get_num_threads(), rows.longest), np.float32)
+    run = _attention(size)
+    run(new, kept, kind, rows.where, (manner.scale, manner.window or rows.longest), scores, out)
+    return out
+
+
+@inlined
+def _slot(table: Any, position: int) -> Any:
+    return table[np.uint64(position // BLOCK_TOKENS)] * BLOCK_TOKENS + position % BLOCK_TOKENS
+
+
+@inlined
+def _keep(numbers: Any, kind: int, kept: Any) -> bool:
+    """Round ``(heads, numbers)`` to 16 bits, ties to even. Returns whether all are finite then."""
+    factor, shift, infinity = (1.0, 16, 0x7F80) if kind == BFLOAT16 else (2.0**-112, 13, 0x7C00)
+    finite = True
+    for head in range(len(numbers)):
+        for place in range(numbers.shape[1]):
+            number = numbers[head, place]
+            word = np.float32(abs(number) * factor).view(np.int32)
+            word += (1 << shift - 1) - 1 + (word >> shift & 1)
+            finite &= bool(word >> shift < infinity)
+            kept[head, place] = min(word >> shift, infinity) | (number < 0) << 15
+    return finite
+
+
+@inlined
+def _heads(
+    queries: Any, kept: Any, kind: int, where: Any, manner: Any, room: Any, none: Any, out: Any
+) -> None:
+    """`none` is a vector of zeros as long as a head."""
+    (keys, values), (tables, owners, positions), (scale, window) = kept, where, manner
+    count, heads, size = out.shape
+    scores, stride = room[thread()], keys.shape[1] * size
+    # Threads share heads rather than rows, because rows differ in length.
+    for task in share(heads * count, thread(), threads()):
+        head, row = task // count, task % count
+        query, table = times(load(queries[row, head], 0, none), scale), tables[owners[row]]
+        seen = range(max(0, positions[row] + 1 - window), positions[row] + 1)
+        offset, greatest = head * keys.shape[1] // heads * size, np.float32(-np.inf)
+        for position in seen:
+            first = _slot(table, position) * stride + offset
+            prefetch(keys, first + AHEAD * stride, none)
+            scores[position] = total(times(load_kind(keys, first, kind, none), query))
+            greatest = max(greatest, scores[position])
+        summed, found = 0.0, none
+        own = scores[seen.start : seen.stop]
+        for place in range(len(own)):
+            own[place] = _exp(own[place] - greatest)
+        for position in seen:
+            first = _slot(table, position) * stride + offset
+            prefetch(values, first + AHEAD * stride, none)
+            found = plus(found, times(load_kind(values, first, kind, none), scores[position]))
+            summed += scores[position]
+        store(out[row, head], 0, times(found, 1 / summed))
+
+
+@cache
+def _attention(size: int) -> Any:
+    """Compile attention for heads of a size, so that a head stays in registers."""
+
+    @kernel(
+        "(f4[:, :, ::1], UniTuple(i2[:, :, ::1], 2), i8,"
+        " Tuple((i8[:, ::1], i8[::1], i8[::1])), Tuple((f8, i8)), f4[:, ::1], f4[:, :, ::1])"
+    )
+    def run(new: Any, kept: Any, kind: int, where: Any, manner: Any, room: Any, out: Any) -> None:
+        tables, owners, positions = where
+        heads = kept[0].shape[1]
+        for row in range(len(new)):
+            keys, values = new[row][-2 * heads : -heads], new[row][-heads:]
+            slot = _slot(tables[owners[row]], positions[row])
+            if not _keep(keys, kind, kept[0][slot]) & _keep(values, kind, kept[1][slot]):
+                new[row, 0, 0] = np.nan  # which fails the request
+        on_all_threads(_heads, (new, kept, kind, where, manner, room, zeros(size), out))
+
+    return run

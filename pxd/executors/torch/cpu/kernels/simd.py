@@ -1,0 +1,196 @@
+"""Adds SIMD vectors of float32 to Numba. LLVM maps them to the registers of any processor.
+
+Numba vectorises simple loops by itself, but does not keep a tile of sums in registers. A `place` is
+an index into the flattened array, and `like` is any vector of the wanted length.
+"""
+
+from typing import Any
+
+import torch
+from llvmlite import ir
+from numba import types
+from numba.extending import intrinsic, models, register_model
+
+from pxd.executors.torch.cpu.kernels.compiler import inlined
+
+FLOAT32, BFLOAT16, FLOAT16 = range(3)
+KINDS = {torch.float32: FLOAT32, torch.bfloat16: BFLOAT16, torch.float16: FLOAT16}
+"""Numba has no floats of 16 bits, so kernels get an array of int16 and the kind of its numbers."""
+
+_FLOAT, _WORD, _HALF = ir.FloatType(), ir.IntType(32), ir.IntType(16)
+
+
+class Vector(types.Type):
+    """Numba's type for `lanes` numbers."""
+
+    def __init__(self, lanes: int) -> None:
+        super().__init__(f"float32x{lanes}")
+        self.lanes = lanes
+
+
+@register_model(Vector)
+class _InRegisters(models.PrimitiveModel):
+    def __init__(self, manager: Any, kind: Vector) -> None:
+        super().__init__(manager, kind, ir.VectorType(_FLOAT, kind.lanes))
+
+
+def _pointer(context: Any, builder: Any, signature: Any, args: Any, element: Any) -> Any:
+    """Point to a vector of `element`s, for arguments (array, place, ..., like)."""
+    data = context.make_array(signature.args[0])(context, builder, args[0]).data
+    first = builder.gep(builder.bitcast(data, element.as_pointer()), [args[1]])
+    return builder.bitcast(first, ir.VectorType(element, args[-1].type.count).as_pointer())
+
+
+def _repeated(builder: Any, value: Any, lanes: int) -> Any:
+    one = builder.insert_element(ir.VectorType(value.type, lanes)(None), value, _WORD(0))
+    return builder.shuffle_vector(one, one, ir.VectorType(_WORD, lanes)(None))
+
+
+@intrinsic(prefer_literal=True)
+def zeros(_: Any, lanes: Any) -> Any:
+    """Make a vector of zeros; `lanes` is a constant."""
+    count = lanes.literal_value
+    return Vector(count)(lanes), lambda *_: ir.VectorType(_FLOAT, count)(None)
+
+
+@intrinsic
+def load(_: Any, array: Any, place: Any, like: Any) -> Any:
+    """Read float32."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.load(_pointer(context, builder, signature, args, _FLOAT), align=4)
+
+    return like(array, place, like), build
+
+
+@intrinsic
+def load_bits(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: Any) -> Any:
+    """Read words of 32 bits, and return ``word >> shift & mask``, which must be below 2 ** 31."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        words = builder.load(_pointer(context, builder, signature, args, _WORD), align=4)
+        shift, mask = (_repeated(builder, number, like.lanes) for number in args[2:4])
+        return builder.sitofp(builder.and_(builder.lshr(words, shift), mask), args[-1].type)
+
+    return like(array, place, types.int32, types.int32, like), build
+
+
+@intrinsic
+def look_up(_: Any, array: Any, place: Any, _shift: Any, table: Any, like: Any) -> Any:
+    """Read words of 32 bits, and return ``table[word >> shift & 15]``, from a vector of 16."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        words = builder.load(_pointer(context, builder, signature, args, _WORD), align=4)
+        codes = builder.lshr(words, _repeated(builder, args[2], like.lanes))
+        if "+avx2" in context.codegen().magic_tuple()[2]:
+            return _permuted(builder, args[3], codes)
+        found = args[-1]
+        for lane in map(_WORD, range(like.lanes)):
+            code = builder.and_(builder.extract_element(codes, lane), _WORD(15))
+            found = builder.insert_element(found, builder.extract_element(args[3], code), lane)
+        return found
+
+    return like(array, place, types.int32, table, like), build
+
+
+def _permuted(builder: Any, table: Any, codes: Any) -> Any:
+    """Look up eight lanes at a time, in both halves of the table."""
+
+    def lanes(first: Any, second: Any, begin: int, count: int) -> Any:
+        wanted = ir.VectorType(_WORD, count)([*range(begin, begin + count)])
+        return builder.shuffle_vector(first, second, wanted)
+
+    if (half := codes.type.count // 2) >= 8:
+        low, high = (_permuted(builder, table, lanes(codes, codes, at, half)) for at in (0, half))
+        return lanes(low, high, 0, 2 * half)
+    eight = ir.VectorType(_FLOAT, 8)
+    kind = ir.FunctionType(eight, [eight, codes.type])
+    permute = builder.module.declare_intrinsic("llvm.x86.avx2.permps", fnty=kind)
+    low, high = (builder.call(permute, [lanes(table, table, at, 8), codes]) for at in (0, 8))
+    upper = builder.icmp_signed("<", builder.shl(codes, codes.type([28] * 8)), codes.type(None))
+    return builder.select(upper, high, low)
+
+
+@intrinsic
+def _load_short(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: Any) -> Any:
+    """Read int16, and take ``number << shift & mask`` for the bits of a float32."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        halves = builder.load(_pointer(context, builder, signature, args, _HALF), align=2)
+        shift, mask = (_repeated(builder, number, like.lanes) for number in args[2:4])
+        words = builder.shl(builder.sext(halves, shift.type), shift)
+        return builder.bitcast(builder.and_(words, mask), args[-1].type)
+
+    return like(array, place, types.int32, types.int32, like), build
+
+
+@inlined
+def load_kind(array: Any, place: int, kind: int, like: Any) -> Any:
+    """Read numbers of one of the `KINDS`. A NaN in float16 becomes infinite."""
+    if kind == BFLOAT16:
+        return _load_short(array, place, 16, -1, like)
+    if kind == FLOAT16:
+        # Not all processors can convert float16. Its exponent counts from 15 instead of 127.
+        found = times(_load_short(array, place, 13, ~0x7000_0000, like), 2.0**112)
+        return times(times(found, 2.0**112), 2.0**-112)  # restores infinity
+    return load(array, place, like)
+
+
+@intrinsic
+def prefetch(_: Any, array: Any, place: Any, like: Any) -> Any:
+    """Ask for the memory of a vector that will be read soon. It may lie beyond the array."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> None:
+        first = _pointer(context, builder, signature, args, context.get_data_type(array.dtype))
+        first = builder.bitcast(first, ir.IntType(8).as_pointer())
+        kind = ir.FunctionType(ir.VoidType(), [first.type, _WORD, _WORD, _WORD])
+        fetch = builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=kind)
+        for line in range(0, like.lanes * array.dtype.bitwidth // 8, 64):
+            # To read, into all caches, as data.
+            builder.call(fetch, [builder.gep(first, [_WORD(line)]), *map(_WORD, (0, 3, 1))])
+
+    return types.void(array, place, like), build
+
+
+@intrinsic
+def store(_: Any, array: Any, place: Any, vector: Any) -> Any:
+    """Write float32."""
+
+    def build(context: Any, builder: Any, signature: Any, args: Any) -> None:
+        builder.store(args[-1], _pointer(context, builder, signature, args, _FLOAT), align=4)
+
+    return types.void(array, place, vector), build
+
+
+@intrinsic
+def times(_: Any, vector: Any, factor: Any) -> Any:
+    """Multiply by a vector, or all lanes by one number."""
+
+    def build(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        by = args[1] if factor == vector else _repeated(builder, args[1], vector.lanes)
+        return builder.fmul(args[0], by, flags=["contract"])
+
+    return vector(vector, factor if factor == vector else types.float32), build
+
+
+@intrinsic
+def plus(_: Any, vector: Any, other: Any) -> Any:
+    """Add two vectors. LLVM fuses this with `times` where the processor can."""
+
+    def build(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        return builder.fadd(*args, flags=["contract"])
+
+    return vector(vector, other), build
+
+
+@intrinsic
+def total(_: Any, vector: Any) -> Any:
+    """Add up the lanes."""
+
+    def build(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        kind = ir.FunctionType(_FLOAT, [_FLOAT, args[0].type])
+        name = f"llvm.vector.reduce.fadd.v{vector.lanes}f32"
+        reduce = builder.module.declare_intrinsic(name, fnty=kind)
+        return builder.call(reduce, [_FLOAT(-0.0), args[0]], fastmath=["reassoc"])
+
+    return types.float32(vector), build

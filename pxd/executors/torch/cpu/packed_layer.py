@@ -1,0 +1,75 @@
+"""Runs a quantised decoder layer on a CPU in float32, with pxd's compiled kernels."""
+
+from functools import lru_cache, partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated, normed, rotate
+from pxd.executors.torch.cpu.kernels.matmul import Matrix
+from pxd.executors.torch.kv import Rows
+
+FEW, SHORT = 8, 192
+"""PyTorch's attention reads each key once, but is slow to start. It pays for more than `FEW` new
+positions of a request that is longer than `SHORT`."""
+
+
+class PackedLayer:
+    """Takes the place of the `forward` of a layer of the families in `fused`."""
+
+    def __init__(self, layer: Any, manner: Manner) -> None:
+        own, mlp = layer.self_attn, layer.mlp
+        self._layer, self._numbers, self._manner = own.layer_idx, own.head_dim, manner
+        self._first_norm = _norm(layer.input_layernorm)
+        self._second_norm = _norm(layer.post_attention_layernorm)
+        queries, keys = (part.out_features // own.head_dim for part in (own.q_proj, own.k_proj))
+        self._queries, self._keys = slice(queries), slice(queries, queries + keys)
+        self._head_norms = []
+        if hasattr(own, "q_norm"):
+            self._head_norms = [(self._queries, _norm(own.q_norm)), (self._keys, _norm(own.k_norm))]
+        self._project, self._out = _linear(own.q_proj, own.k_proj, own.v_proj), _linear(own.o_proj)
+        self._up, self._down = _linear(mlp.gate_proj, mlp.up_proj), _linear(mlp.down_proj)
+
+    def __call__(
+        self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Rows, **_: Any
+    ) -> torch.Tensor:
+        hidden = hidden_states.float().numpy()[0]
+        heads = self._project(self._first_norm(hidden)).reshape(len(hidden), -1, self._numbers)
+        for some, norm in self._head_norms:
+            heads[:, some] = norm(heads[:, some])
+        rotate(heads, self._keys.stop, *_angles(*position_embeddings, self._numbers))
+        hidden = hidden + self._out(self._attend(heads, past_key_values).reshape(len(hidden), -1))
+        hidden += self._down(gated(self._up(self._second_norm(hidden))))
+        return torch.from_numpy(hidden[None])
+
+    def _attend(self, heads: np.ndarray, rows: Rows) -> Any:
+        if rows.pool.dtype.itemsize == 2 and (rows.most_new <= FEW or rows.longest <= SHORT):
+            return attend(heads, rows, self._layer, self._manner)
+        new = torch.from_numpy(heads[None]).to(rows.pool.dtype).transpose(1, 2)
+        rows.update(new[:, self._keys], new[:, self._keys.stop :], self._layer)
+        found = rows.attend(self._layer, new[:, self._queries], self._manner)
+        return found.float().contiguous().numpy()
+
+
+@lru_cache(maxsize=1)
+def _angles(cosines: torch.Tensor, sines: torch.Tensor, numbers: int) -> list[np.ndarray]:
+    """Convert the result of `fused.Rotation` for `rotate`, once for all layers of a pass."""
+    # The halves are alike, but for the sign of the first one.
+    halves = (part.view(part.shape[1], 2, numbers // 2)[:, 1] for part in (cosines, sines))
+    return [half.float().contiguous().numpy() for half in halves]
+
+
+def _norm(own: Any) -> Any:
+    return partial(normed, weight=own.weight.float().numpy(), epsilon=own.variance_epsilon)
+
+
+def _linear(*layers: Any) -> Any:
+    """Make one function of linear layers with the same input; all have a bias, or none."""
+    parts = Matrix.joined(*(layer.weight.matrix for layer in layers))
+    if len(parts) == 1 and layers[0].bias is None:
+        return parts[0].times
+    biases = [layer.bias for layer in layers if layer.bias is not None]
+    bias = torch.cat(biases).float().numpy() if biases else 0
+    return lambda inputs: np.concatenate([part.times(inputs) for part in parts], axis=1) + bias

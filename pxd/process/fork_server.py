@@ -1,0 +1,105 @@
+"""Forks workers for work whose cost depends on a client's or a model's text.
+
+A fork server loads what the work needs once. Its workers share that memory and start within
+milliseconds, so one that exceeds its limits can simply be killed. The client sends the server one
+end of a socket, and gets back the process id of the worker that reads from it.
+"""
+
+import gc
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+
+from pxd.process.child_process import worker_environment
+from pxd.process.worker_socket import limit_time
+
+PID = struct.Struct(">I")
+TIMEOUT_S = 25.0
+"""The longest wait by the clock for a server or a worker; less than an executor's watchdog."""
+
+
+def serve_forks(connection: socket.socket, work: Callable[[socket.socket], None]) -> None:
+    """Run `work` in a new process for each socket that arrives, until `connection` is closed."""
+    # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # The system then reaps the workers.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    limit_time(None)
+    # A collection in a worker would copy every page that holds an object.
+    gc.freeze()
+    with suppress(ConnectionError):
+        while descriptors := socket.recv_fds(connection, 1, 1)[1]:
+            with socket.socket(fileno=descriptors[0]) as theirs:
+                if (pid := os.fork()) == 0:
+                    os.close(connection.detach())
+                    _run(work, theirs)
+            connection.sendall(PID.pack(pid))
+
+
+def _run(work: Callable[[socket.socket], None], connection: socket.socket) -> None:
+    try:
+        with suppress(EOFError, ConnectionError):
+            work(connection)
+    except Exception:  # noqa: BLE001 - the client sees that the worker has ended
+        traceback.print_exc()
+    finally:
+        os._exit(0)
+
+
+def kill_after(seconds: float) -> None:
+    """Have the system end this process after `seconds` more of processor time, whatever it runs."""
+    signal.setitimer(signal.ITIMER_PROF, seconds)
+
+
+class ForkServer:
+    """Runs `python -m module FD` for as long as this object lives. All methods block."""
+
+    def __init__(self, module: str) -> None:
+        """Raises `OSError`."""
+        self.connection, theirs = socket.socketpair()
+        self.connection.settimeout(TIMEOUT_S)
+        with theirs:
+            self._process = subprocess.Popen(
+                # -P keeps the working directory out of the module search path.
+                [sys.executable, "-P", "-m", module, str(theirs.fileno())],
+                pass_fds=[theirs.fileno()],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                env=worker_environment(),
+            )
+        self._end = weakref.finalize(self, _end, self._process, self.connection)
+        self._forking = threading.Lock()
+
+    @property
+    def ended(self) -> bool:
+        return self._process.poll() is not None
+
+    def fork(self) -> socket.socket:
+        """The socket of a new worker, which ends when that is closed. Raises `OSError`."""
+        ours, theirs = socket.socketpair()
+        ours.settimeout(TIMEOUT_S)
+        # macOS loses a socket that is closed before it has been received.
+        with theirs, self._forking:
+            try:
+                socket.send_fds(self.connection, [b"f"], [theirs.fileno()])
+                if not self.connection.recv(PID.size):
+                    raise ConnectionError("the fork server has ended")
+            except OSError:
+                ours.close()
+                self._end()
+                raise
+        return ours
+
+
+def _end(process: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
+    connection.close()
+    process.kill()
+    process.wait()

@@ -1,0 +1,157 @@
+"""Restricts the files that a process which reads a model can open, with Linux's Landlock.
+
+A restriction cannot be lifted, and child processes inherit it. It covers the calling thread and
+all later ones; from Landlock's ABI 8 on, also those that already run.
+"""
+
+import ctypes
+import os
+import stat
+import struct
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pxd
+from pxd.process import scratch
+
+VARIABLE = "PXD_SANDBOX"
+"""The environment variable that turns the sandbox off, with the value `off`."""
+
+_PACKAGE = Path(pxd.__file__).resolve().parent
+_SYSTEM = (
+    "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/usr", "/opt", "/nix/store", "/gnu/store",
+    "/run/opengl-driver", "/proc", "/sys", "/dev/random", "/dev/urandom", "/dev/zero",
+    "/etc/ld.so.conf.d", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/crypto-policies",
+    "/etc/OpenCL", "/etc/libibverbs.d",
+)  # fmt: skip
+_LIBRARY_VARIABLES = ("LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "ROCM_PATH", "CONDA_PREFIX")
+_GPU_DEVICES = ("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/kfd", "/dev/dxg", "/dev/nvmap")
+_GPU_CACHES_IN_HOME = (".nv", ".triton", ".tilelang", ".deep_gemm", ".config/miopen")
+_GPU_CACHES = (
+    "comgr", "deep_gemm", "flashinfer", "miopen", "sglang", "torch", "torch_extensions", "tvm-ffi",
+)  # fmt: skip
+_CACHE_VARIABLES = (
+    "NUMBA_CACHE_DIR", "CUDA_CACHE_PATH", "MLX_PTX_CACHE_DIR", "SGLANG_CACHE_DIR",
+    "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
+)  # fmt: skip
+
+# From linux/landlock.h and linux/prctl.h; the numbers are the same on all architectures.
+_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
+_GET_VERSION, _PATH_BENEATH, _ALL_THREADS, _NO_NEW_PRIVS = 1, 1, 8, 38
+_EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR, _TRUNCATE = 1, 2, 4, 8, 1 << 14
+_READ = _EXECUTE | _READ_FILE | _READ_DIR
+_OF_FILES = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
+
+
+def is_turned_off() -> bool:
+    return os.environ.get(VARIABLE) == "off"
+
+
+def landlock_version() -> int:
+    """Landlock's ABI version; 0 if this system does not offer it."""
+    try:
+        return _syscall(_CREATE_RULESET, 0, 0, _GET_VERSION) if sys.platform == "linux" else 0
+    except OSError:
+        return 0
+
+
+def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool = False) -> None:
+    """Let this process open only `read`, `write`, and `system_paths`. The directories `write` are
+    created. One that `computes` also gets its scratch directory, compile caches and GPUs.
+
+    Does nothing without Landlock. Raises `OSError`.
+    """
+    version = 0 if is_turned_off() else landlock_version()
+    if not version:
+        return
+    # Once nothing is writable, the search for this directory would fail.
+    with suppress(OSError):
+        tempfile.gettempdir()
+    writable = [*write, *(_compute_paths() if computes else ())]
+    for path in writable:
+        # Whoever needs the directory reports that it is missing.
+        with suppress(OSError):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # ABI 2 added moving files between directories, and ABI 3 truncating them.
+    everything = (1 << (12 + min(version, 3))) - 1
+    rules = [
+        (_PACKAGE.parent, _READ_DIR),
+        *((path, _READ) for path in (*system_paths(), *read)),
+        *((path, everything) for path in (Path(os.devnull), *writable)),
+    ]
+    ruleset = _syscall(_CREATE_RULESET, struct.pack("=Q", everything), 8, 0)
+    try:
+        for path, access in rules:
+            _allow(ruleset, path, access)
+        ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        _syscall(_RESTRICT_SELF, ruleset, _ALL_THREADS if version >= 8 else 0)
+    finally:
+        os.close(ruleset)
+
+
+def system_paths() -> list[Path]:
+    """What every sandboxed process may read: Python, libraries, and the system's public files."""
+    named = (os.environ.get(name, "").split(os.pathsep) for name in _LIBRARY_VARIABLES)
+    libraries = (sys.prefix, sys.base_prefix, *sys.path, *(each for some in named for each in some))
+    home = Path(os.path.realpath(os.path.expanduser("~")))
+    found = {Path(os.path.realpath(path)) for path in libraries if os.path.isabs(path)}
+    found = {path for path in found if not home.is_relative_to(path)}
+    if (_PACKAGE.parent / "pyproject.toml").exists():
+        found.discard(_PACKAGE.parent)  # A copy of the repository may hold data directories, too.
+    public = (path for path in Path("/etc").glob("*") if _is_public_file(path))
+    return [*map(Path, _SYSTEM), *public, *found, _PACKAGE]
+
+
+def _is_public_file(path: Path) -> bool:
+    return os.path.isfile(path) and bool(path.stat().st_mode & stat.S_IROTH)
+
+
+def _compute_paths() -> Iterator[Path]:
+    """Yield what an executor may write, and move its temporary files to its scratch directory."""
+    home = Path(os.path.expanduser("~"))
+    caches = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
+    yield Path("/dev/shm")
+    yield from (Path(os.environ[name]) for name in _CACHE_VARIABLES if os.environ.get(name))
+    kernels = _PACKAGE / "executors/torch/cpu/kernels"
+    yield kernels / "__pycache__" if os.access(kernels, os.W_OK) else caches / "numba"
+    if any(map(os.path.exists, _GPU_DEVICES)):
+        # Drivers create devices on demand, and name their threads through /proc.
+        yield from (Path("/dev"), Path("/proc"))
+        yield from (home / name for name in _GPU_CACHES_IN_HOME)
+        yield from (caches / name for name in _GPU_CACHES)
+    # MLX keeps compiled kernels among the temporary files, which hold others' secrets, too.
+    temporary = mlx = Path(os.environ.get("TMPDIR") or "/tmp", "mlx")
+    yield mlx
+    if os.environ.get(scratch.VARIABLE):
+        # The data directory may accept no new files.
+        with suppress(OSError):
+            (scratch.own_directory() / "mlx").symlink_to(mlx)
+            temporary = scratch.own_directory()
+            yield temporary
+    os.environ["TMPDIR"] = tempfile.tempdir = str(temporary)
+
+
+def _allow(ruleset: int, path: Path, access: int) -> None:
+    try:
+        descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    except OSError:
+        return  # It is missing, or closed to this user anyway.
+    try:
+        if not stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            access &= _OF_FILES
+        _syscall(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", access, descriptor), 0)
+    finally:
+        os.close(descriptor)
+
+
+def _syscall(*arguments: int | bytes) -> int:
+    libc = ctypes.CDLL(None, use_errno=True)
+    result: int = libc.syscall(*(ctypes.c_long(a) if isinstance(a, int) else a for a in arguments))
+    if result < 0:
+        error = ctypes.get_errno()
+        remedy = f"{VARIABLE}=off starts a node without it"
+        raise OSError(error, f"the sandbox cannot be set up ({os.strerror(error)}); {remedy}")
+    return result

@@ -1,0 +1,411 @@
+"""Merges a LoRA adapter into a copy of a model: the process
+`python -m pxd.weights.merge_adapter MODEL ADAPTER DIRECTORY`.
+
+It reads the adapters of mlx-lm and of PEFT. What would change answers is merged, or refused by
+name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
+the adapter.
+"""
+
+import re
+import shutil
+import sys
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+import numpy as np
+
+from pxd.chat.template_files import read_templates, write_templates
+from pxd.chat.tokenizer import TOKENIZERS
+from pxd.models.adapter_files import BESIDE, CONFIG, MLX, PEFT, files_of
+from pxd.models.config import Config, ModelConfig, read_json
+from pxd.models.containment import check_directory, model_paths
+from pxd.models.describe import Checkpoint, describe_checkpoint
+from pxd.models.errors import ModelError
+from pxd.models.manifest import metadata_files
+from pxd.models.model_store import check_room, make_empty
+from pxd.planning.cost.tensors import EMBEDDING
+from pxd.process.copy_process import make_copy
+from pxd.weights.gguf_file import bfloat16
+from pxd.weights.safetensors import TensorInfo, read_header
+
+PIECE = 1 << 24
+"""Weights that are merged at a time."""
+SAMPLE = 1 << 16
+LISTED = 4
+MIN_KEPT = 0.98
+"""The share of a change that rounding to the nearest number must keep."""
+
+_TYPES: dict[str, "np.dtype[Any]"] = {
+    "F32": np.dtype("<f4"),
+    "F16": np.dtype("<f2"),
+    "BF16": np.dtype("<u2"),
+}
+_OUTER = {"base_layer", "base_model", "language_model", "model", "modules_to_save"}
+"""Parts of tensors' names that differ between libraries, files and releases."""
+
+_PEFT_PART = re.compile(r"(.+)\.(lora_(?:embedding_)?[AB]|lora_magnitude_vector)(?:\.weight)?")
+_TRAINING = {
+    "auto_mapping", "base_model_name_or_path", "bias", "eva_config", "exclude_modules",
+    "inference_mode", "layers_pattern", "layers_to_transform", "lora_dropout", "megatron_core",
+    "modules_to_save", "peft_version", "qalora_group_size", "revision", "target_modules",
+    "task_type",
+}  # fmt: skip
+"""Settings of PEFT that matter while an adapter is trained; its tensors show the outcome."""
+_HARMLESS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nora")
+"""Ways to begin training that leave the model's own weights as they are."""
+
+Numbers = np.ndarray[Any, Any]
+"""Numbers as they are stored: bfloat16 is words of 16 bits."""
+
+
+class Change(NamedTuple):
+    """What becomes of a matrix: `whole` takes its place, `scale` · `left` · `right` is added to it,
+    and each row is stretched to its length in `lengths`."""
+
+    whole: Numbers | None = None
+    left: Numbers | None = None
+    right: Numbers | None = None
+    scale: float = 0.0
+    lengths: Numbers | None = None
+
+    def fits(self, shape: tuple[int, ...]) -> bool:
+        found = [] if self.whole is None else [self.whole.shape]
+        if self.left is not None and self.right is not None:
+            found.append((*self.left.shape[:-1], self.right.shape[-1]))
+        if self.lengths is not None:
+            found.append((*self.lengths.shape, shape[-1]))
+        return set(found) == {shape}
+
+
+Changes = dict[str, Change]
+"""The names are those of the library that trained the adapter."""
+
+
+class _PeftConfig(msgspec.Struct):
+    peft_type: str
+    r: int
+    lora_alpha: float
+    use_rslora: bool = False
+    use_dora: bool = False
+    rank_pattern: dict[str, int] | None = None
+    alpha_pattern: dict[str, float] | None = None
+    init_lora_weights: bool | str | None = True
+
+
+class _MlxParameters(msgspec.Struct):
+    rank: int
+    scale: float
+
+
+class _MlxConfig(msgspec.Struct):
+    lora_parameters: _MlxParameters | None = None
+    fine_tune_type: str = "lora"
+
+
+def merge(model: Path, adapter: Path, target: Path) -> Iterator[float]:
+    """Write the model with the adapter to the new directory `target`. Yields the share that is
+    done. Raises `ModelError`, and whatever a damaged adapter leads to."""
+    check_directory(adapter)
+    config, checkpoint = read_json(adapter / CONFIG), describe_checkpoint(model)
+    if ModelConfig.read(model).quantization is not None:
+        raise ModelError(
+            "the model's weights are quantised, which would blur the adapter: use the original "
+            "model, with `--quantize` if the result is to be small"
+        )
+    peft = "peft_type" in config
+    changes = (_read_peft if peft else _read_mlx)(config, adapter)
+    files = sorted({*checkpoint.shards.values()})
+    headers = {file: read_header(model / file) for file in files}
+    stored = {name: info for header in headers.values() for name, info in header.items()}
+    fitted = _fitted(changes, checkpoint, stored, config)
+    if peft:
+        _check_tied(fitted, checkpoint)
+    else:
+        _check_loaded(model, changes, fitted, checkpoint)
+    total = sum((model / file).stat().st_size for file in files)
+    make_empty(target)
+    check_room(target, total)
+    _copy_metadata(model, adapter, target)
+    done = 0
+    for file in files:
+        shutil.copyfile(model / file, target / file)
+        tensors = _open(target / file, "r+")
+        for name, info in sorted(headers[file].items(), key=lambda item: item[1].data_offsets):
+            if name in fitted:
+                _apply(name, tensors[name], fitted[name], rounds=not peft)
+                yield (done + info.data_offsets[1]) / total
+        done += (target / file).stat().st_size
+        yield done / total
+
+
+def _open(path: Path, mode: Literal["r", "r+"] = "r") -> dict[str, Numbers]:
+    """The plain tensors of a file, of which nothing is read yet."""
+    header, data = read_header(path), np.memmap(path, np.uint8, mode)
+    tensors = data[data.size - sum(info.nbytes for info in header.values()) :]
+    return {
+        name: tensors[slice(*info.data_offsets)].view(_TYPES[info.dtype]).reshape(info.shape)
+        for name, info in header.items()
+        if info.dtype in _TYPES
+    }
+
+
+def _converted(config: Config, kind: type[Any]) -> Any:
+    try:
+        return msgspec.convert(config, kind)
+    except msgspec.ValidationError as error:
+        raise ModelError(f"its {CONFIG} is damaged: {error}") from error
+
+
+def _read_peft(raw: Config, adapter: Path) -> Changes:
+    config: _PeftConfig = _converted(raw, _PeftConfig)
+    if config.peft_type != "LORA":
+        raise ModelError(f"it is of the kind {config.peft_type!r}; pxd merges LoRA and DoRA")
+    known = {*_TRAINING, *_PeftConfig.__struct_fields__}
+    if unknown := [key for key, value in raw.items() if value and key not in known]:
+        raise ModelError(f"its {CONFIG} asks for what pxd cannot merge: {_listed(unknown)}")
+    if config.init_lora_weights not in _HARMLESS:
+        raise ModelError(
+            f"`init_lora_weights` {config.init_lora_weights!r} changed the model's own weights "
+            "before the training: save the adapter with `path_initial_model_for_weight_conversion`"
+        )
+    changes: Changes = {}
+    parts: defaultdict[str, dict[str, Numbers]] = defaultdict(dict)
+    for name, numbers in _read_tensors(adapter / PEFT).items():
+        if found := _PEFT_PART.fullmatch(name):
+            parts[found[1]][found[2]] = numbers
+        else:
+            changes[name] = Change(whole=numbers)
+    for module, tensors in parts.items():
+        name = module.removeprefix("base_model.model.")
+        rank = _matching(config.rank_pattern, name, config.r)
+        alpha = _matching(config.alpha_pattern, name, config.lora_alpha)
+        embeds = "lora_embedding_A" in tensors
+        names = ("lora_embedding_A", "lora_embedding_B") if embeds else ("lora_B", "lora_A")
+        change = _change(module, tensors, (*names, "lora_magnitude_vector"), turned=embeds)
+        _check(module, change, rank, is_dora=config.use_dora)
+        scale = alpha / (rank**0.5 if config.use_rslora else rank)
+        changes[f"{module}.weight"] = change._replace(scale=scale)
+    return changes
+
+
+def _matching(patterns: Mapping[str, Any] | None, module: str, usual: Any) -> Any:
+    """PEFT's settings for single modules; the first pattern counts."""
+    found = (
+        value
+        for pattern, value in (patterns or {}).items()
+        if re.match(rf"(.*\.)?({pattern})$", module)
+    )
+    return next(found, usual)
+
+
+def _read_mlx(raw: Config, adapter: Path) -> Changes:
+    config: _MlxConfig = _converted(raw, _MlxConfig)
+    parameters = config.lora_parameters
+    if config.fine_tune_type not in ("lora", "dora") or parameters is None:
+        raise ModelError(
+            f"its {CONFIG} tells of neither LoRA nor DoRA: merge it with `mlx_lm.fuse`, and use "
+            "the result as a model"
+        )
+    parts: defaultdict[str, dict[str, Numbers]] = defaultdict(dict)
+    for name, numbers in _read_tensors(adapter / MLX).items():
+        module, _, part = name.rpartition(".")
+        parts[module][part] = numbers
+    changes: Changes = {}
+    for module, tensors in parts.items():
+        embeds = EMBEDDING.search(f"{module}.")
+        names = ("lora_a", "lora_b") if embeds else ("lora_b", "lora_a")
+        # The matrices of experts are stored the other way round.
+        turned = not embeds and all(tensor.ndim < 3 for tensor in tensors.values())
+        change = _change(module, tensors, (*names, "m"), turned=turned)
+        _check(module, change, parameters.rank, is_dora=config.fine_tune_type == "dora")
+        changes[f"{module}.weight"] = change._replace(scale=parameters.scale)
+    return changes
+
+
+def _read_tensors(path: Path) -> dict[str, Numbers]:
+    if not path.is_file():
+        raise ModelError(f"it has no {path.name}; pxd reads no pickle files, which can run code")
+    found = _open(path)
+    if odd := read_header(path).keys() - found.keys():
+        raise ModelError(f"these of its tensors are no plain numbers: {_listed(odd)}")
+    return found
+
+
+def _change(
+    module: str, tensors: Mapping[str, Numbers], names: tuple[str, str, str], *, turned: bool
+) -> Change:
+    """`names` are those of the left and the right matrix, and of the lengths."""
+    left, right, lengths = map(tensors.get, names)
+    if left is None or right is None or tensors.keys() - {*names}:
+        raise ModelError(f"{module} has {_listed(tensors)}, which pxd cannot merge")
+    if turned:
+        left, right = left.T, right.T
+    return Change(None, left, right, 0.0, lengths)
+
+
+def _check(module: str, change: Change, rank: int, *, is_dora: bool) -> None:
+    for matrix, axis in ((change.left, -1), (change.right, -2)):
+        if matrix is None or matrix.ndim < 2 or matrix.shape[axis] != rank:
+            raise ModelError(f"{module} does not have the rank {rank} that its {CONFIG} says")
+    if (change.lengths is not None) != is_dora:
+        raise ModelError(f"{module} {'lacks' if is_dora else 'has'} magnitudes for DoRA")
+
+
+def _fitted(
+    changes: Changes, checkpoint: Checkpoint, stored: Mapping[str, TensorInfo], config: Config
+) -> Changes:
+    """The changes by the names in the model's files. Raises `ModelError` for those that do not fit
+    the model."""
+    places: defaultdict[str, list[str]] = defaultdict(list)
+    for name in checkpoint.shards:
+        places[_short(name)].append(name)
+    fitted: Changes = {}
+    odd = []
+    for name, change in changes.items():
+        for short, part in _apart(_short(name), change, places):
+            match places.get(short, []):
+                case [place] if stored[place].dtype in _TYPES and part.fits(stored[place].shape):
+                    fitted[place] = _joined(place, fitted.get(place, Change()), part)
+                case [place]:
+                    odd.append(f"{place}, which has the shape {stored[place].shape}")
+                case _:
+                    odd.append(name)
+    if odd or not fitted:
+        made_for = config.get("base_model_name_or_path") or config.get("model")
+        hint = f"; it was trained for {made_for}" if isinstance(made_for, str) else ""
+        raise ModelError(f"it does not fit the model: {_listed(odd) or 'it is empty'}{hint}")
+    return fitted
+
+
+def _joined(name: str, one: Change, other: Change) -> Change:
+    """PEFT may store a matrix whole, and what is added to it."""
+    if (one.whole is not None and other.whole is not None) or (
+        one.left is not None and other.left is not None
+    ):
+        raise ModelError(f"it changes {name} twice")
+    return (
+        one._replace(whole=other.whole) if other.left is None else other._replace(whole=one.whole)
+    )
+
+
+def _apart(name: str, change: Change, places: Mapping[str, object]) -> Iterator[tuple[str, Change]]:
+    """Divide a change of mlx-lm's stacked experts if the files have each expert on its own."""
+    left, right = change.left, change.right
+    if name in places or left is None or right is None or left.ndim < 3:
+        yield name, change
+        return
+    for number, (own_left, own_right) in enumerate(zip(left, right, strict=True)):
+        own = name.replace(".switch_mlp.", f".experts.{number}.")
+        yield own, change._replace(left=own_left, right=own_right)
+
+
+def _check_tied(fitted: Changes, checkpoint: Checkpoint) -> None:
+    """Raises `ModelError` if the model projects with its embedding: PEFT changes only one of the
+    two."""
+    if checkpoint.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
+        raise ModelError(f"the model also projects with {_listed(odd)}, which it changes")
+
+
+def _check_loaded(model: Path, changes: Changes, fitted: Changes, checkpoint: Checkpoint) -> None:
+    """Raises `ModelError` if mlx-lm computes with other weights than those in the files: for some
+    architectures it scales or turns them."""
+    from pxd.executors.mlx.loader import first_numbers
+
+    # Layers are alike.
+    kinds = {re.sub(r"\d+", "", name): name for name in changes}
+    loaded = first_numbers(model, checkpoint, [*kinds.values()], SAMPLE)
+    places = {_short(name): name for name in fitted}
+    for name in kinds.values():
+        short, numbers = _short(name), loaded[name]
+        place = places.get(short) or places[short.replace(".switch_mlp.", ".experts.0.")]
+        tensor = _open(model / checkpoint.shards[place])[place]
+        found = _widened(tensor.reshape(-1)[:SAMPLE])
+        if not np.array_equal(found, numbers[: found.size]):
+            raise ModelError(f"mlx-lm changes {place} when it loads the model")
+
+
+def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
+    for path in metadata_files(model):
+        place = target / path.relative_to(model)
+        place.parent.mkdir(exist_ok=True)
+        shutil.copyfile(path, place)
+    if any(any(adapter.glob(pattern)) for pattern in TOKENIZERS):
+        for path in [path for pattern in BESIDE for path in target.glob(pattern)]:
+            path.unlink(missing_ok=True)
+    for path in files_of(adapter):
+        if path.name not in (CONFIG, PEFT, MLX) and path.parent == adapter:
+            shutil.copyfile(path, target / path.name)
+    write_templates(target, read_templates(adapter) or read_templates(model))
+
+
+def _apply(name: str, tensor: Numbers, change: Change, *, rounds: bool) -> None:
+    """Change a tensor in its file. With `rounds`, round what is added first, as mlx-lm does."""
+    _, left, right, scale, lengths = change
+    right = None if right is None else _widened(right)
+    before = tensor if change.whole is None else change.whole
+    step = max(1, PIECE * len(tensor) // tensor.size)
+    # Seeded, so that every node makes the same copy.
+    random = np.random.default_rng(zlib.crc32(name.encode()))
+    for start in range(0, len(tensor), step):
+        rows = slice(start, start + step)
+        numbers = _widened(before[rows])
+        if left is not None and right is not None:
+            factor = right[rows] if right.ndim == 3 else right
+            added = (np.float32(scale) * _widened(left[rows])) @ factor
+            numbers += _widened(_rounded(added, tensor.dtype)) if rounds else added
+        if lengths is not None:
+            numbers *= (_widened(lengths[rows]) / np.linalg.norm(numbers, axis=-1))[..., None]
+        tensor[rows] = _merged(tensor[rows], numbers, random)
+        if not np.isfinite(_widened(tensor[rows])).all():
+            raise ModelError(f"{name} would get weights that are no numbers")
+
+
+def _merged(old: Numbers, exact: Numbers, random: np.random.Generator) -> Numbers:
+    """Round the new weights to the type of the `old` ones.
+
+    Adapters from DPO or GRPO move most weights by less than half a step of 16 bits, so the nearest
+    number is the old one. Stochastic rounding keeps such changes on average.
+    """
+    nearest, before = _rounded(exact, old.dtype), _widened(old)
+    wanted, near = exact - before, _widened(nearest)
+    loses = np.vdot(near - before, wanted) < MIN_KEPT * np.vdot(wanted, wanted)
+    if old.itemsize != 2 or not loses:
+        return nearest
+    # Neighbouring numbers have neighbouring bit patterns.
+    words = nearest.view(np.uint16)
+    other = (words + (np.abs(exact) > np.abs(near)) - (np.abs(exact) < np.abs(near))).view(
+        old.dtype
+    )
+    distance = np.abs(_widened(other) - near) * random.random(exact.shape, np.float32)
+    return np.where(distance < np.abs(exact - near), other, nearest)
+
+
+def _widened(stored: Numbers) -> Numbers:
+    """Numbers as float32; a copy."""
+    if stored.dtype == _TYPES["BF16"]:
+        return (stored.astype(np.uint32) << 16).view(np.float32)
+    return stored.astype(np.float32)
+
+
+def _rounded(numbers: Numbers, kind: Any) -> Numbers:
+    return bfloat16(numbers) if kind == _TYPES["BF16"] else numbers.astype(kind)
+
+
+def _short(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part not in _OUTER)
+
+
+def _listed(names: Any) -> str:
+    first = [re.sub(r"[^\w.<>|(), -]", "?", str(name))[:120] for name in sorted(names)[:LISTED]]
+    return ", ".join(first) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")
+
+
+if __name__ == "__main__":
+    source, change, directory = map(Path, sys.argv[1:])
+    size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
+    paths = [*model_paths(source), *model_paths(change)]
+    sys.exit(make_copy(merge(source, change, directory), paths, directory, size))

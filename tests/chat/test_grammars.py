@@ -1,0 +1,271 @@
+"""Grammars against answers, byte by byte: what a model could write, and what is refused."""
+
+import json
+import re
+from concurrent.futures import Future
+from functools import cache
+from random import Random
+from typing import Any
+
+import jsonschema
+import pytest
+from llguidance import LLMatcher, LLTokenizer
+from msgspec.structs import replace
+
+from pxd.chat.conversation import Constraint, Tool
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import LIMITS, Calls, GrammarRefused, table_of, write_grammar
+from pxd.chat.reasoning import KNOWN
+from pxd.chat.tool_formats import FORMATS, PLAIN
+from pxd.engine.sampling import Stuck
+from pxd.executors.structured_output import GrammarMask
+from pxd.serving.requests.output_text import AnswerText
+from pxd.wire import MAX_GRAMMAR, History, Opening, Sampling
+from tests.serving.requests.http_harness import masks_for
+
+END = "<|return|>"
+CONTROL = [END, "<|channel|>", "<|message|>", "<|end|>", "<|start|>"]
+WORDS = [*CONTROL, "<think>", "</think>", "<tool_call>", '{"', "</think>\n"]
+PIECES = [*(bytes([byte]) for byte in range(256)), *(word.encode() for word in WORDS)]
+HARMONY = next(markers for markers in KNOWN if markers.plain)
+
+YES = Constraint("regex", "yes|no")
+WEATHER = Tool(
+    "weather", "", {"type": "object", "properties": {"in": {"enum": ["Rome"]}}}, strict=True
+)
+TIME = Tool("time", "", {"type": "object", "properties": {"at": {"not": {"const": 0}}}})
+
+
+def vocabulary(markers: Any = None) -> Vocabulary:
+    control = tuple(range(256, 256 + len(CONTROL)))
+    return Vocabulary(PIECES, markers=markers, eos=(256,), control=control)
+
+
+@cache
+def masks() -> Future[Any]:
+    return masks_for(vocabulary())
+
+
+def fits(grammar: bytes, text: str) -> bool:
+    """Whether an answer can be `text` and end there, in the longest tokens and in single bytes."""
+    ready = masks()
+    found = set()
+    for whole_words in (True, False):
+        mask = GrammarMask(Opening(1, Sampling(grammar=grammar)), ready, len(PIECES) + 3)
+        rest, possible = text.encode(), True
+        while rest and possible:
+            words = PIECES[256:] if whole_words else [word.encode() for word in CONTROL]
+            piece = max(
+                (word for word in words if rest.startswith(word)), key=len, default=rest[:1]
+            )
+            token, rest = PIECES.index(piece), rest[len(piece) :]
+            possible = bool(mask.allowed()[token])
+            mask.add(token)
+        found.add(possible and bool(mask.allowed()[256]))
+    [answer] = found
+    return answer
+
+
+@pytest.mark.parametrize(
+    ("constraint", "right", "wrong"),
+    [
+        (YES, "yes", "yes!"),
+        (Constraint("regex", "a/b\\.é"), "a/b.é", "a/bcé"),
+        (Constraint("json_schema", '{"type": "array"}'), '[1, {"a": null}]', '[1, {"a": nil}]'),
+        (Constraint("json_schema", "true"), '"x"', "x"),
+        (Constraint("json_schema", "{}"), '{\n    "a": [1, 2]\n}', "[\n\n1]"),
+        (Constraint("lark", 'start: "a" "b"*'), "abb", "aab"),
+        (Constraint("gbnf", 'root ::= "a" [0-9]+'), "a07", "a"),
+        (Constraint("gbnf", 'start: "a" /[0-9]+/'), "a07", "a"),
+    ],
+)
+def test_each_kind(constraint: Constraint, right: str, wrong: str) -> None:
+    grammar = write_grammar(vocabulary(), constraint, None, thinks=False)
+    assert fits(grammar, right)
+    assert not fits(grammar, wrong)
+
+
+def test_a_space_before_the_text_is_no_part_of_it() -> None:
+    for markers in (None, KNOWN[0]):
+        spaced = replace(vocabulary(markers), drops_space=True)
+        grammar = write_grammar(spaced, YES, None, thinks=False)
+        assert fits(grammar, "yes")
+        assert fits(grammar, " yes")
+        assert not fits(grammar, "  yes")
+
+
+def test_thoughts_are_free() -> None:
+    plain = vocabulary(KNOWN[0])
+    grammar = write_grammar(plain, YES, None, thinks=False)
+    assert fits(grammar, "yes")
+    assert fits(grammar, "<think>\nno? {}</think>\n\nyes")
+    assert not fits(grammar, "<think>yes</think>maybe</think>yes")
+    assert not fits(grammar, "<think>yes")
+    grammar = write_grammar(plain, YES, None, thinks=True)
+    assert fits(grammar, "no?</think>yes")
+    assert not fits(grammar, "yes")
+
+
+def test_markers_of_control_tokens() -> None:
+    grammar = write_grammar(vocabulary(HARMONY), YES, None, thinks=False)
+    assert fits(grammar, f"{HARMONY.begin}no?{HARMONY.end}{HARMONY.after}yes")
+    assert fits(grammar, f"{HARMONY.plain}yes")
+    assert not fits(grammar, "yes")
+    assert not fits(grammar, f"{HARMONY.begin}no?<|end|>yes")
+
+
+def call(name: str, arguments: str) -> str:
+    return f'<tool_call>\n{{"name": "{name}", "arguments": {arguments}}}\n</tool_call>'
+
+
+def test_calls() -> None:
+    both = (WEATHER, TIME)
+    needed = write_grammar(vocabulary(), None, Calls(both, needed=True), thinks=False)
+    rome, now = call("weather", '{"in": "Rome"}'), call("time", '{"at": 3}')
+    assert fits(needed, rome)
+    assert fits(needed, f"{rome}\n{now}")
+    oslo = call("weather", '{"in": "Oslo"}')
+    assert not fits(needed, oslo)
+    assert not fits(needed, f"Well, {rome}")
+    one = write_grammar(vocabulary(), None, Calls(both, needed=True, one=True), thinks=False)
+    assert fits(one, now)
+    assert not fits(one, f"{now}\n{now}")
+    free = write_grammar(vocabulary(), None, Calls(both), thinks=False)
+    assert fits(free, "Well, it rains")
+    assert fits(free, f"Well, {rome}")
+    assert not fits(free, f"Well, {oslo}")
+    or_yes = write_grammar(vocabulary(), YES, Calls(both), thinks=False)
+    assert fits(or_yes, "yes")
+    assert fits(or_yes, rome)
+    assert not fits(or_yes, f"yes{rome}")
+
+
+NUMBERS = {"type": "integer", "minimum": 0, "maximum": 9}
+KNOW = Tool(
+    "know",
+    parameters={
+        "type": "object",
+        "properties": {"of": {"enum": ["</tool_call>", "é", 3]}, "n": NUMBERS},
+        "required": ["of"],
+        "additionalProperties": False,
+    },
+    strict=True,
+)
+LEARN = Tool("learn", parameters={"type": "object", "additionalProperties": False}, strict=True)
+
+
+def write_at_random(
+    grammar: bytes, table: LLTokenizer, known: Vocabulary, random: Random
+) -> tuple[list[int], bool]:
+    """What a model without any idea could write, and whether it came to an end. It likes long
+    tokens."""
+    matcher = LLMatcher(table, grammar.decode(), limits=LIMITS)
+    answer = list[int]()
+    while len(answer) < 300:
+        tokens = [token for token, allowed in enumerate(matcher.compute_logit_bias()) if allowed]
+        long = [token for token in tokens if len(known.piece(token)) > 1]
+        token = random.choice(long if long and random.random() < 0.8 else tokens)
+        if token in known.eos:
+            return answer, True
+        matcher.consume_token(token)
+        answer.append(token)
+    return answer, False
+
+
+@pytest.mark.parametrize("key", FORMATS)
+@pytest.mark.parametrize("needed", [True, False])
+def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool) -> None:
+    """In each family's format, after thoughts and without any."""
+    forms = (*FORMATS[key].forms, *FORMATS[PLAIN].forms)
+    markers = {"<|constrain|>": HARMONY, "<|open|>": KNOWN[-1]}.get(key, KNOWN[0])
+    words = "".join((*(f"{form.begin}{form.call}{form.end}" for form in forms), *markers))
+    marks = sorted({*re.findall(r"<[^<>{}]+>|\[[A-Z_]+\]", words)} - {"</tool_call>"})
+    pieces = [*PIECES[:257], *(mark.encode() for mark in marks)]
+    random, called = Random(key), 0
+    for control in (tuple(range(256, len(pieces))), (256,)):
+        if key == "<|constrain|>" and len(control) == 1:
+            continue
+        known = Vocabulary(pieces, markers=markers, tool_format=key, eos=(256,), control=control)
+        grammar = write_grammar(known, None, Calls((KNOW, LEARN), needed), thinks=False)
+        table = table_of(known)
+        for _ in range(5):
+            tokens, ended = write_at_random(grammar, table, known, random)
+            answer = AnswerText(known, (), (), (KNOW, LEARN))
+            delta = answer.add(tokens, (), "stop" if ended else "length")
+            for call in delta.calls:
+                tool = {"know": KNOW, "learn": LEARN}[call.name]
+                jsonschema.validate(json.loads(call.arguments), tool.parameters)
+            assert not needed or not delta.text.strip(), known.detokenizer().add(tokens)
+            assert not needed or not ended or delta.calls, known.detokenizer().add(tokens)
+            called += len(delta.calls)
+    assert called
+
+
+def nested(schema: object, depth: int) -> object:
+    return schema if not depth else {"items": nested(schema, depth - 1)}
+
+
+@pytest.mark.parametrize(
+    ("constraint", "reason"),
+    [
+        (Constraint("json_schema", "{"), "not valid JSON"),
+        (Constraint("json_schema", "[" * 100_000), "not valid JSON"),
+        (Constraint("json_schema", "3"), "not an object"),
+        (Constraint("json_schema", json.dumps(nested({"not": {}}, 500))), "recursion"),
+        (
+            Constraint(
+                "json_schema",
+                '{"properties": {"a": {"anyOf": [{}, {"items": {"contains": {}}}]}}}',
+            ),
+            r"^properties\.a\.anyOf\[1\]\.items: .*contains",
+        ),
+        (Constraint("regex", "("), "unclosed group"),
+        (Constraint("lark", "start: a"), 'unknown name: "a"'),
+        (Constraint("gbnf", 'root ::= "a" b'), "Rule 'b' not found"),
+        (Constraint("regex", "a" * MAX_GRAMMAR), "bytes"),
+    ],
+)
+def test_refusals_say_why(constraint: Constraint, reason: str) -> None:
+    with pytest.raises(GrammarRefused, match=reason):
+        write_grammar(vocabulary(), constraint, None, thinks=False)
+
+
+def test_only_strict_functions_are_refused() -> None:
+    odd = Tool("odd", parameters={"properties": {"a": {"type": "string", "pattern": r"(a)\1"}}})
+    grammar = write_grammar(vocabulary(), None, Calls((odd,), needed=True), thinks=False)
+    assert fits(grammar, call("odd", '{"a": "c"}'))
+    strict = replace(TIME, strict=True)
+    with pytest.raises(GrammarRefused, match=r"parameters of time: properties\.at: .*not"):
+        write_grammar(vocabulary(), None, Calls((strict,)), thinks=False)
+
+
+@pytest.mark.parametrize(
+    ("schema", "value"),
+    [
+        ({"type": "string", "format": "password"}, "x"),
+        ({"type": "integer", "format": "int32"}, 3),
+        ({"items": {"format": "json-pointer"}, "uniqueItems": False}, ["x", "x"]),
+        ({"properties": {"format": {"const": {"format": "x"}}}}, {"format": {"format": "x"}}),
+    ],
+)
+def test_what_only_describes_an_answer_refuses_none(schema: dict[str, Any], value: object) -> None:
+    constraint = Constraint("json_schema", json.dumps(schema))
+    assert fits(write_grammar(vocabulary(), constraint, None, thinks=False), json.dumps(value))
+
+
+def test_an_answer_that_cannot_go_on_is_stuck() -> None:
+    ready = masks()
+    grammar = write_grammar(vocabulary(), YES, None, thinks=False)
+    for opening in (
+        Opening(1, Sampling(grammar=grammar), history=History(answer=tuple(b"maybe"))),
+        Opening(1, Sampling(grammar=b"\xff")),
+    ):
+        with pytest.raises(Stuck, match="constraint: "):
+            GrammarMask(opening, ready, len(PIECES)).allowed()
+    # Of "yes" and "no", a model with fewer logits has no letter.
+    with pytest.raises(Stuck, match="none of the tokens"):
+        GrammarMask(Opening(1, Sampling(grammar=grammar)), ready, 20).allowed()
+    broken: Future[Any] = Future()
+    broken.set_exception(OSError("no tokenizer"))
+    with pytest.raises(Stuck, match="no tokenizer"):
+        GrammarMask(Opening(1, Sampling(grammar=grammar)), broken, 20).allowed()

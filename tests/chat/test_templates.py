@@ -1,0 +1,162 @@
+"""What templates of strangers make of a chat, and what they would leave out of it."""
+
+import json
+
+import pytest
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from pxd.chat.templates import ChatTemplate
+from pxd.models.errors import ModelError
+from pxd.serving.requests.generation import Message, Tool, ToolCall
+
+PARTS = "{% for p in m.content %}{{ p.text if p.type == 'text' }}{% endfor %}"
+SYSTEM, USER = Message("system", "Be brief."), Message("user", " What is\n17 + 25? ")
+CHAT = (SYSTEM, USER, Message("assistant", "<think>Hm.</think>42"), Message("user", "Why?"))
+
+
+def refuse(why: str) -> None:
+    raise ValueError(why)
+
+
+def template(source: str, before: str = "") -> ChatTemplate:
+    environment = ImmutableSandboxedEnvironment()
+    environment.filters["tojson"] = lambda value: json.dumps(value, ensure_ascii=False)
+    environment.globals["refuse"] = refuse
+    compiled = environment.from_string(before + f"{{% for m in messages %}}{source};{{% endfor %}}")
+    return ChatTemplate(lambda messages, **options: compiled.render(messages=messages, **options))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        PARTS,
+        "{% if m.content is string %}{{ m.content }}{% else %}parts{% endif %}",
+        "{% if m.role == 'user' %}" + PARTS + "{% else %}{{ m.content }}{% endif %}",
+        "{% if m.role == 'assistant' %}" + PARTS + "{% else %}{{ m.content }}{% endif %}",
+    ],
+)
+def test_a_template_gets_texts_in_the_form_that_it_wants(source: str) -> None:
+    said = [message.content for message in CHAT]
+    assert template(source).write(CHAT, {}) == ";".join([*said, ""])
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "{{ m.content | trim }}",
+        "{{ m.content | tojson }}",
+        "{{ m.content.split() | join(' ') }}",
+        "{{ m.content.split('</think>')[-1] }}",
+    ],
+)
+def test_a_template_may_write_texts_in_its_own_way(source: str) -> None:
+    assert "42" in template(source).write(CHAT, {})
+
+
+@pytest.mark.parametrize(
+    ("source", "place"),
+    [
+        ("{% if m.role != 'user' %}{{ m.content }}{% endif %}", 1),
+        ("{% if loop.last %}{{ m.content }}{% endif %}", 0),
+        ("{{ m.content[:12] }}", 1),
+        ("", 0),
+    ],
+)
+def test_what_a_template_leaves_out_is_refused_by_name(source: str, place: int) -> None:
+    with pytest.raises(ModelError, match=rf"messages\[{place}\]: the model's chat template leaves"):
+        template(source).write(CHAT, {})
+
+
+def test_a_text_that_is_in_the_prompt_by_chance_is_missed_too() -> None:
+    chat = (Message("assistant", "a"), USER)
+    with pytest.raises(ModelError, match=r"messages\[0\]"):
+        template("{{ m.content if m.role == 'user' }}").write(chat, {})
+
+
+ANY = "{{ m.role }}:{{ m.content }}"
+TURNS = (
+    "{% if loop.previtem and loop.previtem.role == m.role %}{{ refuse('turns') }}{% endif %}" + ANY
+)
+LEADS = "{% if m.role == 'system' and not loop.first %}{{ refuse('late') }}{% endif %}" + ANY
+MANY = (SYSTEM, Message("user", "a"), Message("user", "b"), Message("assistant", ""), SYSTEM)
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (ANY, "system:Be brief.;user:a;user:b;assistant:;system:Be brief.;"),
+        (TURNS, "system:Be brief.;user:a\n\nb\n\nBe brief.;"),
+        (LEADS, "system:Be brief.;user:a\n\nb\n\nBe brief.;"),
+        (
+            "{% if m.role == 'system' %}{{ refuse('no system') }}{% endif %}" + TURNS,
+            "user:Be brief.\n\na\n\nb\n\nBe brief.;",
+        ),
+    ],
+)
+def test_chats_change_only_where_a_template_insists(source: str, expected: str) -> None:
+    assert template(source).write(MANY, {}) == expected
+
+
+TOOL = Tool("weather", "Current weather.", {"type": "object", "properties": {"city": {}}})
+PARIS, ROME = (
+    ToolCall(f"call_{city}", "weather", json.dumps({"city": city})) for city in ("Paris", "Rome")
+)
+CALLED = (
+    Message("user", "Where is it warmer?"),
+    Message("assistant", "", "Hm.", (PARIS, ROME)),
+    Message("tool", "18", answers=PARIS.id),
+    Message("tool", "25", answers=ROME.id),
+)
+OFFER = "{% for t in tools %}{{ t.function | tojson }};{% endfor %}"
+CALLS = (
+    "{% for c in m.tool_calls %}{{ c.id }} {{ c.function.name }}{{ c.function.arguments | tojson }}"
+    "{% endfor %}{{ m.content }}"
+)
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (CALLS, 'call_Rome weather{"city": "Rome"};18;25;'),
+        (CALLS.replace("| tojson", "+ ''"), 'call_Rome weather{"city": "Rome"};18;25;'),
+        (CALLS.replace("c.id", "c.id if c.id | length == 9 else refuse('id')"), ";18;25;"),
+        (
+            "{{ refuse('one') if m.tool_calls and m.tool_calls | length > 1 }}" + CALLS,
+            'weather{"city": "Rome"};25;',
+        ),
+    ],
+)
+def test_a_template_gets_tools_and_calls_as_it_wants_them(source: str, expected: str) -> None:
+    text = template(source, OFFER).write(CALLED, {}, (TOOL,))
+    assert text.startswith('{"name": "weather", "description": "Current weather."')
+    assert text.endswith(expected)
+    assert text.count('weather{"city": ') == 2
+
+
+@pytest.mark.parametrize("source", [ANY, TURNS])
+def test_a_template_without_tools_gets_them_as_text(source: str) -> None:
+    text = template(source).write(CALLED, {}, (TOOL,))
+    assert text.startswith("system:You may call functions")
+    assert '"description":"Current weather."' in text
+    call = '<tool_call>\n{"name": "weather", "arguments": {"city": "Rome"}}\n</tool_call>;'
+    assert call in text
+    assert "user:<tool_response>\n18\n</tool_response>" in text
+
+
+def test_a_result_names_its_call_where_its_place_does_not() -> None:
+    asked, called, paris, rome = CALLED
+    late = (asked, called, rome, Message("assistant", "Wait."), paris)
+    assert template(CALLS).write(late, {}).split(";")[2:5] == [
+        'Result of call 2, weather({"city": "Rome"}):\n25',
+        "Wait.",
+        'Result of call 1, weather({"city": "Paris"}):\n18',
+    ]
+    apart = [Message("assistant", "", calls=(call,)) for call in called.calls]
+    assert template(CALLS).write((asked, *apart, rome, paris), {}).endswith(";18;25;")
+
+
+def test_participants_keep_their_names() -> None:
+    chat = [Message("user", "a", name="Ann"), Message("assistant", "b", name="Bot")]
+    assert template(ANY).write(chat, {}) == "user:Ann: a;assistant:b;"
+    chat.append(Message("assistant", "c", name="Critic"))
+    assert template(ANY).write(chat, {}).endswith("assistant:Bot: b;assistant:Critic: c;")

@@ -1,0 +1,386 @@
+"""The second tier with real engines and a real file: answers stay what they are without it."""
+
+import errno
+import os
+import random
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.requests import NewRequest
+from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.executors.backends import Backend
+from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.kv_offload_storage import SlotFile
+from pxd.executors.mlx.engine import MlxEngine
+from pxd.executors.protocol import LoadSpec, StepRejected
+from pxd.wire import (
+    Copied,
+    Copy,
+    Grant,
+    Opening,
+    Row,
+    SampledToken,
+    Sampling,
+    Step,
+    Stored,
+    Tensor,
+)
+from tests.executors.test_under_load import LAYERS, Engines, answer_alone, make_requests
+from tests.tiny_models import VOCABULARY, make_tiny_model
+
+REQUESTS = 24
+GREEDY = Sampling(temperature=0)
+NAMES = bytes(32), bytes([1] * 32)
+PATIENCE_S = 60.0
+KINDS = [kind for kind in ("mlx", "torch") if kind in installed_kinds()]
+
+pytestmark = pytest.mark.slow
+each_kind = pytest.mark.parametrize("kind", KINDS)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("models") / "qwen3"
+    return make_tiny_model("qwen3", directory, dtype="float32")
+
+
+@pytest.fixture(scope="module")
+def requests() -> list[NewRequest]:
+    return make_requests(random.Random(64))[:REQUESTS]
+
+
+@pytest.fixture(scope="module")
+def alone(model: Path, requests: list[NewRequest]) -> dict[int, list[int]]:
+    engines = Engines(model, ())
+    return {request.number: answer_alone(engines, request) for request in requests}
+
+
+def open_engines(model: Path, cuts: tuple[int, ...], directory: Path, kind: str = "mlx") -> Engines:
+    return Engines(model, cuts, kind, tier_bytes=32 << 20, tier_directory=str(directory))
+
+
+CASES = [
+    ("mlx", (), "reserve"),
+    ("mlx", (2, 4), "preempt"),
+    # Against what MLX gives alone: kinds agree, too.
+    ("torch", (2,), "preempt"),
+]
+
+
+class Served:
+    """A scheduler over engines. What the stages report arrives when it arrives."""
+
+    def __init__(self, engines: Engines, **options: Any) -> None:
+        self.engines = engines
+        self.policy = Continuous(
+            ContinuousConfig(
+                stages=len(engines.stages),
+                tier_slots=engines.info.tier_slots,
+                shares_blocks=engines.info.shares_blocks,
+                **options,
+            )
+        )
+        self.scheduler = Scheduler(self.policy)
+        self.answers: dict[int, list[int]] = {}
+        self.flying: deque[tuple[int, list[SampledToken]]] = deque()
+        self.loads = 0
+        engines.session += 1
+        self.scheduler.greet()
+
+    def take_reports(self, *, wait: bool = False) -> None:
+        while wait or not self.engines.copied.empty():
+            stage, word = self.engines.copied.get(timeout=PATIENCE_S)
+            wait = False
+            if word.session != self.engines.session:
+                continue
+            if isinstance(word, Stored):
+                self.scheduler.found(stage, word.blocks)
+            else:
+                self.scheduler.copied(word.event, stage, word.failed)
+
+    def turn(self, *, send: bool = True) -> bool:
+        """Send a step or take one's results; False if there is nothing to do."""
+        self.take_reports()
+        step = self.scheduler.next_step() if send else None
+        if step is not None:
+            self.loads += len(step.load.blocks) if step.load else 0
+            self.flying.append((step.number, self.engines.run(step)))
+        elif self.flying:
+            for result in self.scheduler.step_done(*self.flying.popleft()):
+                self.answers.setdefault(result.request, []).extend(result.tokens)
+        elif self.policy.tier.copying:
+            self.take_reports(wait=True)
+        else:
+            return False
+        return True
+
+    def settle(self) -> None:
+        while self.turn():
+            pass
+        assert not self.scheduler.requests
+        assert self.policy.pool.used == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "cuts", "admission"), [case for case in CASES if case[0] in KINDS]
+)
+def test_everybody_gets_what_it_would_get_alone(
+    model: Path,
+    requests: list[NewRequest],
+    alone: dict[int, list[int]],
+    tmp_path: Path,
+    kind: str,
+    cuts: tuple[int, ...],
+    admission: Any,
+) -> None:
+    rng = random.Random(len(cuts))
+    served = Served(
+        open_engines(model, cuts, tmp_path, kind),
+        kv_tokens=10 * BLOCK_TOKENS,
+        max_in_flight=len(cuts) + 1,
+        prefill_chunk=90,
+        admission=admission,
+    )
+    arrivals = deque(requests)
+    while arrivals or served.scheduler.requests:
+        if arrivals and rng.random() < 0.4:
+            served.scheduler.add(arrivals.popleft())
+        served.turn(send=rng.random() < 0.7)
+    served.settle()
+    assert served.answers == alone
+    assert served.loads > 0
+    assert served.policy.tier.retired == 0
+
+
+def tokens_of(rng: random.Random, count: int) -> list[int]:
+    return [rng.randrange(VOCABULARY) for _ in range(count)]
+
+
+def served_twice(served: Served, meanwhile: Callable[[], None] = lambda: None) -> list[list[int]]:
+    """One request, then others that take its blocks, `meanwhile`, and the same one again."""
+    rng = random.Random(3)
+    prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
+    capacity = served.policy.pool.capacity * BLOCK_TOKENS
+    for number in range(3):
+        if number == 2:
+            meanwhile()
+        tokens = tokens_of(rng, capacity - 10) if number == 1 else prompt
+        served.scheduler.add(NewRequest(number=number, tokens=tokens, max_new=10, sampling=GREEDY))
+        served.settle()
+    return [served.answers[0], served.answers[2]]
+
+
+@each_kind
+def test_a_hit_is_loaded_from_a_file_that_only_this_user_can_read(
+    model: Path, tmp_path: Path, kind: str
+) -> None:
+    served = Served(open_engines(model, (), tmp_path / "kv", kind), kv_tokens=7 * BLOCK_TOKENS)
+    first, second = served_twice(served)
+    assert first == second
+    assert served.loads == 3
+    [file] = (tmp_path / "kv").iterdir()
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
+@each_kind
+def test_a_stage_that_skips_layers_has_a_tier(model: Path, tmp_path: Path, kind: str) -> None:
+    engines = open_engines(model, (2,), tmp_path, kind)
+    longer = Backend(kind).engine(lambda word: engines.copied.put((0, word)))
+    spec = LoadSpec(
+        path=str(model), start=0, end=4, tier_bytes=32 << 20, tier_directory=str(tmp_path)
+    )
+    longer.load(spec, lambda _: None)
+    engines.stages[0] = longer
+    engines.stages[1].skip_to(4)
+    served = Served(engines, kv_tokens=7 * BLOCK_TOKENS)
+    first, second = served_twice(served)
+    assert first == second
+    assert served.loads == 3
+
+
+@pytest.mark.parametrize("damage", ["cut off", "changed"])
+def test_what_cannot_be_read_is_computed_again(model: Path, tmp_path: Path, damage: str) -> None:
+    def harm() -> None:
+        [file] = tmp_path.iterdir()
+        size = file.stat().st_size
+        os.truncate(file, 0)
+        if damage == "changed":
+            os.truncate(file, size)
+
+    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
+    first, second = served_twice(served, harm)
+    assert first == second
+    assert served.loads == 3
+    assert served.policy.tier.retired == 1
+    assert served.policy.tier.slots.cached > 0
+
+
+def test_a_full_disk_is_no_end(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    monkeypatch.setattr(os, "pwrite", full)
+    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
+    first, second = served_twice(served)
+    assert first == second
+    assert served.loads == 0
+    assert served.policy.tier.retired > 0
+
+
+def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path) -> None:
+    def write(key: str, slots: int) -> SlotFile:
+        file = SlotFile.on_disk(tmp_path, key, 8, 1 << 16)
+        for slot in range(slots):
+            file.write(slot, NAMES[1], bytes([slot]) * (1 << 16))
+        file.prepare_commit()
+        file.commit()
+        return file
+
+    for key in ("a", "b", "c"):
+        write(key, 5)
+    used = write("d", 2)
+    assert len(list(tmp_path.iterdir())) == 2
+    # Whoever comes second gets a file that nobody else sees.
+    assert write("d", 0).blocks == {}
+    del used
+    again = write("d", 0)
+    assert again.blocks == dict.fromkeys(range(2), NAMES[1])
+    assert again.read(1) == bytes([1]) * (1 << 16)
+
+
+def test_a_later_process_finds_only_intact_blocks_from_before_a_check(tmp_path: Path) -> None:
+    file = SlotFile.on_disk(tmp_path, "key", 8, 16)
+    for slot in range(5):
+        if slot == 4:
+            file.prepare_commit()
+        file.write(slot, bytes([slot]) * 32, bytes(16))
+    file.commit()
+    file.write(3, NAMES[0], bytes(16))
+    del file
+    [path] = tmp_path.iterdir()
+    data = path.read_bytes()
+    # Erased flash, and a sector that was written to the wrong place.
+    path.write_bytes(data[:64] + b"\xff" * 64 + data[:64] + data[192:])
+    file = SlotFile.on_disk(tmp_path, "key", 8, 16)
+    assert (file.blocks, file.damaged) == ({0: bytes(32)}, 2)
+
+
+@pytest.mark.parametrize("call", ["pwrite", "preadv"])
+def test_no_error_of_a_copy_leaves_a_request_waiting(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
+    monkeypatch.setattr(os, call, None)
+    first, second = served_twice(served)
+    assert first == second
+
+
+def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    for directory, size in ((tmp_path / "file" / "cache", 32 << 20), (tmp_path, 1000)):
+        engine = MlxEngine()
+        spec = LoadSpec(
+            path=str(model), start=0, end=3, tier_bytes=size, tier_directory=str(directory)
+        )
+        assert engine.load(spec, lambda _: None).tier_slots == 0
+
+
+def test_caches_of_several_kinds_have_no_tier(tmp_path: Path) -> None:
+    path = make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
+    engine = MlxEngine()
+    spec = LoadSpec(
+        path=str(path), start=0, end=LAYERS, tier_bytes=32 << 20, tier_directory=str(tmp_path)
+    )
+    info = engine.load(spec, lambda _: None)
+    assert (info.tier_slots, info.prefix_cache) == (0, False)
+    for kind in ("store", "load"):
+        with pytest.raises(StepRejected, match="no second KV tier"):
+            engine.step(empty_step(**{kind: Copy(0, (0,), (0,))}), b"")
+
+
+def empty_step(number: int = 0, **more: Any) -> Step:
+    usual = {"session": 1, "rows": (), "tensor": Tensor("i32", (0,))}
+    return Step(pipeline="p", step=number, **{**usual, **more})
+
+
+@each_kind
+def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind: str) -> None:
+    engines = open_engines(model, (), tmp_path, kind)
+    [engine] = engines.stages
+    slots = engines.info.tier_slots
+    engine.step(empty_step(store=Copy(5, (99,), (0,), NAMES[:1]), load=Copy(6, (98,), (0,))), b"")
+    with pytest.raises(StepRejected, match="2 blocks for 1 slots"):
+        engine.step(empty_step(store=Copy(4, (1, 2), (0,), NAMES[:1])), b"")
+    opening = {"openings": (Opening(1, GREEDY),), "grants": (Grant(1, (0, 1)),)}
+    # The wrong order, a slot that nothing is in, and one that does not exist.
+    engine.step(empty_step(1, load=Copy(7, (1, 0), (0, 1)), **opening), b"")
+    engine.step(empty_step(2, load=Copy(8, (0,), (3,))), b"")
+    tokens = np.arange(BLOCK_TOKENS, dtype="<i4")
+    filled = Step(
+        pipeline="p",
+        session=1,
+        step=3,
+        rows=(Row(1, 0, BLOCK_TOKENS, 0),),
+        tensor=Tensor("i32", tokens.shape),
+    )
+    engine.step(filled, tokens.tobytes())
+    engine.step(empty_step(4, store=Copy(9, (0, 1), (slots, 1), NAMES)), b"")
+    words = [engines.copied.get(timeout=PATIENCE_S)[1] for _ in range(6)]
+    assert words == [
+        Stored(pipeline="p", session=1, blocks={}),
+        Copied(pipeline="p", session=1, event=5, failed=(0,)),
+        Copied(pipeline="p", session=1, event=6, failed=(0,)),
+        Copied(pipeline="p", session=1, event=7, failed=(0, 1)),
+        Copied(pipeline="p", session=1, event=8, failed=(3,)),
+        Copied(pipeline="p", session=1, event=9, failed=(slots, 1)),
+    ]
+
+
+@each_kind
+def test_who_leaves_during_a_load_leaves_nothing(model: Path, tmp_path: Path, kind: str) -> None:
+    """Before the first of its blocks is there, so that it has no arrays yet."""
+    served = Served(open_engines(model, (2,), tmp_path, kind), kv_tokens=7 * BLOCK_TOKENS)
+
+    def leave() -> None:
+        rng = random.Random(3)
+        prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
+        served.scheduler.add(NewRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
+        step = served.scheduler.next_step()
+        assert step is not None
+        assert step.load is not None
+        served.engines.run(step)
+        assert served.scheduler.cancel(9)
+        served.scheduler.step_done(step.number, [])
+        served.scheduler.add(NewRequest(number=8, tokens=[1, 2], max_new=10, sampling=GREEDY))
+        served.settle()
+
+    first, second = served_twice(served, leave)
+    assert first == second
+    assert served.loads == 3
+
+
+@each_kind
+def test_a_new_session_finds_what_the_last_one_stored(
+    model: Path, tmp_path: Path, kind: str
+) -> None:
+    engines = open_engines(model, (2,), tmp_path, kind)
+    prompt = tokens_of(random.Random(3), 5 * BLOCK_TOKENS + 5)
+    answers = []
+    for loads in (0, 5):
+        served = Served(engines, kv_tokens=20 * BLOCK_TOKENS)
+        served.settle()
+        while served.policy.tier.slots.cached < loads:
+            served.take_reports(wait=True)
+        served.scheduler.add(NewRequest(number=1, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.settle()
+        assert served.loads == loads
+        answers.append(served.answers[1])
+    assert answers[0] == answers[1]

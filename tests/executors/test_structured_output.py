@@ -1,0 +1,67 @@
+"""Two hundred schemas against a model without any idea: what it ends always fits.
+
+`tests/executors/contract/test_constraints.py` compares real pipelines.
+"""
+
+import json
+
+import jsonschema
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from pxd.chat.conversation import Constraint
+from pxd.chat.grammars import write_grammar
+from pxd.engine.sampling import GrammarFailed, Sampler
+from pxd.executors.structured_output import GrammarMask
+from pxd.wire import History, Opening, Sampling
+from tests.executors.contract.test_constraints import Schema, schemas
+from tests.serving.requests.http_harness import SIZE, demo, demo_masks
+
+MOST = 200
+
+
+def go_on(grammar: bytes, seed: int, answer: tuple[int, ...] = ()) -> tuple[int, ...]:
+    """Open a request with part of its answer, and return the whole, with its end if it has one."""
+    opening = Opening(1, Sampling(grammar=grammar, seed=seed), history=History(answer=answer))
+    sampler = Sampler(opening.sampling, SIZE, None, GrammarMask(opening, demo_masks(), SIZE))
+    while len(answer) < MOST and not set(answer[-1:]) & set(demo().vocabulary.eos):
+        logits = np.random.default_rng(len(answer)).normal(size=SIZE)
+        answer += (sampler.draw(logits, len(answer)),)
+    return answer
+
+
+@given(schema=schemas, seed=st.integers(0, 99))
+def test_every_finished_answer_fits_also_after_a_kill(schema: Schema, seed: int) -> None:
+    vocabulary = demo().vocabulary
+    constraint = Constraint("json_schema", json.dumps(schema))
+    grammar = write_grammar(vocabulary, constraint, None, thinks=False)
+    answer = go_on(grammar, seed)
+    if answer[-1] in vocabulary.eos:
+        text = b"".join(map(vocabulary.piece, answer[:-1])).decode()
+        jsonschema.validate(json.loads(text), schema)
+    assert go_on(grammar, seed, answer[: len(answer) // 2]) == answer
+
+
+def test_a_grammar_that_grows_expensive_fails_alone() -> None:
+    """llguidance's own limits let this one take longer with every token."""
+    vocabulary = demo().vocabulary
+    ambiguous, plain = (
+        write_grammar(vocabulary, constraint, None, thinks=False)
+        for constraint in (
+            Constraint("lark", 'start: s "!"\ns: s s | s s s | /[a-z]/'),
+            Constraint("regex", "[a-z]{9}"),
+        )
+    )
+    before = go_on(plain, 0)
+    mask = GrammarMask(Opening(1, Sampling(grammar=ambiguous)), demo_masks(), SIZE)
+
+    def write_letters() -> None:
+        while True:
+            mask.allowed()
+            mask.add(vocabulary.pieces.index(b"a"))
+
+    with pytest.raises(GrammarFailed, match="too complex"):
+        write_letters()
+    assert go_on(plain, 0) == before

@@ -1,0 +1,104 @@
+"""The sandbox, as the kernel enforces it in real processes."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from pxd.doctor.sandbox_check import sandbox
+from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker_process import open_executor
+from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.process import scratch
+from pxd.process.child_process import worker_environment
+from pxd.process.sandbox import VARIABLE, landlock_version
+
+pytestmark = pytest.mark.skipif(not landlock_version(), reason="needs Linux with Landlock")
+
+PROBE = """
+import json, os, subprocess, tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from pxd.process.sandbox import confine
+
+older = ThreadPoolExecutor(1)
+older.submit(int).result()
+confine([Path("model")], [Path("copy")], computes=True)
+tries = {
+    "read model": lambda: open("model/file").read(),
+    "write copy": lambda: open("copy/file", "w"),
+    "write temporary": tempfile.mkstemp,
+    "import": lambda: __import__("sqlite3"),
+    "write model": lambda: open("model/file", "a"),
+    "read secret": lambda: open("secret").read(),
+    "link": lambda: open("model/link").read(),
+    "hard link": lambda: os.link("secret", "copy/secret"),
+    "list": os.listdir,
+    "child": lambda: subprocess.run(["cat", "secret"], check=True, capture_output=True),
+    "older thread": lambda: older.submit(open, "secret").result(),
+}
+newer = ThreadPoolExecutor(1)
+print(json.dumps({name: not newer.submit(act).exception() for name, act in tries.items()}))
+"""
+
+
+def probe(root: Path) -> dict[str, bool]:
+    """What a confined process can do."""
+    (root / "model").mkdir()
+    (root / "model" / "file").touch()
+    (root / "secret").touch()
+    (root / "model" / "link").symlink_to("../secret")
+    environment = worker_environment() | {scratch.VARIABLE: str(root / "scratch")}
+    command = [sys.executable, "-P", "-c", PROBE]
+    return json.loads(subprocess.check_output(command, cwd=root, env=environment, timeout=60))
+
+
+def test_a_confined_process_sees_only_what_it_was_given(tmp_path: Path) -> None:
+    allowed = {"read model", "write copy", "write temporary", "import"}
+    allowed |= {"older thread"} if landlock_version() < 8 else set()
+    assert {name for name, works in probe(tmp_path).items() if works} == allowed
+    assert sandbox(tmp_path)[0].level == "ok"
+    assert sandbox(Path("/opt/pxd"))[0].level == "warning"
+
+
+def test_it_can_be_turned_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(VARIABLE, "off")
+    assert probe(tmp_path)["read secret"]
+    assert "without a sandbox" in sandbox(tmp_path)[0].text
+
+
+def test_workers_do_not_get_the_secrets_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("PXD_JOIN", "PXD_API_KEY", "HF_TOKEN"):
+        monkeypatch.setenv(name, "secret")
+    assert "secret" not in worker_environment().values()
+
+
+@pytest.mark.slow
+async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> None:
+    first, second = (shutil.copytree(DEMO_DIRECTORY, tmp_path / name) for name in "ab")
+    with trio.fail_after(120):
+        async with open_executor("mlx") as executor:
+            await executor.describe(first)
+            with pytest.raises(ExecutorError, match="Permission denied"):
+                await executor.describe(second)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "start",
+    [
+        f"from pxd.chat.tokenizer_worker import *; Worker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
+        "from pxd.process.copy_process import *; make_copy(iter(()), [], Path('copy'), 0)",
+    ],
+    ids=["tokenizer", "converter"],
+)
+def test_the_other_readers_are_confined(tmp_path: Path, start: str) -> None:
+    (tmp_path / "secret").touch()
+    code = f"import sys; sys.modules['torch'] = None; {start}; open('secret')"
+    command, environment = [sys.executable, "-P", "-c", code], worker_environment()
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=60)
+    assert done.stderr.endswith(b"Permission denied: 'secret'\n")

@@ -1,0 +1,103 @@
+"""What a node's record says of the models that it has files of."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.model_choice import with_names
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
+from pxd.models.fingerprint import fingerprint
+from pxd.models.library import Library
+from pxd.serving.models.inventory import LOOK_AGAIN_S, Held, are_replaced
+from tests.models.files import flip, keep_part, write_model
+from tests.serving.views import Member, view
+
+
+class Record:
+    """What a node tells of the models below `root`, which people keep there."""
+
+    def __init__(self, root: Path, nursery: trio.Nursery) -> None:
+        self.root = root
+        self.view = view("a")
+        self.held = Held(self.view, Library(root / "cache", self.view.sources_of))
+        nursery.start_soon(self.held.run)
+
+    @property
+    def told(self) -> dict[str, HeldModel]:
+        return {model.name: model for model in self.view.record.models}
+
+    async def now(self, *names: str) -> dict[str, HeldModel]:
+        wanted = tuple(str(self.root / name) for name in names)
+        self.view.update(choice=with_names(ModelChoice(1, "a", wanted)))
+        self.view.changed.notify()
+        await trio.sleep(1)
+        return self.told
+
+
+async def test_the_record_follows_what_is_here(
+    clock: MockClock, nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    record = Record(tmp_path, nursery)
+    tiny = write_model(tmp_path / "tiny")
+    tiny.with_name("broken").mkdir()
+    held = HeldModel("tiny", fingerprint(tiny), "chosen", str(tiny))
+    assert await record.now("tiny", "tiny", "broken", "absent") == {"tiny": held}
+    write_model(tmp_path / "absent")
+    await trio.sleep(LOOK_AGAIN_S)
+    assert record.told.keys() == {"absent", "tiny"}
+    shutil.rmtree(tiny)
+    record.held.forget()
+    assert (await record.now("tiny", "absent")).keys() == {"absent"}
+    assert await record.now() == {}
+
+
+async def test_weights_that_are_replaced_are_told(
+    clock: MockClock, nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    record = Record(tmp_path, nursery)
+    tiny = write_model(tmp_path / "tiny")
+    before = (await record.now("tiny"))["tiny"]
+    flip(tiny / "model.safetensors", 1200, secretly=True)
+    await trio.sleep(LOOK_AGAIN_S)
+    after = record.told["tiny"]
+    assert after.origin == "changed"
+    assert after.fingerprint == fingerprint(tiny) != before.fingerprint
+    record.held.choose("tiny", after.fingerprint)
+    assert (await record.now("tiny"))["tiny"].origin == "chosen"
+
+
+async def test_what_came_from_other_nodes_is_a_copy(
+    clock: MockClock, nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    source = write_model(tmp_path / "elsewhere")
+    name = str(tmp_path / "tiny")  # as earlier releases called it
+    keep_part(name, source, tmp_path / "cache", frozenset())
+    told = await Record(tmp_path, nursery).now("tiny")
+    assert told == {"tiny": HeldModel("tiny", fingerprint(source), source=name)}
+
+
+@pytest.mark.parametrize(
+    ("held", "replaced"),
+    [
+        ([("new", "chosen")], True),
+        ([("new", "changed")], False),
+        ([("new", "chosen"), ("new", "changed"), ("old", "copy")], True),
+        ([("new", "chosen"), ("old", "chosen")], False),
+        ([("new", "chosen"), ("newer", "chosen")], False),
+        ([("old", "chosen")], False),
+        ([("new", "copy")], False),
+    ],
+)
+def test_when_the_files_that_are_served_are_replaced(
+    held: list[tuple[str, Any]], replaced: bool
+) -> None:
+    members = {
+        f"{i}": Member(NodeRecord(id=f"{i}", name="n", models=(HeldModel("m", mark, origin),)))
+        for i, (mark, origin) in enumerate(held)
+    }
+    assert are_replaced(ModelPlan(name="m", mark="old"), members) is replaced
