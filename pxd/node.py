@@ -28,8 +28,8 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.tcp import endpoint
 from pxd.serving.cluster import Cluster, StateFile
-from pxd.serving.models.manager import Shelf
-from pxd.serving.operations.access_control import Door
+from pxd.serving.models.manager import ModelManager
+from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.leave import Clients, Departure
@@ -42,7 +42,7 @@ from pxd.serving.plan.sync import PlanSync
 from pxd.serving.plan.verify import audit
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.status.hints import hints, turned_away
-from pxd.serving.status.link_probe import Survey
+from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.recommendations import propose
 from pxd.serving.status.view import (
     Planning,
@@ -51,7 +51,7 @@ from pxd.serving.status.view import (
     planning,
     with_forecasts,
 )
-from pxd.serving.status_types import ClusterStatus, Proposal, Started
+from pxd.serving.status_types import ClusterStatus, Recommendation, Started
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEFAULT_MODEL, Settings, StartupError
 from pxd.startup import Identity, memory_offer
 from pxd.wire import Buffer, Filler, Frame, Weights
@@ -110,7 +110,7 @@ class Node:
         self.cluster = cluster = Cluster(self.gossip, saved)
         self.clients = Clients(cluster.changed)
         [kind] = device.executors
-        self._shelf = Shelf(
+        self._shelf = ModelManager(
             self.network,
             cluster,
             settings.files.cache,
@@ -127,12 +127,12 @@ class Node:
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self.planner = Planner(cluster, self.models, self.plans)
         self.choices = Choices(cluster, self._shelf, settings.model)
-        self.door = Door(
-            self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_door
+        self.door = AccessControl(
+            self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
         )
         self.api_keys = ApiKeys(self.network, cluster, self.door)
         self.drains = Drains(self.network, cluster, self.data_plane.stages)
-        self._survey = Survey(self.network, cluster, self._shelf)
+        self._survey = LinkProber(self.network, cluster, self._shelf)
         self._departure = Departure(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
         self.network.on_frame(self._on_frame, self._expects)
@@ -160,7 +160,7 @@ class Node:
     async def run(self, started: Callable[[Started], None]) -> None:
         """Serve until `stop` is called, then leave. Raises `StartupError` if a port is taken. If
         `is_copy` is set afterwards, this machine should continue as another node."""
-        await self._on_door(self.door.ring, self.door.bans.banned)
+        await self._on_access(self.door.ring, self.door.bans.banned)
         nursery = self._nursery
         try:
             await nursery.start(self.network.run)
@@ -299,7 +299,7 @@ class Node:
     def planning(self) -> Planning | None:
         return planning(self.cluster.plan, self.cluster.members)
 
-    async def proposals(self) -> list[Proposal]:
+    async def proposals(self) -> list[Recommendation]:
         return await trio.to_thread.run_sync(propose, dict(self.cluster.members))
 
     def _on_event(self, _event: GossipEvent) -> None:
@@ -312,7 +312,7 @@ class Node:
         self.data_plane.follow()
         self.cluster.changed.notify()
 
-    async def _on_door(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
+    async def _on_access(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
         if ring.cluster != self._cluster_id:
             self._cluster_id = ring.cluster
             self._begin_anew()

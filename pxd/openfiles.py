@@ -3,7 +3,7 @@
 import resource
 
 WANTED = 65536
-MACOS_MOST = 10240
+MACOS_MAX = 10240
 """The most that macOS accepts if the hard limit is infinite (OPEN_MAX)."""
 
 RESERVED = 96
@@ -16,7 +16,7 @@ def raise_limit() -> None:
     Child processes inherit it.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for limit in (WANTED, MACOS_MOST):
+    for limit in (WANTED, MACOS_MAX):
         most = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
         if soft == resource.RLIM_INFINITY or soft >= most:
             return

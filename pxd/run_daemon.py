@@ -83,8 +83,8 @@ def _prepare(device: Device, settings: Settings, nursery: trio.Nursery) -> Ready
     both = settings.executor == "auto" and device.kind == "cpu" and kind == "torch"
     other = "mlx" if both else None
     open_new = partial(open_executor, kind, other=other, scratch_root=files.scratch)
-    tier_directory = str(files.kv_tier) if settings.kv_tier else ""
-    executors = ReadyExecutors(kind, open_new, files.descriptions, nursery, tier_directory)
+    offload_directory = str(files.kv_tier) if settings.kv_tier else ""
+    executors = ReadyExecutors(kind, open_new, files.descriptions, nursery, offload_directory)
     nursery.start_soon(executors.prepare)
     return executors
 

@@ -268,7 +268,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         return not self.open and not is_loopback(host)
 
     @property
-    def kv_tier_bytes(self) -> int:
+    def kv_offload_bytes(self) -> int:
         return int((self.kv_tier or 0) * (1 << 30))
 
     @property

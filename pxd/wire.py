@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-PROTOCOL_VERSION = 9
+PROTOCOL_VERSION = 10
 
 _PREFIX = struct.Struct(">II")
 PREFIX_SIZE = _PREFIX.size
@@ -66,40 +66,40 @@ Timeout = Annotated[float, msgspec.Meta(gt=0, le=MAX_TIMEOUT_S)]
 DType = Literal["bf16", "f16", "f32", "i32"]
 DTYPE_BYTES: dict[DType, int] = {"bf16": 2, "f16": 2, "f32": 4, "i32": 4}
 
-Coding = Literal["fp8", "int8"]
+ActivationQuant = Literal["fp8", "int8"]
 SCALE_BYTES = 4
 
 
 class Tensor(msgspec.Struct, frozen=True, omit_defaults=True):
     """Type and shape of a frame's body: row-major, little-endian, no padding.
 
-    With a `coding`, the shape is ``(rows, columns)`` and `dtype` is the type before and after. The
+    With a `quant`, the shape is ``(rows, columns)`` and `dtype` is the type before and after. The
     body then holds one f32 scale per row, finite and not negative, followed by one byte per number,
     to be multiplied by its row's scale. fp8 means e4m3 without infinities.
     """
 
     dtype: DType
     shape: Annotated[tuple[Count, ...], msgspec.Meta(max_length=8)]
-    coding: Coding | None = None
+    quant: ActivationQuant | None = None
 
     def __post_init__(self) -> None:
-        if self.coding is not None and (self.dtype == "i32" or len(self.shape) != 2):
+        if self.quant is not None and (self.dtype == "i32" or len(self.shape) != 2):
             raise ValueError("only rows of floating-point numbers can be coded")
 
     @property
     def scale_bytes(self) -> int:
-        return self.shape[0] * SCALE_BYTES if self.coding is not None else 0
+        return self.shape[0] * SCALE_BYTES if self.quant is not None else 0
 
     @property
     def nbytes(self) -> int:
         count = math.prod(self.shape)
-        return self.scale_bytes + count * (1 if self.coding else DTYPE_BYTES[self.dtype])
+        return self.scale_bytes + count * (1 if self.quant else DTYPE_BYTES[self.dtype])
 
 
 LogitBias = tuple[TokenId, Annotated[float, msgspec.Meta(ge=-100, le=100)]]
 Penalty = Annotated[float, msgspec.Meta(ge=-2, le=2)]
 MAX_LOGPROBS = 20
-LEAST_LOGPROB = -9999.0
+MIN_LOGPROB = -9999.0
 MAX_BIASES = 1024
 MAX_ENDS = 256
 MAX_GRAMMAR = 1 << 17
@@ -114,15 +114,16 @@ Pooling = Literal["mean", "weightedmean", "lasttoken"]
 or simply the last. The names are those of sentence-transformers."""
 
 
-class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How a request's tokens are drawn; `pxd.engine.sampling` says in which order these apply.
 
     Temperature 0 is greedy, and `top_k` 0 allows all tokens. The random number for a token depends
     only on `seed` and the token's position, so a replay on another pipeline or in another batch
-    draws the same token. Penalties also depend on earlier tokens, see `History`. Tokens in `barred`
-    are not drawn at positions below `min_length`, which includes the prompt. `logprobs` asks for
-    the log probabilities of that many likeliest tokens besides that of the drawn one; None asks for
-    none. An answer with a `grammar` fits it; `pxd.chat.grammars` writes it for llguidance.
+    draws the same token. Penalties also depend on earlier tokens, see `History`. Tokens in
+    `suppressed` are not drawn at positions below `min_length`, which includes the prompt.
+    `logprobs` asks for the log probabilities of that many likeliest tokens besides that of the
+    drawn one; None asks for none. An answer with a `grammar` fits it; `pxd.chat.grammars` writes it
+    for llguidance.
 
     With a `penalty_window`, all penalties count that many last tokens of prompt and answer, as in
     llama.cpp. With 0, they count as in vLLM.
@@ -142,7 +143,7 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     penalty_window: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTEXT)] = 0
     logit_bias: Annotated[tuple[LogitBias, ...], msgspec.Meta(max_length=MAX_BIASES)] = ()
     min_length: Count = 0
-    barred: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)] = ()
+    suppressed: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)] = ()
     logprobs: Annotated[int, msgspec.Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     grammar: Annotated[bytes, msgspec.Meta(max_length=MAX_GRAMMAR)] = b""
     given: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_GIVEN)] = ()
@@ -153,7 +154,7 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.repetition_penalty != 1 or bool(self.presence_penalty or self.frequency_penalty)
 
     @property
-    def needs_answer(self) -> bool:
+    def needs_history(self) -> bool:
         """Whether a token depends on the answer so far, and not only on the logits."""
         return self.has_penalties or bool(self.grammar)
 
@@ -166,7 +167,7 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     answer: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
 
 
-MAX_GUESSES = 16
+MAX_DRAFT_TOKENS = 16
 """The most tokens of a row that the head has only guessed."""
 MAX_SCORED = 256
 """The most positions of a step whose next tokens are given. Each needs logits for all tokens."""
@@ -178,7 +179,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     """One request's share of a step: `count` positions starting at `position`.
 
     The rows' positions follow each other in the step's tensor, in row order. For each of the row's
-    last `draws` positions, the last stage draws the next token.
+    last `num_samples` positions, the last stage draws the next token.
 
     With several draws, all tokens after the first of these positions are guesses, unless they are
     given. The request's next row can take back wrong ones: it then begins at an earlier position,
@@ -188,18 +189,18 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     request: Count
     position: Count
     count: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
-    draws: Annotated[int, msgspec.Meta(ge=0, le=MAX_SCORED)]
+    num_samples: Annotated[int, msgspec.Meta(ge=0, le=MAX_SCORED)]
 
-    def guesses(self, given: int) -> int:
+    def draft_tokens(self, given: int) -> int:
         """How many of the tokens are guesses if the request has so many that are given."""
-        return max(min(self.draws - 1, self.position + self.count - 1 - given), 0)
+        return max(min(self.num_samples - 1, self.position + self.count - 1 - given), 0)
 
 
-MAX_DRAWS = 4096
+MAX_SAMPLES = 4096
 """The most draws of a step, over all of its rows."""
 
 
-class Opening(msgspec.Struct, frozen=True, omit_defaults=True):
+class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """A request that first appears with this step; its first row has position `cached`.
 
     The positions before `cached` come from the blocks `hits`, in order. Blocks that are at the same
@@ -209,14 +210,14 @@ class Opening(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     request: Count
-    sampling: Sampling
+    sampling: SamplingParams
     cached: Count = 0
     hits: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     history: History | None = None
     drafts: bool = False
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True):
+class NewBlocks(msgspec.Struct, frozen=True, array_like=True):
     """More blocks for a request's table, in the order of its positions.
 
     The previous content of a granted block is forgotten, unless it is among the request's `hits`.
@@ -227,7 +228,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
 
 
 MAX_COPY_BLOCKS = 65536
-BlockName = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+BlockHash = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """Identifies the tokens of a KV block and all tokens before them."""
 
 
@@ -240,7 +241,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True):
     event: Count
     blocks: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)]
     slots: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)]
-    names: Annotated[tuple[BlockName, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)] = ()
+    names: Annotated[tuple[BlockHash, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)] = ()
 
 
 class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
@@ -248,7 +249,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
 
     `tensor` is i32 ``(tokens,)`` on the way into stage 0 and ``(tokens, hidden)`` after it. Step
     numbers grow within a session, and every stage runs steps in that order. It applies `releases`
-    first, then `openings`, and then runs the rows, if any. `session` identifies one life of the
+    first, then `new_requests`, and then runs the rows, if any. `session` identifies one life of the
     head's scheduler: when it changes, a stage forgets all requests of the old one. `store` copies
     blocks as they are before the openings. `load` fills blocks that are already granted and that no
     row of this step uses. Both may continue while later steps run.
@@ -259,21 +260,21 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     step: Count
     rows: Annotated[tuple[Row, ...], msgspec.Meta(max_length=4096)]
     tensor: Tensor
-    openings: Annotated[tuple[Opening, ...], msgspec.Meta(max_length=4096)] = ()
-    grants: Annotated[tuple[Grant, ...], msgspec.Meta(max_length=4096)] = ()
+    new_requests: Annotated[tuple[NewRequest, ...], msgspec.Meta(max_length=4096)] = ()
+    new_blocks: Annotated[tuple[NewBlocks, ...], msgspec.Meta(max_length=4096)] = ()
     releases: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     store: Copy | None = None
     load: Copy | None = None
 
 
-Logprob = Annotated[float, msgspec.Meta(ge=LEAST_LOGPROB, le=0)]
+Logprob = Annotated[float, msgspec.Meta(ge=MIN_LOGPROB, le=0)]
 
 
 class Logprobs(msgspec.Struct, frozen=True, array_like=True):
     """Natural logarithms of the model's own probabilities, before temperature, bias and penalties.
 
     `token` belongs to the drawn token; `top` are the likeliest tokens, likeliest first. Less likely
-    or impossible tokens have `LEAST_LOGPROB`.
+    or impossible tokens have `MIN_LOGPROB`.
     """
 
     token: Logprob
@@ -308,7 +309,7 @@ class Sampled(msgspec.Struct, frozen=True, tag="sampled", kw_only=True):
     pipeline: Identifier
     session: Count
     step: Count
-    tokens: Annotated[tuple[SampledToken, ...], msgspec.Meta(max_length=MAX_DRAWS)]
+    tokens: Annotated[tuple[SampledToken, ...], msgspec.Meta(max_length=MAX_SAMPLES)]
 
 
 class Copied(msgspec.Struct, frozen=True, tag="copied", kw_only=True):
@@ -331,7 +332,7 @@ class Stored(msgspec.Struct, frozen=True, tag="stored", kw_only=True):
 
     pipeline: Identifier
     session: Count
-    blocks: Annotated[dict[Count, BlockName], msgspec.Meta(max_length=MAX_STORED)]
+    blocks: Annotated[dict[Count, BlockHash], msgspec.Meta(max_length=MAX_STORED)]
 
 
 NackCode = Literal[

@@ -17,9 +17,9 @@ import statistics
 from dataclasses import dataclass
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Admission, Continuous, ContinuousConfig, Scheduler
-from pxd.wire import SampledToken, Sampling
+from pxd.wire import SampledToken, SamplingParams
 
 STEP_S, DECODE_S, PREFILL_S = 20e-3, 0.5e-3, 1.5e-3
 EOS = 0
@@ -58,7 +58,9 @@ class Result:
     again: int
 
 
-def arrivals(work: Workload, count: int, rng: random.Random) -> list[tuple[float, NewRequest, int]]:
+def arrivals(
+    work: Workload, count: int, rng: random.Random
+) -> list[tuple[float, EngineRequest, int]]:
     """(time, request, length of its answer). `load` 1 is what 16 at once would keep up with."""
     each = work.prompt * PREFILL_S + work.answer * (STEP_S / 16 + DECODE_S)
     now, found = 0.0, []
@@ -66,11 +68,11 @@ def arrivals(work: Workload, count: int, rng: random.Random) -> list[tuple[float
         now += rng.expovariate(work.load / each)
         prompt = length(rng, work.prompt)
         answer = work.allowed if work.answer == work.allowed else length(rng, work.answer)
-        request = NewRequest(
+        request = EngineRequest(
             number=number,
             tokens=[number + 1] * prompt,
             max_new=work.allowed,
-            sampling=Sampling(),
+            sampling=SamplingParams(),
             eos=frozenset({EOS}),
         )
         found.append((now, request, min(answer, work.allowed)))
@@ -100,7 +102,7 @@ def run(work: Workload, admission: Admission, count: int) -> Result:
         if step is None:
             now = todo[0][0]
             continue
-        for opening in step.openings:
+        for opening in step.new_requests:
             opened[opening.request] = opened.get(opening.request, 0) + 1
         again += sum(row.count for row in step.rows if opened[row.request] > 1 and not row.draws)
         now += cost(step)

@@ -28,13 +28,13 @@ def test_where_macos_takes_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     limits = [(256, infinite)]
 
     def set_limit(_: int, wanted: tuple[int, int]) -> None:
-        if wanted[0] > openfiles.MACOS_MOST:
+        if wanted[0] > openfiles.MACOS_MAX:
             raise ValueError("current limit exceeds maximum limit")
         limits.append(wanted)
 
     monkeypatch.setattr(openfiles.resource, "getrlimit", lambda _: limits[-1])
     monkeypatch.setattr(openfiles.resource, "setrlimit", set_limit)
     openfiles.raise_limit()
-    assert limits[-1] == (openfiles.MACOS_MOST, infinite)
+    assert limits[-1] == (openfiles.MACOS_MAX, infinite)
     openfiles.raise_limit()
     assert len(limits) == 2

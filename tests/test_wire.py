@@ -29,7 +29,9 @@ def step(tokens: int = 3) -> wire.Step:
         step=1,
         rows=(wire.Row(1, 0, tokens, 1),),
         tensor=wire.Tensor("bf16", (tokens, 4)),
-        openings=(wire.Opening(1, wire.Sampling(temperature=0.5, seed=(1 << 63) - 1)),),
+        new_requests=(
+            wire.NewRequest(1, wire.SamplingParams(temperature=0.5, seed=(1 << 63) - 1)),
+        ),
         releases=(7,),
     )
 
@@ -129,26 +131,26 @@ def test_headers_out_of_bounds_are_refused(header: object) -> None:
         {"logit_bias": [[-5, 1]]},
         {"logit_bias": [[5]]},
         {"logit_bias": [[5, 1]] * (wire.MAX_BIASES + 1)},
-        {"barred": [1] * (wire.MAX_ENDS + 1)},
+        {"suppressed": [1] * (wire.MAX_ENDS + 1)},
         {"min_length": -1},
         {"logprobs": wire.MAX_LOGPROBS + 1},
     ],
 )
 def test_sampling_out_of_bounds_is_refused(sampling: dict[str, object]) -> None:
     with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(msgspec.msgpack.encode(sampling), type=wire.Sampling)
+        msgspec.msgpack.decode(msgspec.msgpack.encode(sampling), type=wire.SamplingParams)
 
 
 @pytest.mark.parametrize(
     ("tensor", "size"),
     [
         ({"dtype": "bf16", "shape": [3, 5]}, 30),
-        ({"dtype": "bf16", "shape": [3, 5], "coding": None}, 30),
-        ({"dtype": "bf16", "shape": [3, 5], "coding": "int8"}, 27),
-        ({"dtype": "f32", "shape": [3, 5], "coding": "fp8"}, 27),
-        ({"dtype": "f16", "shape": [0, 5], "coding": "fp8"}, 0),
-        ({"dtype": "f16", "shape": [5, 0], "coding": "fp8"}, 20),
-        ({"dtype": "f16", "shape": [1 << 47, 1 << 47], "coding": "fp8"}, (1 << 94) + (1 << 49)),
+        ({"dtype": "bf16", "shape": [3, 5], "quant": None}, 30),
+        ({"dtype": "bf16", "shape": [3, 5], "quant": "int8"}, 27),
+        ({"dtype": "f32", "shape": [3, 5], "quant": "fp8"}, 27),
+        ({"dtype": "f16", "shape": [0, 5], "quant": "fp8"}, 0),
+        ({"dtype": "f16", "shape": [5, 0], "quant": "fp8"}, 20),
+        ({"dtype": "f16", "shape": [1 << 47, 1 << 47], "quant": "fp8"}, (1 << 94) + (1 << 49)),
     ],
 )
 def test_a_coded_body_is_a_scale_for_each_row_and_a_byte_for_each_number(
@@ -164,13 +166,13 @@ def test_a_coded_body_is_a_scale_for_each_row_and_a_byte_for_each_number(
 @pytest.mark.parametrize(
     "tensor",
     [
-        {"dtype": "i32", "shape": [3, 5], "coding": "fp8"},
-        {"dtype": "f32", "shape": [3], "coding": "fp8"},
-        {"dtype": "f32", "shape": [], "coding": "int8"},
-        {"dtype": "f32", "shape": [1, 3, 5], "coding": "int8"},
-        {"dtype": "f32", "shape": [3, 5], "coding": "int4"},
-        {"dtype": "f32", "shape": [3, 5], "coding": ""},
-        {"dtype": "f32", "shape": [3, -5], "coding": "fp8"},
+        {"dtype": "i32", "shape": [3, 5], "quant": "fp8"},
+        {"dtype": "f32", "shape": [3], "quant": "fp8"},
+        {"dtype": "f32", "shape": [], "quant": "int8"},
+        {"dtype": "f32", "shape": [1, 3, 5], "quant": "int8"},
+        {"dtype": "f32", "shape": [3, 5], "quant": "int4"},
+        {"dtype": "f32", "shape": [3, 5], "quant": ""},
+        {"dtype": "f32", "shape": [3, -5], "quant": "fp8"},
         {"dtype": "fp8", "shape": [3, 5]},
     ],
 )
@@ -185,9 +187,9 @@ def test_what_nobody_asked_for_takes_no_bytes() -> None:
         "dtype": "f32",
         "shape": [1, 2],
     }
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(wire.Sampling())) == {}
-    opening = wire.Opening(1, wire.Sampling(temperature=0))
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(opening)) == {
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(wire.SamplingParams())) == {}
+    new_request = wire.NewRequest(1, wire.SamplingParams(temperature=0))
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(new_request)) == {
         "request": 1,
         "sampling": {"temperature": 0},
     }

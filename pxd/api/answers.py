@@ -36,7 +36,7 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
     ToolCall,
 )
-from pxd.serving.requests.recovery import ChatAnswer
+from pxd.serving.requests.recovery import RequestStream
 
 KEEP_ALIVE_S = 10.0
 BEGIN_S = 40.0
@@ -45,7 +45,7 @@ BEGIN_S = 40.0
 REQUEST_ID = "x-request-id"
 """A response's header with the name that its first answer has in the daemon's log."""
 
-MOST_ANSWERS = 2048
+MAX_ANSWERS = 2048
 """To one request."""
 ANSWER_BYTES, SCORE_BYTES, NUMBER_BYTES = 512, 160, 4
 """What an empty answer, a log probability and a number of an embedding take until they are sent."""
@@ -89,7 +89,7 @@ class Answer:
         self.text = self.thought = ""
         self.calls: list[ToolCall] = []
         self.logprobs: list[TokenLogprobs] = []
-        self.tokens = self.thought_tokens = 0
+        self.tokens = self.reasoning_tokens = 0
         self.finish = ""
         """`stop`, `length` or `tool_calls` once it is complete."""
         self.stopped_by = ""
@@ -98,7 +98,7 @@ class Answer:
         """Whether it has gone on after a failure since the piece before."""
         self._recoveries = 0
 
-    def add(self, delta: Delta, source: ChatAnswer) -> None:
+    def add(self, delta: Delta, source: RequestStream) -> None:
         """Take the next piece, except its log probabilities, and what `source` knows by now."""
         self.cached_tokens, self.embedding = source.cached_tokens, source.embedding
         self.prompt_logprobs = source.prompt_logprobs
@@ -107,7 +107,7 @@ class Answer:
         self.text += delta.text
         self.thought += delta.thought
         self.tokens += delta.tokens
-        self.thought_tokens += delta.tokens if delta.thought else 0
+        self.reasoning_tokens += delta.tokens if delta.thought else 0
         for piece in delta.calls:
             if piece.index == len(self.calls):
                 self.calls.append(ToolCall(piece.id, piece.name, piece.arguments))
@@ -120,7 +120,7 @@ class Answer:
             self.finish = "tool_calls" if self.calls and delta.finish == "stop" else delta.finish
 
 
-class Reply(ABC):
+class ResponseFormatter(ABC):
     """Puts the answers to one request into a dialect."""
 
     media_type = "text/event-stream; charset=utf-8"
@@ -157,7 +157,7 @@ class Reply(ABC):
         return event(error.body())
 
 
-Reading = tuple[Call, Reply | Callable[[int], Any]]
+Reading = tuple[Call, ResponseFormatter | Callable[[int], Any]]
 Read = Callable[[bytes], Reading]
 """Makes a call and its reply of a request's body. If the call only asks for the length of its
 prompt in tokens, it makes a function that puts that number into the dialect instead of a reply."""
@@ -185,7 +185,7 @@ class _Work:
     """Computes the answers to one request, within the shares of its caller."""
 
     def __init__(
-        self, daemon: Daemon, caller: Caller, call: Call, reply: Reply, client: str
+        self, daemon: Daemon, caller: Caller, call: Call, reply: ResponseFormatter, client: str
     ) -> None:
         self.reply, self.clients = reply, daemon.clients
         self.answers = [
@@ -255,7 +255,7 @@ class _Work:
         finally:
             self._slots.release()
 
-    async def _start(self, answer: Answer) -> ChatAnswer:
+    async def _start(self, answer: Answer) -> RequestStream:
         await self._caller.compute(REQUEST_S if answer.index else 0)
         call = self._call
         prompt, choice = divmod(answer.index, call.choices)
@@ -269,7 +269,7 @@ class _Work:
             call.model, call.prompts[prompt], generation, self._client, call.session, tenant
         )
 
-    def _note_start(self, answer: Answer, source: ChatAnswer) -> None:
+    def _note_start(self, answer: Answer, source: RequestStream) -> None:
         self.request_id = self.request_id or source.id
         if not self.is_named:
             answer.id = source.id
@@ -280,7 +280,7 @@ class _Work:
         if self._call.generation.score_prompt:
             self._hold_logprobs(answer.prompt_tokens)
 
-    def _note_piece(self, answer: Answer, delta: Delta, source: ChatAnswer) -> None:
+    def _note_piece(self, answer: Answer, delta: Delta, source: RequestStream) -> None:
         self._caller.hold(NUMBER_BYTES * (len(source.embedding) - len(answer.embedding)))
         answer.add(delta, source)
         if delta.logprobs and (self.reply.keeps_logprobs or not self._call.stream):
@@ -473,14 +473,14 @@ class Answering:
         caller.hold(call.referenced_bytes)
         await caller.compute(call.referenced_bytes * BYTE_S)
         model = permitted(request, self._daemon, call.model)
-        if not isinstance(reply, Reply):
+        if not isinstance(reply, ResponseFormatter):
             [prompt] = call.prompts
             tokens = await self._daemon.ingress.count(
                 model, prompt, call.generation, caller.tenant()
             )
             return json_response(reply(tokens))
-        if (answers := len(call.prompts) * call.choices) > MOST_ANSWERS:
-            raise InvalidRequest(f"One request gets {MOST_ANSWERS} answers at most")
+        if (answers := len(call.prompts) * call.choices) > MAX_ANSWERS:
+            raise InvalidRequest(f"One request gets {MAX_ANSWERS} answers at most")
         caller.hold(answers * ANSWER_BYTES)
         headers = (request.headers.get(name, "") for name in _SESSIONS)
         session = next(filter(None, headers), "") or call.session or call.user

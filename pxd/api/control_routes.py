@@ -24,7 +24,7 @@ from pxd.wire import DECODE_ERRORS, Identifier
 
 BodyT = TypeVar("BodyT")
 
-MOST_EXPIRES_S = 100 * 365 * 86400.0
+MAX_EXPIRES_S = 100 * 365 * 86400.0
 
 
 class EmptyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -51,7 +51,7 @@ class KeyBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class CreateKeyBody(KeyBody):
-    expires_in: Annotated[float, Meta(gt=0, le=MOST_EXPIRES_S)] | None = None
+    expires_in: Annotated[float, Meta(gt=0, le=MAX_EXPIRES_S)] | None = None
     """In seconds."""
     models: KeyModels = ()
     parallel: Annotated[int, Meta(ge=0, le=1_000_000)] = 0

@@ -4,15 +4,15 @@ from typing import Protocol
 
 from pxd.doctor.findings import Report
 from pxd.identity import Invited, Ticket
-from pxd.serving.models.downloads import Added
-from pxd.serving.operations.access_control import Door
+from pxd.serving.models.downloads import Downloads
+from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.leave import Clients
 from pxd.serving.operations.served_models import Choices
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.status.view import Planning
-from pxd.serving.status_types import ClusterStatus, Proposal, Started
+from pxd.serving.status_types import ClusterStatus, Recommendation, Started
 from pxd.settings import Settings
 
 
@@ -22,13 +22,13 @@ class Daemon(Protocol):
     """The keys of clients."""
     clients: Clients
     """Counts the requests of this node's clients."""
-    door: Door
+    door: AccessControl
     """The cluster's own key, and the bans."""
     drains: Drains
     """Which nodes are drained and take no part in plans."""
     choices: Choices
     """Which models the cluster should serve."""
-    added: Added
+    added: Downloads
     """Which models were added to this node."""
     control_token: str
     """The token that a program needs to control this daemon. Never log it."""
@@ -51,7 +51,7 @@ class Daemon(Protocol):
     def planning(self) -> Planning | None:
         """The inputs that a plan made now would have; None while no model is planned for."""
 
-    async def proposals(self) -> list[Proposal]:
+    async def proposals(self) -> list[Recommendation]:
         """Well-known models, and what to expect of them on these machines."""
 
     def ticket(self) -> str:
@@ -67,7 +67,7 @@ class Daemon(Protocol):
         """How the code stands that was made last; None if there was none."""
 
     async def join(self, ticket: Ticket) -> None:
-        """Move this node, alone so far, to another cluster. Raises `DoorError`."""
+        """Move this node, alone so far, to another cluster. Raises `AccessError`."""
 
     def stop(self, *, now: bool = False) -> float:
         """Begin to leave. Returns at once the most seconds that leaving can take.

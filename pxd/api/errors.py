@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, ExceptionHandler, Message, Receive, Scope, Send
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.serving.operations.access_control import DoorError
+from pxd.serving.operations.access_control import AccessError
 from pxd.serving.operations.drain import DrainError
 from pxd.serving.requests.generation import (
     ContextExceeded,
@@ -143,7 +143,7 @@ async def _respond(request: Request, error: Exception) -> Response:
             return Response(status_code=204, headers=_from_http_exception(request, error).headers)
         case HTTPException():
             return _from_http_exception(request, error).response(request)
-        case ChoiceError() | DrainError() | DoorError():
+        case ChoiceError() | DrainError() | AccessError():
             status = _OPERATION_STATUS.get(error.code, 400)
             kind = SERVER if status >= 500 else INVALID
             return ApiError(status, str(error), type=kind, code=error.code).response(request)
@@ -151,7 +151,7 @@ async def _respond(request: Request, error: Exception) -> Response:
 
 
 HANDLERS: dict[Any, ExceptionHandler] = dict.fromkeys(
-    (ApiError, RequestError, HTTPException, ChoiceError, DrainError, DoorError), _respond
+    (ApiError, RequestError, HTTPException, ChoiceError, DrainError, AccessError), _respond
 )
 
 

@@ -1,6 +1,7 @@
 """Turns an answer's token ids into text, with a table made from the model's tokenizer.
 
-The daemon uses only this table: full tokenizers are untrusted and run in `pxd.chat.tokenizer_worker`.
+The daemon uses only this table: full tokenizers are untrusted and run in
+`pxd.chat.tokenizer_worker`.
 """
 
 import codecs
@@ -8,7 +9,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from pxd.chat.reasoning import THINK, Markers, Thoughts
+from pxd.chat.reasoning import THINK, Markers, ReasoningParser
 from pxd.chat.tool_formats import PLAIN
 from pxd.models.config import Defaults
 from pxd.models.pooling import Embedding
@@ -50,9 +51,9 @@ class Vocabulary(msgspec.Struct, frozen=True):
         """The bytes that a token adds in the middle of a text; none for an unknown id."""
         return (self.pieces[token] if token < len(self.pieces) else None) or b""
 
-    def thoughts(self, prompt: Sequence[int]) -> Thoughts:
+    def thoughts(self, prompt: Sequence[int]) -> ReasoningParser:
         """Make a separator for the answer to `prompt`, which may end inside a thought."""
-        return Thoughts(self.markers, begun=self.thinks(prompt))
+        return ReasoningParser(self.markers, begun=self.thinks(prompt))
 
     def thinks(self, prompt: Sequence[int]) -> bool:
         """Whether a prompt ends inside a thought."""

@@ -96,15 +96,15 @@ class GoTemplate:
 
 def _actions(source: str) -> Iterator[str | Words]:
     """Yield texts, and the words of the actions between them."""
-    at, trims = 0, False
+    at, can_rollback = 0, False
     for action in (*_ACTION.finditer(source), None):
         text = source[at : action.start() if action else None]
         if "{{" in text:
             raise ModelError("it has an action without an end")
-        text = text.lstrip(_SPACE) if trims else text
+        text = text.lstrip(_SPACE) if can_rollback else text
         yield text.rstrip(_SPACE) if action and action[1] else text
         if action:
-            at, trims = action.end(), bool(action[3])
+            at, can_rollback = action.end(), bool(action[3])
             if not action[2].startswith("/*"):
                 yield _nested(iter(_WORD.findall(action[2])))[0]
 

@@ -1,7 +1,7 @@
 """Builds llguidance grammars for structured output and tool calls.
 
-`pxd.executors.structured_output` has answers follow it. There are no rules for thoughts, which may come
-first.
+`pxd.executors.structured_output` has answers follow it. There are no rules for thoughts, which may
+come first.
 """
 
 import json

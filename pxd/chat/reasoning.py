@@ -67,7 +67,7 @@ def markers_of(tokenizer: Any) -> Markers | None:
     return next((each for each in _SPELLED if each.begin in template or each.end in template), None)
 
 
-class Thoughts:
+class ReasoningParser:
     """Divides an answer into (thought, said); returned text is final.
 
     Thoughts can only come first. White space around the markers belongs to them.
@@ -87,7 +87,7 @@ class Thoughts:
         self._held += text
         if self._at == "start":
             self._look_for_the_beginning()
-        thought = self._take_thought() if self._at == "thought" else ""
+        thought = self._take_reasoning() if self._at == "thought" else ""
         if self._at == "gap":
             self._held = self._held.lstrip()
             after = self._markers.after
@@ -121,7 +121,7 @@ class Thoughts:
         elif not begin.startswith(text) and not plain.startswith(text):
             self._at = "thought" if self._begun else "said"
 
-    def _take_thought(self) -> str:
+    def _take_reasoning(self) -> str:
         if not self._thinks:
             self._held = self._held.lstrip()
         end = self._markers.end

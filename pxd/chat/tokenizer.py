@@ -36,7 +36,7 @@ TOKENIZERS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", 
 
 _BESIDE = ("*.json", "*.jinja", "merges.txt")
 
-MOST_TOKENS = 1 << 24
+MAX_TOKENS = 1 << 24
 CHARACTERS_PER_TOKEN = 8
 AT_A_CUT = 64
 
@@ -139,7 +139,7 @@ class ChatTokenizer:
         self,
         messages: Sequence[Message],
         options: Mapping[str, Any] | None = None,
-        most: int = MOST_TOKENS,
+        most: int = MAX_TOKENS,
         tools: Sequence[Tool] = (),
     ) -> list[int]:
         """Token ids of the templated chat, up to where the assistant's answer begins. If the last
@@ -184,7 +184,7 @@ class ChatTokenizer:
             return text + end + (after or "\n\n")
         return text.removesuffix(plain) + plain
 
-    def encode_text(self, text: str, most: int = MOST_TOKENS, *, whole: bool = False) -> list[int]:
+    def encode_text(self, text: str, most: int = MAX_TOKENS, *, whole: bool = False) -> list[int]:
         """Token ids of a text, after the special tokens with which the model's texts begin. Unless
         it is `whole`, the model is to continue it. Raises `PromptTooLong`."""
         ids = self._encode(text, most, special=True)

@@ -22,7 +22,7 @@ from pxd.chat.conversation import Constraint, Message, Tool
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import TOO_COMPLEX, Calls, GrammarRefused
 from pxd.chat.probes import Probes
-from pxd.chat.tokenizer import MOST_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_pool import (
     POLL_S,
     TIMEOUT_S,
@@ -44,7 +44,7 @@ from pxd.chat.tokenizer_worker import (
     Probed,
     ReadProbes,
     Refused,
-    Reply,
+    ResponseFormatter,
     TooLong,
     Validate,
     WriteGrammar,
@@ -66,7 +66,7 @@ MAX_SHORT = 64 << 10
 """Bytes of a short chat."""
 
 
-class ChatStopped(ModelError):
+class TokenizerStopped(ModelError):
     """A tokenizer or template exceeded its limits, or its process ended by itself."""
 
 
@@ -83,7 +83,7 @@ class _Fork:
         self.done.set()
 
 
-class ChatProcess:
+class TokenizerProcess:
     """Runs the processes of the model `name`, whose files are in `path`; `run` keeps them alive.
 
     A `tenant` is the id of the key whose share a job uses.
@@ -111,7 +111,7 @@ class ChatProcess:
         tenant: str = "",
     ) -> list[int]:
         """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
-        raise `ChatStopped` too."""
+        raise `TokenizerStopped` too."""
         reply = await self._encode(Encode(prompt, dict(options), most, tools, whole), tenant)
         assert isinstance(reply, Encoded)
         return reply.tokens
@@ -125,12 +125,12 @@ class ChatProcess:
         tenant: str = "",
     ) -> int:
         """Like `encode`, but the tokens stay in the worker."""
-        command = Encode(prompt, dict(options), MOST_TOKENS, tools, count=True)
+        command = Encode(prompt, dict(options), MAX_TOKENS, tools, count=True)
         reply = await self._encode(command, tenant)
         assert isinstance(reply, Counted)
         return reply.tokens
 
-    async def _encode(self, command: Encode, tenant: str) -> Reply:
+    async def _encode(self, command: Encode, tenant: str) -> ResponseFormatter:
         try:
             size = len(encode(command, 0, LIMITS))
         except (OverflowError, RecursionError, WireError) as error:
@@ -148,7 +148,7 @@ class ChatProcess:
         tenant: str = "",
     ) -> Written:
         """See `write_grammar` and `try_grammar` in `pxd.chat.grammars`, also for their errors;
-        may raise `ChatStopped`, too."""
+        may raise `TokenizerStopped`, too."""
         if self._run_code:
             raise ModelError(
                 "answers of a given form are not possible with this model, because the last stage "
@@ -171,7 +171,9 @@ class ChatProcess:
         assert isinstance(reply, Probed)
         return reply.probes
 
-    async def _run(self, tenant: str, kind: Kind, command: Command, seconds: float) -> Reply:
+    async def _run(
+        self, tenant: str, kind: Kind, command: Command, seconds: float
+    ) -> ResponseFormatter:
         """Have a worker carry out a command. Raises `ModelError` for a refusal."""
         memory = GRAMMAR_MEMORY if kind == "grammar" else MEMORY
         try:
@@ -193,10 +195,10 @@ class ChatProcess:
                 raise OptionRefused(reason) if options else ModelError(reason)
         return reply
 
-    def _exceeded(self, limit: str) -> ChatStopped:
+    def _exceeded(self, limit: str) -> TokenizerStopped:
         if limit:
-            return ChatStopped(f"{self._whose} took more than {limit} and were stopped")
-        return ChatStopped(f"the process of {self._whose} ended")
+            return TokenizerStopped(f"{self._whose} took more than {limit} and were stopped")
+        return TokenizerStopped(f"the process of {self._whose} ended")
 
     async def _fork(self, connection: socket.socket) -> psutil.Process:
         fork = _Fork(connection)
@@ -213,11 +215,11 @@ class ChatProcess:
     def stop(self) -> None:
         self._scope.cancel()
 
-    def _stopped(self) -> ChatStopped:
-        return ChatStopped(f"{self._name} is no longer served, or its files have changed")
+    def _stopped(self) -> TokenizerStopped:
+        return TokenizerStopped(f"{self._name} is no longer served, or its files have changed")
 
     async def run(
-        self, *, task_status: "trio.TaskStatus[ChatProcess]" = trio.TASK_STATUS_IGNORED
+        self, *, task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
         fork = None
@@ -239,7 +241,7 @@ class ChatProcess:
     async def _serve(
         self,
         first: _Fork | None,
-        task_status: "trio.TaskStatus[ChatProcess]" = trio.TASK_STATUS_IGNORED,
+        task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED,
     ) -> _Fork | None:
         """Run one fork server from start to end, for `first` first. Returns the request that found
         it ended, for the next one.
@@ -262,7 +264,7 @@ class ChatProcess:
                     raise
                 nursery.cancel_scope.cancel()
         if fork is first:
-            raise ChatStopped(f"the process of {self._whose} ended: {child.explain()}")
+            raise TokenizerStopped(f"the process of {self._whose} ended: {child.explain()}")
         return fork
 
     @asynccontextmanager
@@ -272,7 +274,9 @@ class ChatProcess:
         try:
             child = await ChildProcess.start(command, "tokenizer", worker_environment())
         except OSError as error:
-            raise ChatStopped(f"cannot start the tokenizer of {self._name}: {error}") from error
+            raise TokenizerStopped(
+                f"cannot start the tokenizer of {self._name}: {error}"
+            ) from error
         try:
             yield child
         finally:
@@ -312,7 +316,7 @@ class ChatProcess:
             over = "its share of processor time"
         if over:
             raise self._exceeded(over)
-        raise ChatStopped(f"the process of {self._whose} ended: {child.explain()}")
+        raise TokenizerStopped(f"the process of {self._whose} ended: {child.explain()}")
 
 
 async def _pass_on(fork: _Fork, server: ChildProcess) -> bool:
@@ -323,7 +327,7 @@ async def _pass_on(fork: _Fork, server: ChildProcess) -> bool:
     with trio.move_on_after(TIMEOUT_S), suppress(EOFError, OSError):
         socket.send_fds(server.socket, [b"f"], [fork.connection.fileno()])
         [pid] = PID.unpack(await server.read_exactly(PID.size))
-        fork.outcome = ChatStopped("a worker of the tokenizer ended at its start")
+        fork.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
         with suppress(psutil.Error):
             # The server is not trusted to say which process may be killed.
             if (worker := psutil.Process(pid)).ppid() == server.pid:

@@ -117,7 +117,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
 
 Command = Encode | WriteGrammar | Validate | ReadProbes
-Reply = Loaded | Encoded | Counted | Written | Valid | Probed | TooLong | Refused
+ResponseFormatter = Loaded | Encoded | Counted | Written | Valid | Probed | TooLong | Refused
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -126,10 +126,12 @@ class Job(msgspec.Struct, frozen=True):
     """Of processor time. The daemon enforces it; the worker does so later, if that is gone."""
 
 
-reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
+reply_decoder: msgspec.msgpack.Decoder[ResponseFormatter] = msgspec.msgpack.Decoder(
+    ResponseFormatter
+)
 
 
-def _refusal(error: Exception) -> Reply:
+def _refusal(error: Exception) -> ResponseFormatter:
     if isinstance(error, PromptTooLong):
         return TooLong(error.tokens)
     if isinstance(error, ModelError):
@@ -164,7 +166,7 @@ class Worker:
     def _table(self) -> LLTokenizer:
         return trial_table(self.tokenizer.vocabulary)
 
-    def _carry_out(self, command: Command) -> Reply:
+    def _carry_out(self, command: Command) -> ResponseFormatter:
         if isinstance(command, ReadProbes):
             return Probed(self.tokenizer.probes())
         if isinstance(command, Validate):

@@ -12,7 +12,7 @@ from pxd.chat.python_calls import Unfinished
 from pxd.chat.tool_formats import FORMATS, NEVER, PLAIN
 
 LONGEST = 1 << 20
-MOST_ENDS = 64
+MAX_ENDS = 64
 """A longer call is text, and so is one with more end markers in its arguments."""
 
 _LONGEST_MARKER = 256
@@ -80,7 +80,7 @@ class ToolCalls:
             if not self._calling:
                 return said, tuple(calls)
             found = regex.compile(self._format.end).search(self._held, self._searched)
-            too_long = len(self._held) > LONGEST or self._ends == MOST_ENDS
+            too_long = len(self._held) > LONGEST or self._ends == MAX_ENDS
             if found is None and not final and not too_long:
                 self._searched = max(self._searched, len(self._held) - _LONGEST_MARKER)
                 return said, tuple(calls)

@@ -22,7 +22,7 @@ from pxd.cli.output import AMBER, BLUE, GREEN, GREY
 from pxd.doctor.words import seconds
 
 EVERY_S = 0.1
-THOUGHTS_SHOWN = 400
+REASONING_LINES = 400
 RENDER_S = 2.0
 """Processor time for one block. Some of Pygments' lexers take exponential time."""
 
@@ -140,7 +140,7 @@ class AnswerView:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._fold_thoughts()
+        self._fold_reasoning()
         self._keep_finished(self._text)
         rest, self._text = self._lines()[self._printed :], ""
         self._live.stop()
@@ -151,10 +151,10 @@ class AnswerView:
 
     def think(self, thought: str) -> None:
         self._thinks_since = self._thinks_since or time.monotonic()
-        self._thoughts = (self._thoughts + thought)[-THOUGHTS_SHOWN:]
+        self._thoughts = (self._thoughts + thought)[-REASONING_LINES:]
 
     def add(self, piece: str) -> None:
-        self._fold_thoughts()
+        self._fold_reasoning()
         self._text += piece
         if time.monotonic() - self._drawn < EVERY_S:
             return
@@ -200,7 +200,7 @@ class AnswerView:
         if lines:
             self._console.print(SegmentLines(lines, new_lines=True), end="")
 
-    def _fold_thoughts(self) -> None:
+    def _fold_reasoning(self) -> None:
         if self._thinks_since:
             words = f"thought for {seconds(time.monotonic() - self._thinks_since)}"
             self._thinks_since, self._thoughts = 0.0, ""

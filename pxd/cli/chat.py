@@ -24,7 +24,7 @@ HELP = with_examples(
 
 # How long a program waits for a cluster that is not ready. A person can press Ctrl-C.
 PATIENCE_S = 60.0
-THOUGHTS_SHOWN = 60
+REASONING_LINES = 60
 
 
 def chat(
@@ -77,11 +77,11 @@ def _say(conversation: Conversation, question: str, patience: float) -> None:
 
         def think(thought: str) -> None:
             nonlocal thoughts
-            thoughts = (thoughts + thought)[-THOUGHTS_SHOWN:]
+            thoughts = (thoughts + thought)[-REASONING_LINES:]
             show(f"thinking: {' '.join(thoughts.split())}")
 
         if sys.stderr.isatty():
-            conversation.on_thought = think
+            conversation.on_reasoning = think
         pieces = conversation.ask_patiently(
             question, lambda reason: show(f"waiting: {reason}"), patience
         )

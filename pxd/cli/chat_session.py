@@ -118,7 +118,7 @@ class ChatSession:
         conversation = self._conversation
         print()
         with AnswerView() as view:
-            conversation.on_thought = view.think
+            conversation.on_reasoning = view.think
             with closing(conversation.ask_patiently(message, view.wait, math.inf)) as pieces:
                 for piece in pieces:
                     view.add(piece)

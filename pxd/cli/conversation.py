@@ -41,7 +41,7 @@ class Summary(msgspec.Struct):
 
 
 class Conversation:
-    """Sends `options`, fields of the API, with every question. Calls `on_thought` with what a
+    """Sends `options`, fields of the API, with every question. Calls `on_reasoning` with what a
     thinking model thinks, which is not part of its answers."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Conversation:
         self.system = system
         self._said: list[dict[str, str]] = []
         self.summary = Summary()
-        self.on_thought: Callable[[str], None] = lambda _: None
+        self.on_reasoning: Callable[[str], None] = lambda _: None
 
     def forget(self) -> None:
         """Start over; the system message stays."""
@@ -105,7 +105,7 @@ class Conversation:
         if (thought or text) and not summary.until_first:
             summary.until_first = summary.total
         if thought:
-            self.on_thought(clean_answer(thought))
+            self.on_reasoning(clean_answer(thought))
         return clean_answer(text)
 
     def ask_patiently(

@@ -6,7 +6,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json
 from pxd.cli.output import Column, rate, show, table
 from pxd.doctor.words import gib
-from pxd.serving.status_types import Proposal
+from pxd.serving.status_types import Recommendation
 
 
 def propose(
@@ -17,7 +17,7 @@ def propose(
         if node or data_dir or as_json:
             raise BadUse(f"write options after `pxd models {context.invoked_subcommand}`")
         return
-    found = Client(node, data_dir).control("proposals", list[Proposal])
+    found = Client(node, data_dir).control("proposals", list[Recommendation])
     if as_json:
         print_json(found)
         return
@@ -37,7 +37,7 @@ def propose(
     print("Others go by their ids on Hugging Face. `pxd models list` shows what is served.")
 
 
-def _speed(proposal: Proposal) -> str:
+def _speed(proposal: Recommendation) -> str:
     if proposal.missing:
         return f"needs {gib(proposal.missing)} more"
     return f"{rate(proposal.tokens_per_s)} tokens/s"

@@ -43,7 +43,7 @@ class _Peer:
         self.told: set[IgnoredReason] = set()
 
 
-class NewsFilter:
+class GossipFilter:
     """Decides which news to accept."""
 
     def __init__(self, table: MemberTable, signer: Signer) -> None:

@@ -20,7 +20,7 @@ import numpy as np
 
 from pxd.cluster.anti_entropy import ENTRIES, compare, deltas, digests
 from pxd.cluster.dissemination import FLAT_MEMBERS, BroadcastQueue, OwnNews
-from pxd.cluster.gossip_filter import IgnoredNews, NewsFilter
+from pxd.cluster.gossip_filter import GossipFilter, IgnoredNews
 from pxd.cluster.member_list import EventKind, Member, MemberEvent, MemberTable, standing
 from pxd.cluster.messages import (
     Ack,
@@ -76,7 +76,7 @@ class Membership:
         self._queue = BroadcastQueue()
         self._prober = Prober(self._dice)
         self._own_news = OwnNews()
-        self._filter = NewsFilter(self._table, signer)
+        self._filter = GossipFilter(self._table, signer)
         self._suspicions: dict[str, Suspicion] = {}
         # Nodes whose ports are closed, with the time at which that ends a suspicion.
         self._vanished: dict[str, float] = {}

@@ -82,9 +82,9 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Why the stage is in this state, for people."""
     prefix_cache: bool = False
     """Whether requests can reuse the KV blocks of earlier ones."""
-    tier_slots: Count = 0
+    offload_slots: Count = 0
     """How many KV blocks the second KV tier can hold."""
-    trims: bool = False
+    can_rollback: bool = False
     """Whether positions can be removed from the end of the KV cache."""
     shares_blocks: bool = False
     """Whether several requests can share a KV block."""
@@ -145,7 +145,7 @@ class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The directory or hub id that people gave for it on this node, if it is not the name."""
 
 
-class Unfit(msgspec.Struct, frozen=True, array_like=True, order=True):
+class Quarantine(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A model that a node keeps failing to run, so that others must serve it for now."""
 
     model: Name
@@ -239,7 +239,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Running requests of the pipelines whose head is this node."""
     waiting: Count = 0
     """Waiting requests of the pipelines whose head is this node."""
-    kv_tier: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
+    kv_pressure: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
     """How short of KV blocks its fullest pipeline is: 0 for plenty, 3 for almost none."""
     problem: Reason = ""
     """Why the node does not work, for people."""
@@ -254,7 +254,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """It stops once others serve in its place. It cannot lead, and takes no part in new plans."""
     drained: bool = False
     """It takes no part in new plans, but stays a member and answers clients."""
-    unfit: Annotated[tuple[Unfit, ...], msgspec.Meta(max_length=MAX_UNFIT)] = ()
+    unfit: Annotated[tuple[Quarantine, ...], msgspec.Meta(max_length=MAX_UNFIT)] = ()
     """Models that it cannot run for now, so that their plans leave it out."""
     faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=MAX_FAULTS)] = ()
     """They remain for a while after they are repaired: the hardware may be failing."""
@@ -281,13 +281,13 @@ class RecordChanges(TypedDict, total=False):
     stages: tuple[StageReport, ...]
     running: int
     waiting: int
-    kv_tier: int
+    kv_pressure: int
     problem: str
     links: tuple[PeerLink, ...]
     models: tuple[HeldModel, ...]
     leaving: bool
     drained: bool
-    unfit: tuple[Unfit, ...]
+    unfit: tuple[Quarantine, ...]
     faults: tuple[Fault, ...]
     slow: float
     door: str

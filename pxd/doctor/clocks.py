@@ -13,13 +13,13 @@ from pxd.doctor.findings import Finding
 from pxd.p2p.measure.clock_offset import Clock, Offset
 from pxd.p2p.network import Network, NetworkError
 
-MOST_ASKED = 16
+MAX_ASKED = 16
 CALL_TIMEOUT_S = 2.0
 TOLERATED_S = 2.0
 
 
 async def compare(clock: Clock, network: Network, peers: Sequence[Peer]) -> dict[str, Offset]:
-    """Compare the clocks of up to `MOST_ASKED` peers with this one's. Returns offsets by name."""
+    """Compare the clocks of up to `MAX_ASKED` peers with this one's. Returns offsets by name."""
     found: dict[str, Offset] = {}
 
     async def one(peer: Peer) -> None:
@@ -28,7 +28,7 @@ async def compare(clock: Clock, network: Network, peers: Sequence[Peer]) -> dict
             found[peer.name] = await clock.compare(network, peer.id, timeout=CALL_TIMEOUT_S)
 
     async with trio.open_nursery() as nursery:
-        for peer in peers[:MOST_ASKED]:
+        for peer in peers[:MAX_ASKED]:
             nursery.start_soon(one, peer)
     return dict(sorted(found.items()))
 

@@ -131,16 +131,16 @@ def _line(facts: Facts, asked: Asked) -> str:
 def _data_port(facts: Facts, able: Sequence[Asked], firewalls: Firewalls) -> list[Finding]:
     """Check which of the peers that reach the listen port also reach the data port."""
     data = facts.ports[1]
-    barred = [
+    suppressed = [
         each
         for each in able
         if not any(result.listen == result.data == "ok" for result in each.results)
     ]
-    if not barred:
+    if not suppressed:
         text = f"{_names(able)} can open data channels on port {data}"
         return [findings.ok("data-port", text)]
     text = (
-        f"{_names(barred)} cannot connect to the data port {data} of this machine: activations "
+        f"{_names(suppressed)} cannot connect to the data port {data} of this machine: activations "
         "take the slower way through the control connection"
     )
     return [findings.warning("data-port", text, how_to_open(firewalls, [("tcp", data)]))]

@@ -6,7 +6,7 @@ from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
 from pxd.engine.requests import Sequence
-from pxd.wire import MAX_VECTORS, Copy, Grant, History, Opening, Row, Step, Tensor
+from pxd.wire import MAX_VECTORS, Copy, History, NewBlocks, NewRequest, Row, Step, Tensor
 
 MAX_OPENING_COST = 1 << 17
 """Once a step's openings take this many bytes, no more are added. The largest opening on top of
@@ -33,8 +33,8 @@ class PlannedStep:
     number: int
     rows: list[Row] = field(default_factory=list)
     tokens: list[int] = field(default_factory=list)  # the rows' tokens, one row after the other
-    openings: list[Opening] = field(default_factory=list)
-    grants: list[Grant] = field(default_factory=list)
+    new_requests: list[NewRequest] = field(default_factory=list)
+    new_blocks: list[NewBlocks] = field(default_factory=list)
     releases: list[int] = field(default_factory=list)
     store: Copy | None = None
     load: Copy | None = None
@@ -59,30 +59,34 @@ class PlannedStep:
             sequence.opened = True
             sampling = sequence.request.sampling
             history = sequence.history()
-            opening = Opening(sequence.number, sampling, sequence.sent, sequence.hits, history)
-            self.openings.append(opening)
-            self.opening_cost += _opening_cost(opening)
+            new_request = NewRequest(
+                sequence.number, sampling, sequence.sent, sequence.hits, history
+            )
+            self.new_requests.append(new_request)
+            self.opening_cost += _opening_cost(new_request)
         if sequence.granted < len(sequence.blocks):
             blocks = tuple(sequence.blocks[sequence.granted :])
-            self.grants.append(Grant(sequence.number, blocks))
+            self.new_blocks.append(NewBlocks(sequence.number, blocks))
             sequence.granted = len(sequence.blocks)
 
     def take(
-        self, sequence: Sequence, count: int, *, sample: bool, guesses: Items[int] = ()
+        self, sequence: Sequence, count: int, *, sample: bool, draft_tokens: Items[int] = ()
     ) -> None:
         """Run the next `count` positions of a sequence; with `sample`, draw the token after them.
 
-        `guesses` at the next tokens run too, and the token after each guess is drawn as well.
+        `draft_tokens` at the next tokens run too, and the token after each guess is drawn as well.
         """
         self.open(sequence)
-        draws = 1 + len(guesses) if sample else 0
-        self.scored += draws if sequence.given else 0
-        self.vectors += draws if sequence.request.sampling.pooling else 0
-        self.rows.append(Row(sequence.number, sequence.sent, count + len(guesses), draws))
+        num_samples = 1 + len(draft_tokens) if sample else 0
+        self.scored += num_samples if sequence.given else 0
+        self.vectors += num_samples if sequence.request.sampling.pooling else 0
+        self.rows.append(
+            Row(sequence.number, sequence.sent, count + len(draft_tokens), num_samples)
+        )
         self.tokens += sequence.tokens[sequence.sent : sequence.sent + count]
-        self.tokens += guesses
-        sequence.sent += count + len(guesses)
-        sequence.guesses = list(guesses)
+        self.tokens += draft_tokens
+        sequence.sent += count + len(draft_tokens)
+        sequence.draft_tokens = list(draft_tokens)
         sequence.awaiting = sample
 
     def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
@@ -93,8 +97,8 @@ class PlannedStep:
             step=self.number,
             rows=tuple(self.rows),
             tensor=Tensor("i32", (len(self.tokens),)),
-            openings=tuple(self.openings),
-            grants=tuple(self.grants),
+            new_requests=tuple(self.new_requests),
+            new_blocks=tuple(self.new_blocks),
             releases=tuple(self.releases),
             store=self.store,
             load=self.load,
@@ -102,8 +106,8 @@ class PlannedStep:
         return step, array("i", self.tokens).tobytes()
 
 
-def _opening_cost(opening: Opening) -> int:
+def _opening_cost(new_request: NewRequest) -> int:
     """An opening's max bytes beyond its fixed part."""
-    sampling, history = opening.sampling, opening.history or History()
-    lists = (opening.hits, sampling.barred, sampling.given, history.prompt, history.answer)
+    sampling, history = new_request.sampling, new_request.history or History()
+    lists = (new_request.hits, sampling.suppressed, sampling.given, history.prompt, history.answer)
     return 5 * sum(map(len, lists)) + 15 * len(sampling.logit_bias) + len(sampling.grammar)

@@ -12,7 +12,7 @@ import msgspec
 from pxd.engine import requests
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockPool, blocks_for
-from pxd.wire import MAX_GUESSES, Grant, Opening, Row, SampledToken
+from pxd.wire import MAX_DRAFT_TOKENS, NewBlocks, NewRequest, Row, SampledToken
 
 FIRST_RATE = 0.7
 """How many guesses come true, as long as nothing is known."""
@@ -25,7 +25,7 @@ GAIN = 1.05
 MORE = 4
 """How many more guesses are made ready for the next pass than this one has."""
 
-MOST_REST = 64
+MAX_REST = 64
 """The most passes without a trial, where the draft does not pay."""
 
 NEAR = 32
@@ -140,23 +140,25 @@ class Draft:
             return []
         if came_true and all(came_true):
             text.rest = 0
-        guesses = text.tokens[text.known :]
-        end = next((i for i, token in enumerate(guesses) if token in request.request.eos), None)
-        most = min(most, MAX_GUESSES if end is None else end)
-        count = best_count(text.rate, self.pace, most, len(guesses))
+        draft_tokens = text.tokens[text.known :]
+        end = next(
+            (i for i, token in enumerate(draft_tokens) if token in request.request.eos), None
+        )
+        most = min(most, MAX_DRAFT_TOKENS if end is None else end)
+        count = best_count(text.rate, self.pace, most, len(draft_tokens))
         if count == 0 and end is None:
             self._try_now_and_then(text)
             return []
         text.rest = text.rested = 0
         near = text.known - text.done <= NEAR
-        if count > len(guesses) and near and not self.late:
+        if count > len(draft_tokens) and near and not self.late:
             text.wanted, text.waits = text.known + count, True
             return None
-        guesses = guesses[:count]
+        draft_tokens = draft_tokens[:count]
         # The next pass may have room for more than this one.
-        later = best_count(text.rate, self.pace, MAX_GUESSES, 0) + MORE
-        text.wanted = text.known + len(guesses) + 1 + min(later, MAX_GUESSES)
-        return guesses
+        later = best_count(text.rate, self.pace, MAX_DRAFT_TOKENS, 0) + MORE
+        text.wanted = text.known + len(draft_tokens) + 1 + min(later, MAX_DRAFT_TOKENS)
+        return draft_tokens
 
     def _try_now_and_then(self, text: _Text) -> None:
         """Compare what the draft expects with what comes, without telling the model. That costs the
@@ -166,11 +168,11 @@ class Draft:
             text.rest -= 1
         else:
             text.wanted = text.known + 2
-            text.rest = text.rested = min(2 * text.rested + 1, MOST_REST)
+            text.rest = text.rested = min(2 * text.rested + 1, MAX_REST)
 
     def _has_room(self, number: int, text: _Text) -> bool:
         """Get blocks for all that the draft may compute until the next pass; else give up."""
-        missing = blocks_for(text.known + 2 * MAX_GUESSES + 1) - len(text.blocks)
+        missing = blocks_for(text.known + 2 * MAX_DRAFT_TOKENS + 1) - len(text.blocks)
         if missing > self._pool.free:
             self._give_up(number, text)
             return False
@@ -214,9 +216,9 @@ class Draft:
         if not text.granted:
             sampling = self._requests[number].request.sampling
             sampling = msgspec.structs.replace(sampling, logprobs=None)
-            step.openings.append(Opening(number, sampling, drafts=True))
+            step.new_requests.append(NewRequest(number, sampling, drafts=True))
         if text.granted < len(text.blocks):
-            step.grants.append(Grant(number, tuple(text.blocks[text.granted :])))
+            step.new_blocks.append(NewBlocks(number, tuple(text.blocks[text.granted :])))
             text.granted = len(text.blocks)
         count = min(len(text.tokens) - text.fed, CHUNK)
         text.awaiting = text.fed + count == len(text.tokens)

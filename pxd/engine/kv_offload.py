@@ -39,7 +39,7 @@ class _Event:
         self.failed: set[int] = set()
 
 
-class Tier:
+class OffloadManager:
     """Manages `slots` slots on each of `stages` stages, for the blocks of `device`.
 
     A slot that a stage failed to write or read is never used again. With no slots, nothing is done.

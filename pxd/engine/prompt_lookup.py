@@ -7,7 +7,7 @@ They pay off where a pass through the pipeline takes long, however few tokens it
 
 from collections.abc import Sequence
 
-from pxd.wire import MAX_GUESSES
+from pxd.wire import MAX_DRAFT_TOKENS
 
 LONGEST, SHORTEST = 4, 2
 """The most and the fewest tokens that a match may have. The longest match is preferred."""
@@ -53,14 +53,15 @@ class PromptLookup:
                 return [known[place + i % period] for i in range(min(most, self._width))]
         return []
 
-    def learn(self, guessed: int, right: int) -> None:
-        """Adapt to a finished step: the first `right` of its `guessed` tokens were drawn."""
-        if not guessed:
+    def learn(self, num_draft_tokens: int, right: int) -> None:
+        """Adapt to a finished step: the first `right` of its `num_draft_tokens` tokens were
+        drawn."""
+        if not num_draft_tokens:
             self._pause = max(0, self._pause - 1)
             return
-        self.rate += (right / guessed - self.rate) / MEMORY
-        if right == guessed:
-            self._width = min(MAX_GUESSES, 2 * self._width)
+        self.rate += (right / num_draft_tokens - self.rate) / MEMORY
+        if right == num_draft_tokens:
+            self._width = min(MAX_DRAFT_TOKENS, 2 * self._width)
         elif right == 0:
             if self._width == 1:
                 # Guess again only after a while: even a wrong guess costs some computing.

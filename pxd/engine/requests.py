@@ -8,10 +8,10 @@ import msgspec
 
 from pxd.engine.blocks import BlockHashes
 from pxd.engine.prompt_lookup import PromptLookup
-from pxd.wire import Finish, History, Logprobs, Sampling
+from pxd.wire import Finish, History, Logprobs, SamplingParams
 
 
-class NewRequest(msgspec.Struct, frozen=True, kw_only=True):
+class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request for the scheduler. `number` is never used again.
 
     `tokens` is the prompt. Its last `generated` tokens come from an earlier attempt, and up to
@@ -23,7 +23,7 @@ class NewRequest(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     tokens: Items[int]
     max_new: int
-    sampling: Sampling
+    sampling: SamplingParams
     generated: int = 0
     eos: frozenset[int] = frozenset()
     priority: int = 0
@@ -55,20 +55,22 @@ class Generated(msgspec.Struct, frozen=True):
 class Sequence:
     """A request under way."""
 
-    request: NewRequest
+    request: EngineRequest
     hashes: BlockHashes
     tokens: list[int] = field(init=False)  # prompt and answer so far
     limit: int = field(init=False)  # the most tokens that both may have
     admitted: int = 0  # position in the order of admission
     preemptions: int = 0
     cached: int = 0  # positions that needed no computing, until the first result has told
-    guesser: PromptLookup | None = None
+    proposer: PromptLookup | None = None
     looked_up: bool = False  # whether the latest guesses are from there
 
     sent: int = 0  # positions that are on their way through the pipeline or done
     done: int = 0  # positions that have been through every stage
     awaiting: bool = False  # a step in flight will draw its next token
-    guesses: list[int] = field(default_factory=list)  # guesses in that step; `sent` counts them
+    draft_tokens: list[int] = field(
+        default_factory=list
+    )  # guesses in that step; `sent` counts them
     opened: bool = False  # whether the stages know it
     # KV after `done` is being loaded from the second tier, and no step has rows of this request.
     loading: bool = False
@@ -90,7 +92,7 @@ class Sequence:
         """Forget all progress: no stage holds anything of it."""
         self.sent = self.done = self.granted = self.registered = 0
         self.awaiting = self.opened = self.loading = False
-        self.guesses, self.blocks, self.hits, self.pinned = [], [], (), []
+        self.draft_tokens, self.blocks, self.hits, self.pinned = [], [], (), []
 
     def history(self) -> History | None:
         """The tokens so far, for the last stage; None if it does not need them."""
@@ -124,9 +126,9 @@ class Sequence:
         return not (self.awaiting or self.loading) and self.sent == self.done
 
 
-def history_of(sampling: Sampling, tokens: list[int], prompt: int) -> History | None:
+def history_of(sampling: SamplingParams, tokens: list[int], prompt: int) -> History | None:
     """What the last stage needs of `tokens`, of which the first `prompt` are the prompt."""
-    if not sampling.needs_answer:
+    if not sampling.needs_history:
         return None
     if sampling.penalty_window:
         first = max(len(tokens) - sampling.penalty_window, 0)

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.wire import LEAST_LOGPROB, MAX_VECTOR_BYTES, History, Logprobs, Pooling, Sampling
+from pxd.wire import MAX_VECTOR_BYTES, MIN_LOGPROB, History, Logprobs, Pooling, SamplingParams
 
 Floats = NDArray[np.float64]
 Tokens = NDArray[np.int64]
@@ -71,14 +71,14 @@ class TokenCounts:
             self._recent.append(token)
 
 
-class Stuck(Exception):
+class ConstraintError(Exception):
     """No token of a constrained answer can be drawn, wherever it is tried."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"{STUCK}: {reason}")
 
 
-class GrammarFailed(Stuck):
+class GrammarFailed(ConstraintError):
     """The request's own grammar is at fault: it is too expensive, or leads nowhere."""
 
     def __init__(self, reason: str) -> None:
@@ -106,14 +106,14 @@ class Pool:
         self._weights += weights.sum()
 
     def vector(self) -> bytes:
-        """The result, as `pxd.wire.Vector`. Raises `Stuck`."""
+        """The result, as `pxd.wire.Vector`. Raises `ConstraintError`."""
         if self._sum is None:
-            raise Stuck("this model's last executor cannot compute embeddings")
+            raise ConstraintError("this model's last executor cannot compute embeddings")
         vector = (self._sum / self._weights).astype("<f4")
         if not np.isfinite(vector).all():
-            raise Stuck("the model's hidden states are not finite")
+            raise ConstraintError("the model's hidden states are not finite")
         if vector.nbytes > MAX_VECTOR_BYTES:
-            raise Stuck(f"vectors of {vector.size} numbers are too large for pxd")
+            raise ConstraintError(f"vectors of {vector.size} numbers are too large for pxd")
         return vector.tobytes()
 
 
@@ -121,7 +121,8 @@ class Mask(Protocol):
     """Says which tokens may come next in a constrained answer."""
 
     def allowed(self) -> NDArray[np.bool_]:
-        """Whether each token of the vocabulary may be next; at least one may. Raises `Stuck`."""
+        """Whether each token of the vocabulary may be next; at least one may. Raises
+        `ConstraintError`."""
 
     def add(self, token: int) -> None:
         """Append a token to the answer."""
@@ -133,11 +134,11 @@ class Sampler:
     Token ids in `sampling` that are beyond the vocabulary are ignored.
     """
 
-    __slots__ = ("barred", "bias", "biased", "counts", "mask", "pool", "sampling")
+    __slots__ = ("bias", "biased", "counts", "mask", "pool", "sampling", "suppressed")
 
     def __init__(
         self,
-        sampling: Sampling,
+        sampling: SamplingParams,
         vocabulary: int,
         history: History | None = None,
         mask: Mask | None = None,
@@ -146,8 +147,8 @@ class Sampler:
         known = [(token, bias) for token, bias in sampling.logit_bias if token < vocabulary]
         self.biased: Tokens = np.array([token for token, _ in known], np.int64)
         self.bias: Floats = np.array([bias for _, bias in known], np.float64)
-        barred = [token for token in sampling.barred if token < vocabulary]
-        self.barred: Tokens = np.array(barred, np.int64)
+        suppressed = [token for token in sampling.suppressed if token < vocabulary]
+        self.suppressed: Tokens = np.array(suppressed, np.int64)
         self.counts = None
         if history is not None and sampling.has_penalties:
             self.counts = TokenCounts(history, vocabulary, sampling.penalty_window)
@@ -167,7 +168,7 @@ class Sampler:
         """Draw the request's next token, at `position`, from logits of shape ``(vocabulary,)``.
 
         Logits may be -inf, but not all of them, and never NaN or +inf. If all but the barred tokens
-        are -inf, no token is barred. Raises `Stuck`.
+        are -inf, no token is barred. Raises `ConstraintError`.
         """
         if self.mask is None:
             return self._draw(logits.astype(np.float64), position)
@@ -185,7 +186,7 @@ class Sampler:
     def _draw(self, scores: Floats, position: int) -> int:
         if self._bars(position):
             allowed = scores.copy()
-            allowed[self.barred] = -np.inf
+            allowed[self.suppressed] = -np.inf
             scores = scores if np.isneginf(allowed.max()) else allowed
         np.add.at(scores, self.biased, self.bias)
         if self.counts is not None:
@@ -204,7 +205,7 @@ class Sampler:
         )
 
     def _bars(self, position: int) -> bool:
-        return position < self.sampling.min_length and self.barred.size > 0
+        return position < self.sampling.min_length and self.suppressed.size > 0
 
 
 def uniform(seed: int, position: int) -> float:
@@ -223,12 +224,12 @@ def logprobs(logits: Logits, token: int, top: int) -> Logprobs:
     scores -= np.log(np.exp(scores).sum())
     top = min(top, scores.size)
     best = _rank(scores, _kth(scores, top))[:top] if top else np.array([], np.int64)
-    values = np.maximum(scores[best], LEAST_LOGPROB)
+    values = np.maximum(scores[best], MIN_LOGPROB)
     likeliest = tuple(zip(best.tolist(), values.tolist(), strict=True))
-    return Logprobs(max(float(scores[token]), LEAST_LOGPROB), likeliest)
+    return Logprobs(max(float(scores[token]), MIN_LOGPROB), likeliest)
 
 
-def _penalise(scores: Floats, sampling: Sampling, seen: TokenCounts) -> None:
+def _penalise(scores: Floats, sampling: SamplingParams, seen: TokenCounts) -> None:
     values = scores[seen.tokens]
     repetition = sampling.repetition_penalty
     values = np.where(values > 0, values / repetition, values * repetition)
@@ -237,7 +238,7 @@ def _penalise(scores: Floats, sampling: Sampling, seen: TokenCounts) -> None:
     scores[seen.tokens] = values
 
 
-def _choose(scores: Floats, sampling: Sampling, position: int) -> int:
+def _choose(scores: Floats, sampling: SamplingParams, position: int) -> int:
     """Draw a token after temperature and filters; overwrites `scores`."""
     greatest = int(np.argmax(scores))
     if sampling.temperature == 0:

@@ -22,11 +22,20 @@ from pxd.engine import fair_share
 from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
 from pxd.engine.draft import Draft
-from pxd.engine.kv_offload import Part, Tier
+from pxd.engine.kv_offload import OffloadManager, Part
 from pxd.engine.prompt_lookup import PromptLookup
-from pxd.engine.requests import Generated, NewRequest, Sequence
+from pxd.engine.requests import EngineRequest, Generated, Sequence
 from pxd.engine.waiting_queue import WaitingQueue
-from pxd.wire import MAX_CONTEXT, MAX_GUESSES, MAX_SCORED, Copy, Finish, Pooling, Row, SampledToken
+from pxd.wire import (
+    MAX_CONTEXT,
+    MAX_DRAFT_TOKENS,
+    MAX_SCORED,
+    Copy,
+    Finish,
+    Pooling,
+    Row,
+    SampledToken,
+)
 
 MAX_LOADING_BLOCKS = 256
 """The most blocks loaded at a time; a stage may hold each of them in memory twice."""
@@ -65,8 +74,8 @@ class ContinuousConfig(msgspec.Struct, frozen=True, kw_only=True):
     copying. `root` names the model and revision. `prefix_cache` says whether stages can start a
     request from the KV of an earlier one.
 
-    `tier_slots` is the number of blocks that each of the `stages` can keep in its second tier; it
-    needs the prefix cache.
+    `offload_slots` is the number of blocks that each of the `stages` can keep in its second tier;
+    it needs the prefix cache.
     """
 
     kv_tokens: int
@@ -79,7 +88,7 @@ class ContinuousConfig(msgspec.Struct, frozen=True, kw_only=True):
     prefix_cache: bool = True
     root: bytes = b""
     stages: int = 1
-    tier_slots: int = 0
+    offload_slots: int = 0
 
 
 class Continuous:
@@ -87,9 +96,9 @@ class Continuous:
 
     These may change at any time: `budget`, the work up to which prompts fill a step, counted in
     first positions of a prompt; `max_in_flight`; `shared`, whether steps are to be short because
-    several sources use them; `guesses`, the most tokens that a request may take from its earlier
-    text as guesses per step; and `draft`, which guesses where that text has nothing or was less
-    often right.
+    several sources use them; `draft_tokens`, the most tokens that a request may take from its
+    earlier text as guesses per step; and `draft`, which guesses where that text has nothing or was
+    less often right.
 
     Requests guess only while each step carries a single decode, so that guesses delay no other
     decode. The stages must be able to take positions back. Requests with penalties never guess,
@@ -97,16 +106,16 @@ class Continuous:
     """
 
     def __init__(
-        self, config: ContinuousConfig, guesser: Callable[[], PromptLookup] = PromptLookup
+        self, config: ContinuousConfig, proposer: Callable[[], PromptLookup] = PromptLookup
     ) -> None:
         self.config = config
-        self.guesses = 0
+        self.draft_tokens = 0
         self.draft: Draft | None = None
-        self._new_guesser = guesser
+        self._new_proposer = proposer
         self.pool = BlockPool(config.kv_tokens // BLOCK_TOKENS)
-        self.tier = Tier(
+        self.offload = OffloadManager(
             self.pool,
-            slots=config.tier_slots if config.prefix_cache else 0,
+            slots=config.offload_slots if config.prefix_cache else 0,
             stages=config.stages,
         )
         # Sequences that wait for their turn to load, and those with a load under way.
@@ -127,7 +136,7 @@ class Continuous:
 
     def begin(self) -> None:
         """Start planning a step."""
-        self._store = self.tier.store(blocks_for(self.config.step_tokens))
+        self._store = self.offload.store(blocks_for(self.config.step_tokens))
         self._short = False
 
     @property
@@ -184,8 +193,8 @@ class Continuous:
         self._note_cached(sequence)
         # Copies need not be findable while their originals are.
         sequence.registered = len(hits)
-        self.tier.touch(names[: len(hits)])
-        if self.tier.find(names[len(hits) : len(hits) + 1]):
+        self.offload.touch(names[: len(hits)])
+        if self.offload.find(names[len(hits) : len(hits) + 1]):
             self._want(sequence)
         return True
 
@@ -218,10 +227,12 @@ class Continuous:
             if sequence.given:
                 continue
             if self._grow(sequence, running, preempted):
-                guesses = self._guess(sequence, room - len(step.tokens) - 1) if share == 1 else ()
-                if guesses is None:
+                draft_tokens = (
+                    self._guess(sequence, room - len(step.tokens) - 1) if share == 1 else ()
+                )
+                if draft_tokens is None:
                     continue
-                self._take(sequence, 1, running, step, guesses)
+                self._take(sequence, 1, running, step, draft_tokens)
         prompts = [
             sequence
             for sequence in served
@@ -247,8 +258,8 @@ class Continuous:
         if step.rows or self._short:
             # Avoid resending these in a step of their own: a stage in trouble would fail it again
             # at once.
-            step.store = step.store or self.tier.again("store")
-            step.load = step.load or self.tier.again("load")
+            step.store = step.store or self.offload.again("store")
+            step.load = step.load or self.offload.again("load")
         return preempted
 
     def _waits(self, sequence: Sequence) -> bool:
@@ -299,7 +310,7 @@ class Continuous:
             names = sequence.hashes.of(sequence.tokens, full)
             for place in range(sequence.registered, full):
                 self.pool.register(sequence.blocks[place], names[place])
-            self.tier.computed(names[sequence.registered :])
+            self.offload.computed(names[sequence.registered :])
             self._forget_coming(sequence, names[sequence.registered :])
             sequence.registered = full
 
@@ -316,7 +327,7 @@ class Continuous:
         Returns the sequences whose load failed; they have lost all their blocks.
         """
         broken = []
-        for part, intact in self.tier.done(event, stage, failed):
+        for part, intact in self.offload.done(event, stage, failed):
             sequence = self._loading.pop(part.request, None)
             if sequence is None:
                 continue
@@ -345,12 +356,12 @@ class Continuous:
 
     def oldest_copy(self) -> int | None:
         """The number of the oldest copy under way; numbers only grow."""
-        return self.tier.oldest
+        return self.offload.oldest
 
     def lost(self, step: PlannedStep) -> list[int]:
         """Handle a step that a stage may have missed; returns the requests waiting for its load."""
-        self.tier.lost(step.store)
-        return [part.request for part in self.tier.lost(step.load)]
+        self.offload.lost(step.store)
+        return [part.request for part in self.offload.lost(step.load)]
 
     @staticmethod
     def _note_cached(sequence: Sequence) -> None:
@@ -372,14 +383,14 @@ class Continuous:
 
     def _load(self, step: PlannedStep) -> None:
         """Start loads as far as there is room; sequences with nothing more to load may run."""
-        room = MAX_LOADING_BLOCKS - self.tier.loads_under_way()
+        room = MAX_LOADING_BLOCKS - self.offload.loads_under_way()
         parts = []
         for sequence in list(self._wanting.values()):
             if room <= 0:
                 break
             del self._wanting[sequence.number]
             place = sequence.done // BLOCK_TOKENS
-            slots = tuple(self.tier.find(self._names(sequence)[place : place + room]))
+            slots = tuple(self.offload.find(self._names(sequence)[place : place + room]))
             if not slots:
                 sequence.loading = False
                 continue
@@ -389,35 +400,36 @@ class Continuous:
             self._loading[sequence.number] = sequence
             room -= len(slots)
         if parts:
-            step.load = self.tier.load(parts)
+            step.load = self.offload.load(parts)
 
     def _guess(self, sequence: Sequence, room: int) -> Items[int] | None:
         """Guess up to `room` next tokens, as many as fit into the sequence's own blocks. None if it
         is to wait for the draft."""
         known = len(sequence.tokens)
         most = min(
-            MAX_GUESSES,
+            MAX_DRAFT_TOKENS,
             sequence.limit - known - 1,
             len(sequence.blocks) * BLOCK_TOKENS - known,
             room,
         )
-        if most <= 0 or sequence.request.sampling.needs_answer:
+        if most <= 0 or sequence.request.sampling.needs_history:
             return []
-        guesses: list[int] = []
-        if self.guesses:
-            if sequence.guesser is None:
-                sequence.guesser = self._new_guesser()
-            guesses = sequence.guesser.guess(sequence.tokens, min(most, self.guesses))
-            if self.draft and sequence.guesser.rate < self.draft.rate_of(sequence.number):
-                guesses = []
-        sequence.looked_up = bool(guesses)
-        if not guesses and self.draft is not None:
+        draft_tokens: list[int] = []
+        if self.draft_tokens:
+            if sequence.proposer is None:
+                sequence.proposer = self._new_proposer()
+            draft_tokens = sequence.proposer.guess(sequence.tokens, min(most, self.draft_tokens))
+            if self.draft and sequence.proposer.rate < self.draft.rate_of(sequence.number):
+                draft_tokens = []
+        sequence.looked_up = bool(draft_tokens)
+        if not draft_tokens and self.draft is not None:
             return self.draft.guess(sequence, most)
         # Nothing follows an end token, so there is no point in running it.
         end = next(
-            (i for i, token in enumerate(guesses) if token in sequence.request.eos), len(guesses)
+            (i for i, token in enumerate(draft_tokens) if token in sequence.request.eos),
+            len(draft_tokens),
         )
-        return guesses[:end]
+        return draft_tokens[:end]
 
     def _take(
         self,
@@ -425,10 +437,10 @@ class Continuous:
         count: int,
         running: dict[int, Sequence],
         step: PlannedStep,
-        guesses: Items[int] = (),
+        draft_tokens: Items[int] = (),
     ) -> None:
         self._open(sequence, step)
-        step.take(sequence, count, sample=sequence.can_decode, guesses=guesses)
+        step.take(sequence, count, sample=sequence.can_decode, draft_tokens=draft_tokens)
         # Sequences that were not served come first next time.
         running[sequence.number] = running.pop(sequence.number)
 
@@ -445,7 +457,7 @@ class Continuous:
             if self.pool.free:
                 sequence.blocks += self.pool.allocate(1)
                 return True
-            if self.tier.copying:
+            if self.offload.copying:
                 # A copy under way will free blocks.
                 self._short = True
                 return False
@@ -472,8 +484,8 @@ class Continuous:
         sequence.pinned, sequence.blocks = [], []
 
 
-LEAST_POSITIONS = 16
-EASE_STEPS, MOST_EASE_STEPS = 32, 4096
+MIN_POSITIONS = 16
+EASE_STEPS, MAX_EASE_STEPS = 32, 4096
 
 
 class Pressure:
@@ -491,13 +503,13 @@ class Pressure:
         Prefill chunks shrink first because that costs least; then fewer requests run at once.
         Returns False if the limits cannot get lower.
         """
-        if positions > LEAST_POSITIONS:
-            self.positions = min(self.positions, max(LEAST_POSITIONS, positions // 4))
+        if positions > MIN_POSITIONS:
+            self.positions = min(self.positions, max(MIN_POSITIONS, positions // 4))
         elif running > 1:
             self.running = min(self.running, running // 2)
         else:
             return False
-        self._good, self._needed = 0, min(2 * self._needed, MOST_EASE_STEPS)
+        self._good, self._needed = 0, min(2 * self._needed, MAX_EASE_STEPS)
         return True
 
     def ease(self) -> None:
@@ -564,7 +576,7 @@ class Scheduler:
         scheduler."""
         self._greets = True
 
-    def add(self, request: NewRequest) -> None:
+    def add(self, request: EngineRequest) -> None:
         """Queue a request. It ends with "length" after `max_new` tokens, or when it fills the KV
         cache. Raises `QueueFull` and `NeverFits`."""
         if not request.tokens or request.max_new < 1:
@@ -622,7 +634,7 @@ class Scheduler:
         for sequence in self.policy.compose(self._running, step):
             self._preempt(sequence)
         if step.is_empty and not (self._running or self._in_flight):
-            step.store = self.policy.tier.keep(KEPT_BLOCKS)
+            step.store = self.policy.offload.keep(KEPT_BLOCKS)
         if step.is_empty and not self._releases and not self._greets:
             return None
         self._greets = False
@@ -649,7 +661,7 @@ class Scheduler:
             if sequence is None or row.position != sequence.done:
                 continue
             result = None
-            if row.draws:
+            if row.num_samples:
                 result = self._accept(sequence, row, drawn.get(row.request, []))
             else:
                 sequence.done += row.count
@@ -694,7 +706,7 @@ class Scheduler:
 
     def found(self, stage: int, names: Mapping[int, BlockHash]) -> None:
         """Record which blocks a stage's second tier holds from earlier sessions, by slot."""
-        self.policy.tier.found(stage, names)
+        self.policy.offload.found(stage, names)
 
     def copied(self, event: int, stage: int, failed: Iterable[int] = ()) -> None:
         """Record that a stage has finished a copy, except for the slots `failed`.
@@ -726,7 +738,7 @@ class Scheduler:
         A draw depends only on its position and the logits there, which are right if all earlier
         guesses were. So these are exactly the tokens of as many steps without guesses.
         """
-        guesses, sequence.guesses = sequence.guesses, []
+        draft_tokens, sequence.draft_tokens = sequence.draft_tokens, []
         taken: list[SampledToken] = []
         finish: Finish | None = None
         failure = ""
@@ -746,16 +758,16 @@ class Scheduler:
             if len(sequence.tokens) >= sequence.limit:
                 finish = "length"
                 break
-            if right == len(guesses) or guesses[right] != item.token:
+            if right == len(draft_tokens) or draft_tokens[right] != item.token:
                 break
             right += 1
         else:
             # Draws are missing, so the last token must be fed again.
             right = max(right - 1, 0)
         # Positions of wrong guesses are sent again with other tokens.
-        sequence.sent = sequence.done = row.position + row.count - len(guesses) + right
-        if sequence.guesser is not None:
-            sequence.guesser.learn(len(guesses) if sequence.looked_up else 0, right)
+        sequence.sent = sequence.done = row.position + row.count - len(draft_tokens) + right
+        if sequence.proposer is not None:
+            sequence.proposer.learn(len(draft_tokens) if sequence.looked_up else 0, right)
         if sequence.awaiting:
             return None
         tokens = tuple(item.token for item in taken)

@@ -8,7 +8,7 @@ which request's table each block is in, and how many positions it holds. See
 from collections.abc import Iterable, Mapping, Sequence
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.wire import Grant, Opening
+from pxd.wire import NewBlocks, NewRequest
 
 
 class TableError(Exception):
@@ -60,40 +60,47 @@ class BlockTables:
         return held == BLOCK_TOKENS
 
     def check(
-        self, openings: Sequence[Opening], grants: Iterable[Grant], lengths: Mapping[int, int]
+        self,
+        new_requests: Sequence[NewRequest],
+        new_blocks: Iterable[NewBlocks],
+        lengths: Mapping[int, int],
     ) -> None:
         """Raises `TableError` unless all hits are present and each request will have enough blocks
         for its positions in `lengths`."""
-        for opening in openings:
-            if opening.cached != len(opening.hits) * BLOCK_TOKENS:
-                raise TableError(f"{len(opening.hits)} blocks for {opening.cached} positions")
-            for place, block in enumerate(opening.hits):
+        for new_request in new_requests:
+            if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
+                raise TableError(
+                    f"{len(new_request.hits)} blocks for {new_request.cached} positions"
+                )
+            for place, block in enumerate(new_request.hits):
                 if self._held.get(block) != (place, BLOCK_TOKENS):
                     raise TableError(f"block {block} does not hold block {place} of a prefix")
         blocks = {number: len(table) for number, table in self._tables.items()}
-        blocks.update((opening.request, 0) for opening in openings)
-        for grant in grants:
-            beyond = [block for block in grant.blocks if block >= self.capacity]
+        blocks.update((new_request.request, 0) for new_request in new_requests)
+        for allocation in new_blocks:
+            beyond = [block for block in allocation.blocks if block >= self.capacity]
             if beyond:
                 raise TableError(f"no block {beyond[0]}: this stage has {self.capacity}")
-            if grant.request in blocks:
-                blocks[grant.request] += len(grant.blocks)
+            if allocation.request in blocks:
+                blocks[allocation.request] += len(allocation.blocks)
         for request, length in lengths.items():
             if blocks.get(request, 0) * BLOCK_TOKENS < length:
                 raise TableError(f"request {request} has too few blocks for {length} positions")
 
-    def open(self, openings: Iterable[Opening], grants: Iterable[Grant]) -> list[tuple[int, int]]:
+    def open(
+        self, new_requests: Iterable[NewRequest], new_blocks: Iterable[NewBlocks]
+    ) -> list[tuple[int, int]]:
         """Create and extend tables; returns (from, to) pairs of blocks. Copy them all before
         writing to any block."""
-        hits = {opening.request: opening.hits for opening in openings}
+        hits = {new_request.request: new_request.hits for new_request in new_requests}
         self._tables.update((request, []) for request in hits)
         copies = []
-        for grant in grants:
-            table = self._tables.get(grant.request)
+        for allocation in new_blocks:
+            table = self._tables.get(allocation.request)
             if table is None:
                 continue
-            wanted = hits.get(grant.request, ())
-            for block in grant.blocks:
+            wanted = hits.get(allocation.request, ())
+            for block in allocation.blocks:
                 place = len(table)
                 if place < len(wanted) and wanted[place] != block:
                     copies.append((wanted[place], block))

@@ -72,7 +72,7 @@ def describe_with(
         context=context,
         layer_bytes=checkpoint.layer_bytes,
         embedding_bytes=checkpoint.embedding_bytes,
-        head_bytes=checkpoint.head_bytes,
+        lm_head_bytes=checkpoint.lm_head_bytes,
         tied=checkpoint.tied,
         kv_bytes_per_token=kv_bytes_per_token,
         splits=splits,

@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.engine.sampling import Pool, Sampler, Stuck, logprobs
-from pxd.executors.protocol import Drawn, Scored
-from pxd.wire import LEAST_LOGPROB, Logprobs
+from pxd.engine.sampling import ConstraintError, Pool, Sampler, logprobs
+from pxd.executors.protocol import SampleResult, Scored
+from pxd.wire import MIN_LOGPROB, Logprobs
 
 Numbers = NDArray[np.floating[Any]]
 
@@ -43,11 +43,11 @@ class Given:
         self.top = min(max(self._tops, default=0) or 1, vocabulary)
 
     def fill(
-        self, drawn: list[Drawn], own: Numbers, best: NDArray[Any], values: Numbers
-    ) -> list[Drawn]:
+        self, drawn: list[SampleResult], own: Numbers, best: NDArray[Any], values: Numbers
+    ) -> list[SampleResult]:
         """Put in the tokens, given the log probabilities ``(rows, 1)`` of `indices`, and the `top`
         likeliest tokens ``(rows, top)`` with theirs."""
-        own, values = (np.clip(each.astype(float), LEAST_LOGPROB, 0) for each in (own, values))
+        own, values = (np.clip(each.astype(float), MIN_LOGPROB, 0) for each in (own, values))
         asked = zip(self.rows, self._tokens, self._tops, strict=True)
         numbers = zip(own.tolist(), best.tolist(), values.tolist(), strict=True)
         for (row, token, top), ([score], others, scores) in zip(asked, numbers, strict=True):
@@ -57,10 +57,10 @@ class Given:
         return drawn
 
 
-def _vector(pool: Pool) -> Drawn:
+def _vector(pool: Pool) -> SampleResult:
     try:
         return pool.vector()
-    except Stuck as stuck:
+    except ConstraintError as stuck:
         return stuck
 
 
@@ -69,13 +69,13 @@ def draw_tokens(
     logits: NDArray[Any] | None,
     samplers: Sequence[Sampler],
     positions: Sequence[int],
-) -> list[Drawn]:
+) -> list[SampleResult]:
     """Draw one token for each row, or compute its vector. Rows with a given token come later.
 
     `greatest` are the tokens with the greatest logits. `logits` ``(rows, vocabulary)`` are finite
     and belong to `rows_to_copy`; None if there are none.
     """
-    tokens: list[Drawn] = list(greatest)
+    tokens: list[SampleResult] = list(greatest)
     for row, sampler in enumerate(samplers):
         if sampler.pool is not None:
             tokens[row] = _vector(sampler.pool)
@@ -86,7 +86,7 @@ def draw_tokens(
         if not sampler.takes_greatest(position):
             try:
                 token = sampler.draw(scores, position)
-            except Stuck as stuck:
+            except ConstraintError as stuck:
                 tokens[row] = stuck
                 continue
         top = sampler.sampling.logprobs

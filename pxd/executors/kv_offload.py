@@ -39,41 +39,41 @@ class KvBlocks(Protocol[RequestT]):
         """Fill the request's blocks from index `place` on, where its positions end."""
 
 
-def open_tier(
+def open_offload(
     spec: LoadSpec,
     blocks: KvBlocks[RequestT],
     requests: Mapping[int, RequestT],
     report: Report,
     *,
     own_memory: bool,
-) -> "Tier[RequestT] | None":
+) -> "KVOffloader[RequestT] | None":
     """Open the tier that `spec` allows; or log why there is none, and return None.
 
     `requests` is the engine's own table. `own_memory` says that the device does not share the
     host's memory, which then holds the tier.
     """
-    size = spec.tier_bytes
+    size = spec.offload_bytes
     if own_memory:
         size = min(size, max(0, hardware.memory_available() - RESERVE))
     slots = size // blocks.block_bytes if blocks.block_bytes else 0
     if not slots:
         log.warning("no KV tier: %d bytes are too few for one block", size)
         return None
-    if size < spec.tier_bytes:
+    if size < spec.offload_bytes:
         log.warning("the KV tier gets only %d bytes: the host has no more free memory", size)
     try:
         if own_memory:
             file = SlotFile.in_memory(slots, blocks.block_bytes)
         else:
             key = f"{__version__} {spec.fingerprint} {spec.start} {spec.end} {blocks.layout}"
-            file = SlotFile.on_disk(Path(spec.tier_directory), key, slots, blocks.block_bytes)
+            file = SlotFile.on_disk(Path(spec.offload_directory), key, slots, blocks.block_bytes)
     except OSError as error:
         log.warning("no KV tier: %s", error)
         return None
-    return Tier(slots, blocks, Copier(file, report), requests)
+    return KVOffloader(slots, blocks, Copier(file, report), requests)
 
 
-class Tier(Generic[RequestT]):
+class KVOffloader(Generic[RequestT]):
     """Copies KV blocks to the second tier and back. Call it only in the engine's thread."""
 
     def __init__(

@@ -11,7 +11,7 @@ import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.block_tables import BlockTables, TableError
-from pxd.executors.kv_offload import Tier, open_tier
+from pxd.executors.kv_offload import KVOffloader, open_offload
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import (
     ExecutorError,
@@ -26,19 +26,19 @@ from pxd.executors.request_state import Request
 from pxd.executors.self_check import probe_step
 from pxd.executors.step_checks import (
     check_copies,
-    check_guesses,
+    check_draft_tokens,
     check_hidden,
     check_output,
     check_rows,
     check_tokens,
-    draws_of,
     requests_of,
+    sample_positions,
 )
 from pxd.executors.step_errors import NotFinite, code_of
 from pxd.executors.structured_output import Samplers
 from pxd.executors.torch.decode import draw
 from pxd.executors.torch.tensors import to_wire
-from pxd.wire import Buffer, Coding, DType, Row, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor
 
 
 class PagedStage(Protocol):
@@ -142,10 +142,10 @@ class PagedEngine:
         self._requests: dict[int, Request] = {}
         self._stage: PagedStage | None = None
         self._tables = BlockTables(0)
-        self._tier: Tier[Request] | None = None
+        self._offload: KVOffloader[Request] | None = None
         self._session = -1
         self._layers = 0, 0
-        self._coding: Coding | None = None
+        self._quant: ActivationQuant | None = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
@@ -155,14 +155,14 @@ class PagedEngine:
         self._layers = spec.start, spec.end
         self._stage, self._tables = stage, BlockTables(stage.blocks)
         self._samplers = Samplers(Path(spec.path), stage.vocabulary)
-        if spec.tier_bytes:
-            self._tier = self._open_tier(stage, spec)
+        if spec.offload_bytes:
+            self._offload = self._open_offload(stage, spec)
         return StageInfo(
             kv_tokens=stage.blocks * BLOCK_TOKENS,
             hidden_bytes=stage.hidden_size * stage.dtype.itemsize,
             prefix_cache=True,
-            tier_slots=self._tier.slots if self._tier is not None else 0,
-            trims=True,
+            offload_slots=self._offload.slots if self._offload is not None else 0,
+            can_rollback=True,
             shares_blocks=True,
         )
 
@@ -171,18 +171,18 @@ class PagedEngine:
         nothing, except that its `releases` are freed."""
         self._follow_session(step)
         self.release(step.releases)
-        if self._tier is not None:
-            self._tier.put_in_place()
+        if self._offload is not None:
+            self._offload.put_in_place()
         stage = self._stage
         if stage is None:
             raise StepRejected("not-ready", "no layers are loaded")
         self._check(stage, step, body)
         try:
-            if self._tier is not None and step.store is not None:
-                self._tier.store(step, step.store)
+            if self._offload is not None and step.store is not None:
+                self._offload.store(step, step.store)
             self._open(stage, step)
-            if self._tier is not None and step.load is not None:
-                self._tier.load(step, step.load)
+            if self._offload is not None and step.load is not None:
+                self._offload.load(step, step.load)
             if not step.rows:
                 return () if stage.last else (Tensor("i32", (0,)), b"")
             return self._run(stage, step, body)
@@ -194,8 +194,8 @@ class PagedEngine:
             reason = f"layers [{start}, {end}): {type(error).__name__}: {error}"
             raise StepRejected(code_of(error), reason, lost) from error
 
-    def send_as(self, coding: Coding | None) -> None:
-        self._coding = coding
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        self._quant = quant
 
     def skip_to(self, layer: int) -> None:
         if self._stage is None or not isinstance(self._stage, SkippingStage):
@@ -208,7 +208,7 @@ class PagedEngine:
         if stage is None:
             raise StepRejected("not-ready", "no layers are loaded")
         apart._requests, apart._tables = {}, BlockTables(stage.blocks + 1)
-        apart._tier = apart._coding = None
+        apart._offload = apart._quant = None
         dtype: DType = "i32" if stage.first else "f32"
         with stage.repeatable():
             return apart.step(*probe_step(dtype, stage.hidden_size, stage.blocks))
@@ -217,7 +217,7 @@ class PagedEngine:
         return self._stage.checksums() if self._stage is not None else iter(())
 
     def prepare_commit(self) -> Callable[[], int]:
-        return self._tier.prepare_commit() if self._tier is not None else lambda: 0
+        return self._offload.prepare_commit() if self._offload is not None else lambda: 0
 
     def release(self, requests: tuple[int, ...]) -> None:
         """Free requests; unknown ones are ignored."""
@@ -237,30 +237,30 @@ class PagedEngine:
         if step.session != self._session:
             self._requests.clear()
             self._tables.clear()
-            if self._tier is not None:
-                self._tier.begin(step)
+            if self._offload is not None:
+                self._offload.begin(step)
             self._session = step.session
 
-    def _open_tier(self, stage: PagedStage, spec: LoadSpec) -> Tier[Request] | None:
+    def _open_offload(self, stage: PagedStage, spec: LoadSpec) -> KVOffloader[Request] | None:
         if not isinstance(stage, ByteStage):
             self._log.warning("no KV tier: this executor does not support one")
             return None
         blocks = _TableBlocks(stage, self._tables, self._requests)
-        return open_tier(spec, blocks, self._requests, self._report, own_memory=stage.own_memory)
+        return open_offload(spec, blocks, self._requests, self._report, own_memory=stage.own_memory)
 
     def _check(self, stage: PagedStage, step: Step, body: Buffer) -> None:
         lengths = check_rows(step, self._requests)
-        check_guesses(step, self._requests, trims=True)
+        check_draft_tokens(step, self._requests, can_rollback=True)
         too_long = tuple(number for number, length in lengths.items() if length > stage.context)
         if too_long:
             reason = f"requests {too_long} are longer than the model's context of {stage.context}"
             raise StepRejected("bad-step", reason, too_long)
         try:
-            self._tables.check(step.openings, step.grants, lengths)
+            self._tables.check(step.new_requests, step.new_blocks, lengths)
         except TableError as error:
-            openings = tuple(opening.request for opening in step.openings)
-            raise StepRejected("bad-step", str(error), openings) from error
-        check_copies(step, has_tier=self._tier is not None)
+            new_requests = tuple(new_request.request for new_request in step.new_requests)
+            raise StepRejected("bad-step", str(error), new_requests) from error
+        check_copies(step, has_offload=self._offload is not None)
         if not step.rows:
             return
         if not stage.last:
@@ -271,19 +271,19 @@ class PagedEngine:
             check_hidden(step, body, stage.hidden_size)
 
     def _open(self, stage: PagedStage, step: Step) -> None:
-        copies = self._tables.open(step.openings, step.grants)
+        copies = self._tables.open(step.new_requests, step.new_blocks)
         if copies:
             stage.copy(copies)
-        for opening in step.openings:
-            sampler = self._samplers.open(opening) if stage.last else None
-            number = opening.request
-            given = len(opening.sampling.given)
+        for new_request in step.new_requests:
+            sampler = self._samplers.open(new_request) if stage.last else None
+            number = new_request.request
+            given = len(new_request.sampling.given)
             self._requests[number] = Request(
-                number, sampler, opening.cached, given=given, drafts=opening.drafts
+                number, sampler, new_request.cached, given=given, drafts=new_request.drafts
             )
 
     def _forget(self, step: Step) -> tuple[int, ...]:
-        opened = tuple(opening.request for opening in step.openings)
+        opened = tuple(new_request.request for new_request in step.new_requests)
         lost = tuple(dict.fromkeys((*requests_of(step.rows), *opened)))
         for number in lost:
             self._requests.pop(number, None)
@@ -297,16 +297,16 @@ class PagedEngine:
             end = row.position + row.count
             self._tables.written(row.request, row.position, end)
             request = self._requests[row.request]
-            request.length, request.guessed = end, row.guesses(request.given)
+            request.length, request.num_draft_tokens = end, row.draft_tokens(request.given)
         if not stage.last:
             _check_finite(output, step)
-            return to_wire(output, self._coding)
+            return to_wire(output, self._quant)
         self._pool(stage, step.rows)
-        draws = draws_of(step.rows)
-        if not draws:
+        num_samples = sample_positions(step.rows)
+        if not num_samples:
             return ()
-        samplers = [self._requests[number].sampler for number, _ in draws]
-        return tuple(draw(output, draws, [s for s in samplers if s is not None]))
+        samplers = [self._requests[number].sampler for number, _ in num_samples]
+        return tuple(draw(output, num_samples, [s for s in samplers if s is not None]))
 
     def _pool(self, stage: PagedStage, rows: Sequence[Row]) -> None:
         begin = 0

@@ -8,8 +8,19 @@ from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
 
-from pxd.engine.sampling import Stuck
-from pxd.wire import Buffer, Coding, Count, Logprobs, Nack, NackCode, Reason, Sampled, Step, Tensor
+from pxd.engine.sampling import ConstraintError
+from pxd.wire import (
+    ActivationQuant,
+    Buffer,
+    Count,
+    Logprobs,
+    Nack,
+    NackCode,
+    Reason,
+    Sampled,
+    Step,
+    Tensor,
+)
 
 
 class ExecutorError(Exception):
@@ -28,9 +39,9 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     end: int
     fingerprint: str = ""  # which the directory's `ModelDescription` must have, unless empty
     kv_bytes: int = 0  # for the KV caches of all requests together
-    tier_bytes: int = 0  # for the second tier of KV; 0 means none
+    offload_bytes: int = 0  # for the second tier of KV; 0 means none
     # For the tier's file; unused if the device has its own memory, as the host's then holds it.
-    tier_directory: str = ""
+    offload_directory: str = ""
     tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1  # GPUs that share the stage
 
 
@@ -57,8 +68,8 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     kv_tokens: int  # positions that fit into the KV caches
     hidden_bytes: int = 0  # bytes of one position's hidden state, not coded
     prefix_cache: bool = False  # requests can start with blocks that others have left
-    tier_slots: int = 0  # blocks that the second tier can keep
-    trims: bool = False  # positions can be taken back
+    offload_slots: int = 0  # blocks that the second tier can keep
+    can_rollback: bool = False  # positions can be taken back
     shares_blocks: bool = False  # several requests can have the same block in their tables
     doubt: Reason = ""  # what looks damaged about its weights
     baseline: Baseline = Baseline()
@@ -80,7 +91,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     context: int
     layer_bytes: tuple[int, ...]  # weights of each decoder layer
     embedding_bytes: int
-    head_bytes: int  # norm and projection, even if the embedding serves as projection (`tied`)
+    lm_head_bytes: int  # norm and projection, even if the embedding serves as projection (`tied`)
     tied: bool
     kv_bytes_per_token: tuple[int, ...]  # of each layer
     splits: tuple[int, ...]  # layers before which a pipeline may be cut
@@ -99,10 +110,10 @@ Progress = Callable[[float], None]
 StepResult = Sampled | Nack | tuple[Step, Buffer] | ExecutorError | ExecutorDied
 """The result of a step: a step to forward, the sampled tokens, or why there is neither."""
 
-Drawn = int | bytes | Scored | Stuck
-StepOutput = tuple[Tensor, Buffer] | tuple[Drawn, ...]
-"""Hidden states; from the last stage, one token or vector for each of `step_checks.draws_of`, or
-why there can be none."""
+SampleResult = int | bytes | Scored | ConstraintError
+StepOutput = tuple[Tensor, Buffer] | tuple[SampleResult, ...]
+"""Hidden states; from the last stage, one token or vector for each of
+`step_checks.sample_positions`, or why there can be none."""
 
 
 class StepRejected(Exception):
@@ -125,7 +136,7 @@ class Engine(Protocol):
         The first step of a new session frees all requests of the previous one.
         """
 
-    def send_as(self, coding: Coding | None) -> None:
+    def send_as(self, quant: ActivationQuant | None) -> None:
         """Encode the hidden states of later steps; None leaves them unchanged."""
 
     def skip_to(self, layer: int) -> None:

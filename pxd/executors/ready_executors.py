@@ -45,12 +45,12 @@ class ReadyExecutors:
         open_new: Callable[[], WorkerExecutor],
         known: Path,
         nursery: trio.Nursery,
-        tier_directory: str = "",
+        offload_directory: str = "",
     ) -> None:
         """Descriptions are kept in the directory `known`. Stages offload their KV cache to
-        `tier_directory`, if any."""
+        `offload_directory`, if any."""
         self._kind, self._open_new, self._known = kind, open_new, known
-        self._nursery, self._tier_directory = nursery, tier_directory
+        self._nursery, self._offload_directory = nursery, offload_directory
         self._ready: WorkerExecutor | None = None
         self._confined_to: Inodes | None = None
         """The files of the model that the ready process has described, if any."""
@@ -90,7 +90,7 @@ class ReadyExecutors:
         executor = await self._take()
         try:
             with trio.move_on_after(DESCRIBE_TIMEOUT_S):
-                description = await executor.describe(path, self._tier_directory)
+                description = await executor.describe(path, self._offload_directory)
         finally:
             if description is None or KINDS[self._kind].for_one_model:
                 await executor.aclose()

@@ -7,13 +7,13 @@ from pxd.engine.sampling import Sampler
 
 @dataclass(eq=False)
 class Request:
-    """One request on a stage, whose KV holds `length` positions, of which the last `guessed` may be
-    taken back, or any if it `drafts`. Only the last stage has a `sampler`. `given` is how many
-    tokens the request's `Sampling` gives."""
+    """One request on a stage, whose KV holds `length` positions, of which the last
+    `num_draft_tokens` may be taken back, or any if it `drafts`. Only the last stage has a
+    `sampler`. `given` is how many tokens the request's `SamplingParams` gives."""
 
     number: int
     sampler: Sampler | None
     length: int = 0
-    guessed: int = 0
+    num_draft_tokens: int = 0
     given: int = 0
     drafts: bool = False

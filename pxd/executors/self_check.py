@@ -23,7 +23,7 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.step_errors import code_of
 from pxd.executors.worker_messages import Checked
-from pxd.wire import MAX_LOGPROBS, DType, Grant, Opening, Row, Sampling, Step, Tensor
+from pxd.wire import MAX_LOGPROBS, DType, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
@@ -55,8 +55,8 @@ def probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:
         step=0,
         rows=(Row(0, 0, count, 1),),
         tensor=tensor,
-        openings=(Opening(0, Sampling(temperature=0, logprobs=MAX_LOGPROBS)),),
-        grants=(Grant(0, (block,)),),
+        new_requests=(NewRequest(0, SamplingParams(temperature=0, logprobs=MAX_LOGPROBS)),),
+        new_blocks=(NewBlocks(0, (block,)),),
     )
     return step, body
 

@@ -22,7 +22,7 @@ def stage_bytes(checkpoint: Checkpoint, start: int, end: int) -> int:
     """Bytes of weights for layers [start, end), including the model's ends that belong to them."""
     layers = sum(checkpoint.layer_bytes[start:end])
     embedding = checkpoint.embedding_bytes if start == 0 else 0
-    head = checkpoint.head_bytes if end == checkpoint.layers else 0
+    head = checkpoint.lm_head_bytes if end == checkpoint.layers else 0
     # A tied matrix counts for either end, but exists only once.
     both = checkpoint.tied and embedding and head
     return layers + head + (0 if both else embedding)

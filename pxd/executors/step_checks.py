@@ -6,7 +6,7 @@ import numpy as np
 
 from pxd.executors.protocol import StepRejected
 from pxd.executors.request_state import Request
-from pxd.wire import MAX_DRAWS, Buffer, Limits, Row, Step
+from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step
 
 FRAME_BYTES = Limits().body
 
@@ -18,9 +18,9 @@ def check_rows(step: Step, requests: Mapping[int, Request]) -> dict[int, int]:
     `requests` are open, without those that the step releases. Each may have several consecutive
     rows, of which only the last may draw.
     """
-    _check_openings(step, requests)
+    _check_new_requests(step, requests)
     expected = {number: request.length for number, request in requests.items()}
-    expected |= {opening.request: opening.cached for opening in step.openings}
+    expected |= {new_request.request: new_request.cached for new_request in step.new_requests}
     unknown = tuple({row.request for row in step.rows} - expected.keys())
     if unknown:
         raise StepRejected("unknown-request", f"requests {unknown} are not open", unknown)
@@ -31,40 +31,40 @@ def check_rows(step: Step, requests: Mapping[int, Request]) -> dict[int, int]:
         known = None if row.request in seen else requests.get(row.request)
         least = place
         if known is not None:
-            least = 0 if known.drafts else place - known.guessed
+            least = 0 if known.drafts else place - known.num_draft_tokens
         if row.request in drawn or not least <= row.position <= place:
             raise StepRejected(
                 "bad-step",
                 f"request {row.request} has {place} positions, the step begins at {row.position}",
                 (row.request,),
             )
-        if row.draws > row.count:
+        if row.num_samples > row.count:
             raise StepRejected(
                 "bad-step",
-                f"{row.draws} draws from {row.count} positions of request {row.request}",
+                f"{row.num_samples} draws from {row.count} positions of request {row.request}",
                 (row.request,),
             )
         expected[row.request] = row.position + row.count
         seen.add(row.request)
-        if row.draws:
+        if row.num_samples:
             drawn.add(row.request)
-    draws = sum(row.draws for row in step.rows)
-    if draws > MAX_DRAWS:
-        raise StepRejected("bad-step", f"{draws} draws in one step", requests_of(step.rows))
+    num_samples = sum(row.num_samples for row in step.rows)
+    if num_samples > MAX_SAMPLES:
+        raise StepRejected("bad-step", f"{num_samples} draws in one step", requests_of(step.rows))
     return expected
 
 
-def _check_openings(step: Step, requests: Mapping[int, Request]) -> None:
-    opened = [opening.request for opening in step.openings]
+def _check_new_requests(step: Step, requests: Mapping[int, Request]) -> None:
+    opened = [new_request.request for new_request in step.new_requests]
     again = tuple({number for number in opened if number in requests or opened.count(number) > 1})
     if again:
         raise StepRejected("bad-step", f"requests {again} are opened twice", again)
 
 
-def check_copies(step: Step, *, has_tier: bool) -> None:
+def check_copies(step: Step, *, has_offload: bool) -> None:
     """Raises `StepRejected` for copies that this stage cannot even start."""
     for copy in filter(None, (step.store, step.load)):
-        if not has_tier:
+        if not has_offload:
             raise StepRejected("bad-step", "this stage has no second KV tier")
         if len(copy.blocks) != len(copy.slots):
             raise StepRejected("bad-step", f"{len(copy.blocks)} blocks for {len(copy.slots)} slots")
@@ -72,25 +72,27 @@ def check_copies(step: Step, *, has_tier: bool) -> None:
         raise StepRejected("bad-step", "blocks to store without names")
 
 
-def check_guesses(step: Step, requests: Mapping[int, Request], *, trims: bool) -> None:
+def check_draft_tokens(step: Step, requests: Mapping[int, Request], *, can_rollback: bool) -> None:
     """Raises `StepRejected` for rows whose guesses could not be taken back, or whose draws depend
-    on them. `trims` says that positions can be taken back."""
-    several = [row for row in step.rows if row.draws > 1]
-    given = {opening.request: len(opening.sampling.given) for opening in step.openings}
+    on them. `can_rollback` says that positions can be taken back."""
+    several = [row for row in step.rows if row.num_samples > 1]
+    given = {
+        new_request.request: len(new_request.sampling.given) for new_request in step.new_requests
+    }
     given |= {row.request: known.given for row in several if (known := requests.get(row.request))}
-    rows = [row for row in several if row.guesses(given[row.request])]
-    drafting = any(opening.drafts for opening in step.openings)
-    if (rows or drafting) and not trims:
+    rows = [row for row in several if row.draft_tokens(given[row.request])]
+    drafting = any(new_request.drafts for new_request in step.new_requests)
+    if (rows or drafting) and not can_rollback:
         raise StepRejected(
             "bad-step", "this model's caches cannot take guesses back", requests_of(tuple(rows))
         )
-    samplings = {opening.request: opening.sampling for opening in step.openings}
+    samplings = {new_request.request: new_request.sampling for new_request in step.new_requests}
     for row in rows:
         known = requests.get(row.request)
         sampling = samplings.get(row.request)
         if known is not None and known.sampler is not None:
             sampling = known.sampler.sampling
-        if sampling is not None and sampling.needs_answer:
+        if sampling is not None and sampling.needs_history:
             raise StepRejected(
                 "bad-step", "penalties and grammars cannot depend on guesses", (row.request,)
             )
@@ -150,7 +152,7 @@ def check_hidden(step: Step, body: Buffer, hidden_size: int) -> None:
             f"expected hidden states of shape ({count}, {hidden_size}), got {step.tensor}",
             requests_of(step.rows),
         )
-    if step.tensor.coding is not None:
+    if step.tensor.quant is not None:
         scales = np.frombuffer(body, "<f4", count)
         if not (np.isfinite(scales) & (scales >= 0)).all():
             raise StepRejected(
@@ -160,12 +162,12 @@ def check_hidden(step: Step, body: Buffer, hidden_size: int) -> None:
             )
 
 
-def draws_of(rows: Iterable[Row]) -> list[tuple[int, int]]:
+def sample_positions(rows: Iterable[Row]) -> list[tuple[int, int]]:
     """Request and position of each drawn token, in the order of a `Sampled`."""
     return [
         (row.request, row.position + row.count - behind)
         for row in rows
-        for behind in reversed(range(row.draws))
+        for behind in reversed(range(row.num_samples))
     ]
 
 

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import TOO_COMPLEX
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.sampling import GrammarFailed, Sampler, Stuck
+from pxd.engine.sampling import ConstraintError, GrammarFailed, Sampler
 from pxd.executors.mask_worker import FRAMES, Advance, Masked
 from pxd.process.fork_server import ForkServer
 from pxd.process.worker_socket import FrameSocket
-from pxd.wire import Opening
+from pxd.wire import NewRequest
 
 _decoder = msgspec.msgpack.Decoder(Masked)
 
@@ -32,16 +32,16 @@ class Samplers:
         self._path, self._vocabulary = path, vocabulary
         self._server: Future[ForkServer] | None = None
 
-    def open(self, opening: Opening) -> Sampler:
+    def open(self, new_request: NewRequest) -> Sampler:
         mask = None
-        if opening.sampling.grammar:
+        if new_request.sampling.grammar:
             if self._server is None or _is_gone(self._server):
                 path = self._path
                 self._server = ThreadPoolExecutor(1).submit(
                     lambda: mask_server(ChatTokenizer.load(path).vocabulary)
                 )
-            mask = GrammarMask(opening, self._server, self._vocabulary)
-        return Sampler(opening.sampling, self._vocabulary, opening.history, mask)
+            mask = GrammarMask(new_request, self._server, self._vocabulary)
+        return Sampler(new_request.sampling, self._vocabulary, new_request.history, mask)
 
 
 def _is_gone(server: "Future[ForkServer]") -> bool:
@@ -58,12 +58,14 @@ def mask_server(vocabulary: Vocabulary) -> ForkServer:
 
 
 class GrammarMask:
-    """Implements `pxd.engine.sampling.Mask` for the request of `opening`. Its worker computes the
-    next mask while the model computes the next logits."""
+    """Implements `pxd.engine.sampling.Mask` for the request of `new_request`. Its worker computes
+    the next mask while the model computes the next logits."""
 
-    def __init__(self, opening: Opening, server: "Future[ForkServer]", vocabulary: int) -> None:
-        self._grammar = opening.sampling.grammar
-        self._tokens = list(opening.history.answer) if opening.history else []
+    def __init__(
+        self, new_request: NewRequest, server: "Future[ForkServer]", vocabulary: int
+    ) -> None:
+        self._grammar = new_request.sampling.grammar
+        self._tokens = list(new_request.history.answer) if new_request.history else []
         self._server, self._vocabulary = server, vocabulary
         self._worker: FrameSocket[Masked] | None = None
         self._masked, self._unread = Masked(b"", ""), 0
@@ -83,7 +85,7 @@ class GrammarMask:
         # The model may have logits for more tokens than its tokenizer, or for fewer.
         allowed = np.unpackbits(bits, count=self._vocabulary, bitorder="little").view(np.bool_)
         if not allowed.any():
-            raise Stuck("the model has none of the tokens that may follow")
+            raise ConstraintError("the model has none of the tokens that may follow")
         return allowed
 
     def add(self, token: int) -> None:
@@ -100,7 +102,7 @@ class GrammarMask:
             connection = self._server.result().fork()
         except Exception as error:
             # Tokenizers from any maker are read there.
-            raise Stuck(f"the model's tokenizer cannot be used: {error}") from error
+            raise ConstraintError(f"the model's tokenizer cannot be used: {error}") from error
         self._worker, self._unread = FrameSocket(connection, _decoder, FRAMES), 1
         weakref.finalize(self, self._worker.close)
         self._worker.send(Advance(self._tokens, self._grammar))

@@ -1,21 +1,19 @@
 """Decides when a worker that is running a step counts as hung."""
 
 FACTOR = 20.0
-LEAST_S, MOST_S = 30.0, 300.0
+MIN_S, MAX_S = 30.0, 300.0
 FADING = 0.99
 """Every later step of a size multiplies the longest time known for that size by this."""
 
 
-class Patience:
+class StepWatchdog:
     """Learns how long steps take. Sizes are classes of positions: 1, 2-3, 4-7 and so on.
 
     The limit is `factor` times the expected duration, between `least` and `most` seconds, because
     contexts grow and machines may be busy with other things.
     """
 
-    def __init__(
-        self, least: float = LEAST_S, most: float = MOST_S, factor: float = FACTOR
-    ) -> None:
+    def __init__(self, least: float = MIN_S, most: float = MAX_S, factor: float = FACTOR) -> None:
         self._least, self._most, self._factor = least, most, factor
         self._took: dict[int, float] = {}
 

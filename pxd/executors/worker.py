@@ -16,20 +16,20 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.engine.sampling import Stuck
+from pxd.engine.sampling import ConstraintError
 from pxd.executors.backends import KINDS, Backend
 from pxd.executors.protocol import (
-    Drawn,
     Engine,
     ExecutorError,
     LoadSpec,
     ModelDescription,
+    SampleResult,
     Scored,
     StageInfo,
     StepRejected,
 )
 from pxd.executors.self_check import SelfCheck
-from pxd.executors.step_checks import draws_of
+from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker_messages import (
     Check,
     Checked,
@@ -46,7 +46,7 @@ from pxd.executors.worker_messages import (
     Quantize,
     Quantized,
     ReadMemory,
-    Reply,
+    ResponseFormatter,
     SendAs,
     SkipTo,
     command_decoder,
@@ -89,15 +89,15 @@ def run_step(engine: Engine, step: Step, body: Buffer) -> tuple[Sampled | Nack |
         return msgspec.structs.replace(step, tensor=tensor), hidden
     tokens = tuple(
         _result(request, position, token)
-        for (request, position), token in zip(draws_of(step.rows), output, strict=True)
+        for (request, position), token in zip(sample_positions(step.rows), output, strict=True)
     )
     sampled = Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
     return sampled, b""
 
 
-def _result(request: int, position: int, drawn: Drawn) -> SampledToken:
+def _result(request: int, position: int, drawn: SampleResult) -> SampledToken:
     match drawn:
-        case Stuck():
+        case ConstraintError():
             return SampledToken(request, position, 0, failure=str(drawn)[:REASON_CHARACTERS])
         case bytes():
             return SampledToken(request, position, 0, vector=drawn)
@@ -154,7 +154,7 @@ class Worker:
                 self._frames.send(*self._step(command, body))
             elif isinstance(command, SendAs):
                 if self._engine is not None:
-                    self._engine.send_as(command.coding)
+                    self._engine.send_as(command.quant)
             elif isinstance(command, SkipTo):
                 self._engine_or_new().skip_to(command.layer)
                 if self._self_check is not None:
@@ -177,7 +177,9 @@ class Worker:
             return nack, b""
         return run_step(self._engine, step, body)
 
-    def _answer(self, command: Load | ReadMemory | Describe | Measure | Quantize) -> Reply:
+    def _answer(
+        self, command: Load | ReadMemory | Describe | Measure | Quantize
+    ) -> ResponseFormatter:
         try:
             return self._carry_out(command)
         except ExecutorError as error:
@@ -187,18 +189,20 @@ class Worker:
             log.exception("%s failed", type(command).__name__)
             return Failed(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
 
-    def _carry_out(self, command: Load | ReadMemory | Describe | Measure | Quantize) -> Reply:
+    def _carry_out(
+        self, command: Load | ReadMemory | Describe | Measure | Quantize
+    ) -> ResponseFormatter:
         match command:
             case Load(spec):
-                self._confine(spec.path, spec.tier_directory if spec.tier_bytes else "")
+                self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
                 info = self._load(spec)
                 self._self_check = SelfCheck(self._engine_or_new(), spec.start)
                 info = msgspec.structs.replace(info, baseline=self._self_check.baseline)
                 return Loaded(msgspec.structs.replace(info, doubt=self._doubt(spec)))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())
-            case Describe(path, tier_directory):
-                self._confine(path, tier_directory)
+            case Describe(path, offload_directory):
+                self._confine(path, offload_directory)
                 description = self._describe(Path(path))
                 _try_chat(Path(path))
                 return Described(description)

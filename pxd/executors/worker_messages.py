@@ -12,7 +12,7 @@ import msgspec
 
 from pxd.cluster.records import Device
 from pxd.executors.protocol import LoadSpec, MemoryReport, ModelDescription, StageInfo
-from pxd.wire import Coding, Copied, Count, Nack, Reason, Sampled, Step, Stored
+from pxd.wire import ActivationQuant, Copied, Count, Nack, Reason, Sampled, Step, Stored
 
 
 class Load(msgspec.Struct, frozen=True, tag="load"):
@@ -22,7 +22,7 @@ class Load(msgspec.Struct, frozen=True, tag="load"):
 class SendAs(msgspec.Struct, frozen=True, tag="send-as"):
     """Sets the coding of hidden states in later steps; None leaves them unchanged."""
 
-    coding: Coding | None
+    quant: ActivationQuant | None
 
 
 class SkipTo(msgspec.Struct, frozen=True, tag="skip-to"):
@@ -41,7 +41,7 @@ class Check(msgspec.Struct, frozen=True, tag="check"):
 
 class Describe(msgspec.Struct, frozen=True, tag="describe"):
     path: str
-    tier_directory: str = ""
+    offload_directory: str = ""
     """That of a later `Load`: the sandbox cannot be widened then."""
 
 
@@ -98,7 +98,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
 
 
 Command = Load | Step | SendAs | SkipTo | ReadMemory | Check | Describe | Measure | Quantize
-Reply = (
+ResponseFormatter = (
     LoadProgress
     | Loaded
     | Step
@@ -115,4 +115,6 @@ Reply = (
 )
 
 command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
-reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
+reply_decoder: msgspec.msgpack.Decoder[ResponseFormatter] = msgspec.msgpack.Decoder(
+    ResponseFormatter
+)

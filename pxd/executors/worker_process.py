@@ -32,7 +32,7 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
-from pxd.executors.watchdog import Patience
+from pxd.executors.watchdog import StepWatchdog
 from pxd.executors.worker_messages import (
     Check,
     Checked,
@@ -49,7 +49,7 @@ from pxd.executors.worker_messages import (
     Quantize,
     Quantized,
     ReadMemory,
-    Reply,
+    ResponseFormatter,
     SendAs,
     SkipTo,
     reply_decoder,
@@ -57,8 +57,8 @@ from pxd.executors.worker_messages import (
 from pxd.process import scratch
 from pxd.process.child_process import EXIT_GRACE_S, ChildProcess, worker_environment
 from pxd.wire import (
+    ActivationQuant,
     Buffer,
-    Coding,
     Copied,
     Nack,
     Sampled,
@@ -92,9 +92,9 @@ class _Call:
         self.done = trio.Event()
         self.positions = positions
         self.progress = progress
-        self.reply: Reply | None = None
+        self.reply: ResponseFormatter | None = None
 
-    def answer(self, reply: Reply, _body: Buffer) -> None:
+    def answer(self, reply: ResponseFormatter, _body: Buffer) -> None:
         self.reply = reply
         self.done.set()
 
@@ -109,7 +109,7 @@ class _CheckCall(_Call):
         super().__init__(None, CHECK_POSITIONS)
         self._take = take
 
-    def answer(self, reply: Reply, _body: Buffer) -> None:
+    def answer(self, reply: ResponseFormatter, _body: Buffer) -> None:
         self._take(reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply"))
 
 
@@ -124,7 +124,7 @@ class _StepCall:
         self.positions = positions
         self._take = take
 
-    def answer(self, reply: Reply, body: Buffer) -> None:
+    def answer(self, reply: ResponseFormatter, body: Buffer) -> None:
         match reply:
             case Step():
                 self._take((reply, body))
@@ -144,7 +144,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     Use it as an async context manager. Cancelling a caller while it waits does no harm: the reply
     is read and dropped. Callbacks run in the executor's own task and must neither block nor raise.
-    `tier` receives what the stage's second KV tier reports.
+    `offload` receives what the stage's second KV tier reports.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         environment: Mapping[str, str] | None = None,
         directory: Path | None = None,
         reply_timeout: float = REPLY_TIMEOUT_S,
-        patience: Patience | None = None,
+        patience: StepWatchdog | None = None,
     ) -> None:
         """`command` is run with the number of its end of the socket as the last argument.
 
@@ -168,7 +168,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._directory = directory
         self._reply_timeout = reply_timeout
         self._pending: deque[_Call | _StepCall] = deque()
-        self._patience = patience or Patience()
+        self._patience = patience or StepWatchdog()
         # When the worker started on the oldest one, and how long it has been silent since.
         self._began, self._silence = 0.0, 0.0
         self._death: str | None = None
@@ -176,7 +176,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._closing = False
         self.hung = False
         self._limit = reply_timeout
-        self._send_tier, self.tier = trio.open_memory_channel[Copied | Stored](math.inf)
+        self._send_offload, self.offload = trio.open_memory_channel[Copied | Stored](math.inf)
         self._send_rest, self._rest = trio.open_memory_channel[Sequence[Buffer]](math.inf)
         self._behind = 0
         self._nursery_manager = trio.open_nursery()
@@ -218,8 +218,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """Raises `ExecutorError`, after which another load may be tried, or `ExecutorDied`."""
         return (await self._ask(Load(spec), Loaded, progress)).info
 
-    async def describe(self, path: Path, tier_directory: str = "") -> ModelDescription:
-        return (await self._ask(Describe(str(path), tier_directory), Described)).description
+    async def describe(self, path: Path, offload_directory: str = "") -> ModelDescription:
+        return (await self._ask(Describe(str(path), offload_directory), Described)).description
 
     async def measure(self) -> Device:
         return (await self._ask(Measure(), Measured)).device
@@ -242,9 +242,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         `ExecutorDied`."""
         self._enqueue(Check(), b"", _CheckCall(take))
 
-    def send_as(self, coding: Coding | None) -> None:
+    def send_as(self, quant: ActivationQuant | None) -> None:
         """Set how the hidden states of later steps are coded. Raises `ExecutorDied`."""
-        self._enqueue(SendAs(coding), b"", None)
+        self._enqueue(SendAs(quant), b"", None)
 
     def skip_to(self, layer: int) -> None:
         """Set the first layer that later steps run. Raises `ExecutorDied`."""
@@ -309,7 +309,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 reply, body = await read_frame(self._child.read_exactly, reply_decoder)
                 if isinstance(reply, (Copied, Stored)):
                     # Unbounded: there is at most one for each requested copy, and for each session.
-                    self._send_tier.send_nowait(reply)
+                    self._send_offload.send_nowait(reply)
                     continue
                 if not self._pending:
                     return "it sent an unexpected reply"
@@ -324,7 +324,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         except WireError as error:
             return f"it sent an unreadable frame: {error}"
 
-    def _answer(self, call: _Call | _StepCall, reply: Reply, body: Buffer) -> None:
+    def _answer(self, call: _Call | _StepCall, reply: ResponseFormatter, body: Buffer) -> None:
         began, self._began = self._began, trio.current_time()
         if isinstance(call, _StepCall) and isinstance(reply, (Step, Sampled)):
             self._patience.took(call.positions, self._began - began)
@@ -385,7 +385,7 @@ def open_executor(
     *,
     other: str | None = None,
     scratch_root: Path | None = None,
-    patience: Patience | None = None,
+    patience: StepWatchdog | None = None,
 ) -> WorkerExecutor:
     """Make an executor of `kind` in a new process; enter it with ``async with``.
 

@@ -65,7 +65,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     context: int | None
     layer_bytes: tuple[int, ...]
     embedding_bytes: int
-    head_bytes: int
+    lm_head_bytes: int
     tied: bool
     may_tie: bool
     eos: tuple[int, ...]
@@ -168,7 +168,7 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
         context=config.context,
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
-        head_bytes=sizes.head,
+        lm_head_bytes=sizes.head,
         tied=tied,
         may_tie=tied or config.may_tie,
         eos=config.eos,

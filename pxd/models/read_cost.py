@@ -32,7 +32,7 @@ def read_cost(directory: Path) -> ModelCost:
             return cost_from_config(config, _tensors(directory, files))
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
-    both_ends = checkpoint.embedding_bytes + checkpoint.head_bytes * (not checkpoint.tied)
+    both_ends = checkpoint.embedding_bytes + checkpoint.lm_head_bytes * (not checkpoint.tied)
     total = sum(checkpoint.layer_bytes) + both_ends
     return _scaled(msgspec.structs.replace(cost, tied=checkpoint.tied), total)
 
@@ -53,7 +53,7 @@ def _scaled(cost: ModelCost, total: int) -> ModelCost:
         cost,
         layer_bytes=tuple(round(size * factor) for size in cost.layer_bytes),
         embedding_bytes=round(cost.embedding_bytes * factor),
-        head_bytes=round(cost.head_bytes * factor),
+        lm_head_bytes=round(cost.lm_head_bytes * factor),
         experts=tuple(
             one and Experts(one.total, one.active, round(one.bytes_each * factor))
             for one in cost.experts

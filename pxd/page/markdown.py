@@ -25,9 +25,9 @@ from pxd.page.markdown_worker import Rendered
 
 log = logging.getLogger("pxd.page")
 
-MOST_COLOURED = 16 << 10
+MAX_COLOURED = 16 << 10
 """Characters of a code block. Longer ones have no colours, since those take time."""
-MOST_FORMULA = 2000
+MAX_FORMULA = 2000
 
 _LINE_END = re.compile(r"\r\n?|\n")
 _WEB = re.compile(r"(https?|mailto):", re.IGNORECASE)
@@ -67,7 +67,7 @@ def _begins_block(token: Token) -> bool:
 
 def formula(latex: str, display: str) -> str:
     """MathML, or the formula as it was written if it cannot be understood."""
-    if len(latex) <= MOST_FORMULA and not _DEFINES.search(latex):
+    if len(latex) <= MAX_FORMULA and not _DEFINES.search(latex):
         try:
             return tostring(_harmless(convert_to_element(latex, display=display)), "unicode")
         except Exception as error:  # noqa: BLE001  (it raises whatever its parser stumbles over)
@@ -137,7 +137,7 @@ _ELSEWHERE = 'target="_blank" rel="noopener noreferrer"'
 
 def _code(source: str, language: str, *, colours: bool = False) -> str:
     shown = html.escape(source)
-    if colours and language and len(source) <= MOST_COLOURED:
+    if colours and language and len(source) <= MAX_COLOURED:
         try:
             lexer = get_lexer_by_name(language, stripnl=False, ensurenl=False)
             shown = highlight(source, lexer, HtmlFormatter(nowrap=True))

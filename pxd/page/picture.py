@@ -27,7 +27,7 @@ from pxd.serving.status_types import (
 HUES = 8
 """Up to so many machines have colours of their own, which the style sheet has. Among more, only
 what is out of order stands out."""
-MOST_DETAILS = 3
+MAX_DETAILS = 3
 """Of so many pipelines, each has figures of its own."""
 FULL = 0.9
 """From here on, room for conversations is what limits a model."""
@@ -233,7 +233,7 @@ class _Drawing:
         notes = [clean(note) for note in (self._reason(model), model.doubt) if note]
         if spares := [self._name(each.node) for each in model.spares]:
             notes.append(f"In reserve, should a machine fail: {listed(dict.fromkeys(spares))}")
-        if len(model.pipelines) > MOST_DETAILS:
+        if len(model.pipelines) > MAX_DETAILS:
             peaks = [each.predicted.tokens_per_s or 0 for each in model.figures if each.predicted]
             together = f", together up to {rate(sum(peaks))} tokens/s" if any(peaks) else ""
             notes.append(f"{len(model.pipelines)} copies answer side by side{together}")
@@ -273,7 +273,7 @@ class _Drawing:
             for stage in chain
         ]
         words = []
-        if len(model.pipelines) > MOST_DETAILS:
+        if len(model.pipelines) > MAX_DETAILS:
             predicted = kv = None
         if predicted and predicted.ttft_ms is not None:
             words.append(f"first word of a long prompt after {seconds(predicted.ttft_ms / 1000)}")
@@ -290,7 +290,7 @@ class _Drawing:
         )
         token_ms = known.token_ms if known else 0.0
         measured = figures.measured if figures else None
-        few = len(model.pipelines) <= MOST_DETAILS
+        few = len(model.pipelines) <= MAX_DETAILS
         spent = self._spent(model.name, chain, measured, predicted) if measured and few else []
         takes = short_time(token_ms / 1000)
         return Lane(parts, speed, " · ".join(words), token_ms, takes, spent, kind, runs)

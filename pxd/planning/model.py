@@ -59,7 +59,7 @@ class Experts(msgspec.Struct, frozen=True):
 class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """Exact sizes of a model; layers need not be equal.
 
-    `head_bytes` counts a tied projection too, since a last stage that is not the first holds its
+    `lm_head_bytes` counts a tied projection too, since a last stage that is not the first holds its
     own copy; a stage that has both ends of a `tied` model holds that copy once. `splits` are the
     layer indices at which a pipeline may be cut.
 
@@ -75,7 +75,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
 
     layer_bytes: PerLayer
     embedding_bytes: Size
-    head_bytes: Size
+    lm_head_bytes: Size
     tied: bool
     kv_bytes_per_token: PerLayer
     splits: PerLayer
@@ -120,8 +120,8 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     def ends_bytes(self, *, embedding: bool = True, head: bool = True) -> int:
         """Bytes beside the layers on a node that has these ends of the model."""
         if embedding and head and self.tied:
-            return max(self.embedding_bytes, self.head_bytes)
-        return embedding * self.embedding_bytes + head * self.head_bytes
+            return max(self.embedding_bytes, self.lm_head_bytes)
+        return embedding * self.embedding_bytes + head * self.lm_head_bytes
 
 
 class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ beginnings for a local search. The classic allocators' own plans are always amon
 from collections.abc import Sequence
 
 from pxd.planning.auto.cutting import (
-    Held,
+    Inventory,
     as_chain,
     as_cut,
     best_cuts,
@@ -121,7 +121,7 @@ def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list
 
 
 def describe_plan(
-    problem: Problem, cuts: Sequence[Cut], held: Held | None = None, kept: Sequence[Chain] = ()
+    problem: Problem, cuts: Sequence[Cut], held: Inventory | None = None, kept: Sequence[Chain] = ()
 ) -> ClusterPlan:
     """`cuts` in words, with what becomes of all other nodes; `held` is what nodes hold already.
 

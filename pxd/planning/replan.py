@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from pxd.planning.auto.cutting import (
-    Held,
+    Inventory,
     as_chain,
     as_cut,
     best_cuts,
@@ -135,7 +135,7 @@ def is_served(problem: Problem, chain: Chain) -> bool:
     )
 
 
-def moved_bytes(problem: Problem, held: Held, cuts: Sequence[Cut]) -> int:
+def moved_bytes(problem: Problem, held: Inventory, cuts: Sequence[Cut]) -> int:
     """Bytes of weights that nodes must load which they do not hold yet."""
     total, weights = 0, problem.sizes.weights
     for node, start, end in (stage for cut in cuts for stage in as_chain(problem, cut)):
@@ -149,7 +149,7 @@ def moved_bytes(problem: Problem, held: Held, cuts: Sequence[Cut]) -> int:
 
 
 def _divide(
-    problem: Problem, held: Held, nodes: Sequence[int], *, redundant: bool = True
+    problem: Problem, held: Inventory, nodes: Sequence[int], *, redundant: bool = True
 ) -> list[Cut]:
     """As `divide`, but nodes get what they hold where that costs little."""
     cuts = divide(problem, nodes, redundant=redundant)
@@ -159,7 +159,7 @@ def _divide(
     return [_as_held(problem, held, cut) for cut in cuts]
 
 
-def _as_held(problem: Problem, held: Held, cut: Cut) -> Cut:
+def _as_held(problem: Problem, held: Inventory, cut: Cut) -> Cut:
     """The same nodes in the same order with layers that they hold already, as far as there are any,
     unless `cut` is better by `INSERT_GAIN`."""
     at = problem.cut_at
@@ -194,7 +194,12 @@ def _as_held(problem: Problem, held: Held, cut: Cut) -> Cut:
 
 
 def _mended(
-    problem: Problem, previous: Sequence[Chain], held: Held, free: list[int], *, redundant: bool
+    problem: Problem,
+    previous: Sequence[Chain],
+    held: Inventory,
+    free: list[int],
+    *,
+    redundant: bool,
 ) -> list[Cut]:
     """Broken pipelines with spares in the places of lost nodes, as far as there are any."""
     names = [problem.nodes[node] for node in free]
@@ -221,7 +226,7 @@ def _mended(
 
 
 def _cheapest_of_best(
-    problem: Problem, held: Held, choices: Sequence[list[Cut]], *, broken: bool
+    problem: Problem, held: Inventory, choices: Sequence[list[Cut]], *, broken: bool
 ) -> list[Cut]:
     """Prefer a plan that serves at once, even if another one would gain a little."""
     best = preferred(choices)

@@ -3,14 +3,14 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import Held, as_chain
+from pxd.planning.auto.cutting import Inventory, as_chain
 from pxd.planning.auto.estimate import Cut
 from pxd.planning.auto.problem import Problem
 from pxd.planning.result import Spare
 
 
 def stand_by(
-    problem: Problem, cuts: Sequence[Cut], nodes: Sequence[str], held: Held
+    problem: Problem, cuts: Sequence[Cut], nodes: Sequence[str], held: Inventory
 ) -> tuple[Spare, ...]:
     """One entry for each of `nodes`.
 

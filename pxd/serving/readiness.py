@@ -12,10 +12,10 @@ from pxd.wire import MAX_CONTEXT
 class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     """`states` has one word per stage. `lost` means that a node is gone, so that waiting is useless
     until there is another plan. Once `ready`, `kv_tokens` is the capacity of the smallest stage,
-    and `tier_slots` the size of the smallest second tier in blocks. `prefix_cache` says whether all
-    stages can reuse the KV blocks of earlier requests, and `trims` whether all can take positions
-    back. Caches made under other `wire_settings` are of no use. `decode_s` is the time of all
-    stages together for one token, 0 if not known. `doubt` is what looks wrong with the model,
+    and `offload_slots` the size of the smallest second tier in blocks. `prefix_cache` says whether
+    all stages can reuse the KV blocks of earlier requests, and `can_rollback` whether all can take
+    positions back. Caches made under other `wire_settings` are of no use. `decode_s` is the time of
+    all stages together for one token, 0 if not known. `doubt` is what looks wrong with the model,
     though it answers."""
 
     ready: bool
@@ -24,8 +24,8 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     kv_tokens: int
     prefix_cache: bool
-    tier_slots: int
-    trims: bool
+    offload_slots: int
+    can_rollback: bool
     shares_blocks: bool
     """Whether several requests can share a KV block on all stages."""
     wire_settings: tuple[str, ...]
@@ -77,8 +77,8 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
         reason="; ".join(reason for _, reason, _ in stages if reason),
         kv_tokens=min(report.kv_tokens for report in reports) if ready else 0,
         prefix_cache=ready and all(report.prefix_cache for report in reports),
-        tier_slots=min(report.tier_slots for report in reports) if ready else 0,
-        trims=ready and all(report.trims for report in reports),
+        offload_slots=min(report.offload_slots for report in reports) if ready else 0,
+        can_rollback=ready and all(report.can_rollback for report in reports),
         shares_blocks=ready and all(report.shares_blocks for report in reports),
         wire_settings=tuple(report.wire_setting for report in reports),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,

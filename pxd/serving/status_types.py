@@ -173,7 +173,7 @@ class Leaving(msgspec.Struct, frozen=True):
     within: float
 
 
-class Proposal(msgspec.Struct, frozen=True):
+class Recommendation(msgspec.Struct, frozen=True):
     """What to expect of a well-known model if the cluster served nothing else."""
 
     name: str

@@ -135,7 +135,7 @@ def _submission(number: int, max_new: int) -> Submission:
         tokens=(number + 10, *PROMPT),
         generated=0,
         max_new=max_new,
-        sampling=wire.Sampling(temperature=0),
+        sampling=wire.SamplingParams(temperature=0),
         eos=(),
     )
 

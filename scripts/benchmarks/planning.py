@@ -81,7 +81,7 @@ def _model(layer_gib: float) -> ModelCost:
     return ModelCost(
         layer_bytes=(int(layer_gib * GIB),) * LAYERS,
         embedding_bytes=GIB,
-        head_bytes=GIB,
+        lm_head_bytes=GIB,
         tied=False,
         kv_bytes_per_token=(4096,) * LAYERS,
         splits=tuple(range(1, LAYERS)),

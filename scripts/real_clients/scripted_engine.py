@@ -16,11 +16,11 @@ from pxd.executors.backends import Backend
 from pxd.executors.draw_tokens import draw_tokens, rows_to_copy
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import Engine, LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
-from pxd.executors.step_checks import draws_of
+from pxd.executors.step_checks import sample_positions
 from pxd.executors.structured_output import Samplers
 from pxd.executors.worker import serve
 from pxd.models.describe import describe_checkpoint
-from pxd.wire import Buffer, Coding, Opening, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, NewRequest, Step, Tensor
 from scripts.real_clients.scripted_answers import answer_to
 
 ANSWER_BEGINS = b"<|assistant|>"
@@ -56,8 +56,8 @@ class ScriptedEngine:
             self._requests.clear()
         for number in step.releases:
             self._requests.pop(number, None)
-        for opening in step.openings:
-            self._requests[opening.request] = self._open(opening)
+        for new_request in step.new_requests:
+            self._requests[new_request.request] = self._open(new_request)
         tokens = np.frombuffer(body, "<i4" if step.tensor.dtype == "i32" else "<f4")
         if not self._last:
             return Tensor("f32", (len(tokens), 1)), tokens.astype("<f4").tobytes()
@@ -66,17 +66,17 @@ class ScriptedEngine:
             end = begin + row.count
             self._requests[row.request].tokens[row.position :] = map(int, tokens[begin:end])
             begin = end
-        draws = draws_of(step.rows)
-        wanted = [self._next(self._requests[number]) for number, _ in draws]
-        samplers = [self._requests[number].sampler for number, _ in draws]
-        positions = [position for _, position in draws]
+        num_samples = sample_positions(step.rows)
+        wanted = [self._next(self._requests[number]) for number, _ in num_samples]
+        samplers = [self._requests[number].sampler for number, _ in num_samples]
+        positions = [position for _, position in num_samples]
         copied = rows_to_copy(samplers, positions)
         logits = np.zeros((len(copied), len(self._vocabulary.pieces)), np.float32)
         logits[range(len(copied)), [wanted[place] for place in copied]] = CERTAIN
         return tuple(draw_tokens(wanted, logits, samplers, positions))
 
-    def _open(self, opening: Opening) -> Request:
-        return Request(self._samplers.open(opening))
+    def _open(self, new_request: NewRequest) -> Request:
+        return Request(self._samplers.open(new_request))
 
     def _next(self, request: Request) -> int:
         if request.answer is None:
@@ -89,7 +89,7 @@ class ScriptedEngine:
         said = len(request.tokens) - request.prompt
         return [*request.answer, self._vocabulary.eos[0]][min(said, len(request.answer))]
 
-    def send_as(self, coding: Coding | None) -> None:
+    def send_as(self, quant: ActivationQuant | None) -> None:
         """Token ids would not survive any coding."""
 
     def skip_to(self, layer: int) -> None:

@@ -18,7 +18,7 @@ from pxd.cluster.records import ModelChoice, StageReport
 from pxd.doctor.findings import Finding, Report, note, ok
 from pxd.identity import Invited, Ticket
 from pxd.serving.cluster import Signal
-from pxd.serving.operations.access_control import MAX_GRACE_S, DoorError
+from pxd.serving.operations.access_control import MAX_GRACE_S, AccessError
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import DrainError
 from pxd.serving.operations.leave import Clients
@@ -40,7 +40,7 @@ from pxd.serving.status_types import (
     ModelView,
     NodeView,
     PipelineStageView,
-    Proposal,
+    Recommendation,
     Started,
 )
 from pxd.settings import Settings
@@ -242,13 +242,13 @@ class FakeDoor:
 
     async def rotate(self, grace: float) -> Rotation:
         if grace > MAX_GRACE_S:
-            raise DoorError("bad_grace", "a grace period is between 0 and 30 days")
+            raise AccessError("bad_grace", "a grace period is between 0 and 30 days")
         self.grace = grace
         return Rotation(generation=1, grace=grace, told=self.told)
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> Kick:
         if wanted == "anna":
-            raise DoorError("own_node", "a node cannot kick itself; `pxd stop` makes it leave")
+            raise AccessError("own_node", "a node cannot kick itself; `pxd stop` makes it leave")
         node = resolve_fake(wanted)
         self.bans.append(Ban(node.id, 1, True, PEERS["anna"], node.name))
         rotation = await self.rotate(0.0) if rotate else None
@@ -345,7 +345,7 @@ class FakeAdded:
 
 def resolve_fake(wanted: str) -> NodeRef:
     if wanted != "ben":
-        raise DoorError("unknown_node", f"there is no such node: {wanted!r}")
+        raise AccessError("unknown_node", f"there is no such node: {wanted!r}")
     return NodeRef(id=PEERS["ben"], name="ben")
 
 
@@ -394,13 +394,13 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b")
 
-    async def proposals(self) -> list[Proposal]:
+    async def proposals(self) -> list[Recommendation]:
         await trio.lowlevel.checkpoint()
         return [
-            Proposal(
+            Recommendation(
                 "qwen3:8b", "mlx-community/Qwen3-8B-4bit", "reasoning", 5 << 30, 7 << 30, 12.34, 0
             ),
-            Proposal(
+            Recommendation(
                 "gpt-oss:120b", "openai/gpt-oss-120b", "code", 61 << 30, 81 << 30, 0.0, 60 << 30
             ),
         ]

@@ -15,15 +15,22 @@ UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
 
 ON_THE_WAY = (
     *("api/**/*.py", "serving/requests/*.py", "serving/pipeline/head.py", "wire.py"),
-    *("models/chat*.py", "models/tool*.py", "chat/grammars.py", "chat/templates.py"),
+    *("chat/tokenizer*.py", "models/tool*.py", "chat/grammars.py", "chat/templates.py"),
     *("chat/schemas.py", "chat/argument_types.py", "chat/reasoning.py"),
 )
 """The code that a request passes."""
 BOUND = re.compile(r"_?(MAX|MOST|LONGEST)(_\w+)?|\w+_(TIMEOUT|DEADLINE)_S")
 UNNOTICED = {
     # They divide work among steps and frames.
-    *("MAX_GUESSES", "MAX_SCORED", "MAX_VECTORS", "MAX_DRAWS", "MAX_COPY_BLOCKS", "MAX_STORED"),
-    *("MAX_WEIGHTS_BYTES", "MOST_CAUTION"),
+    *(
+        "MAX_DRAFT_TOKENS",
+        "MAX_SCORED",
+        "MAX_VECTORS",
+        "MAX_SAMPLES",
+        "MAX_COPY_BLOCKS",
+        "MAX_STORED",
+    ),
+    *("MAX_WEIGHTS_BYTES", "MAX_CAUTION"),
     # They choose a pipeline, or when to try another.
     *("MAX_PREFIXES", "LONGEST_PREFIX", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
     "SUBMIT_TIMEOUT_S",
@@ -31,7 +38,7 @@ UNNOTICED = {
     *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
     *("MAX_SHORT", "_MAX_ERROR"),
     # Nothing real comes near them.
-    *("MAX_ENDS", "_LONGEST_MARKER", "MOST_EXPIRES_S"),
+    *("MAX_ENDS", "_LONGEST_MARKER", "MAX_EXPIRES_S"),
 }
 """Bounds that do not change what a client gets."""
 

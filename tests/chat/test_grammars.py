@@ -17,10 +17,10 @@ from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import LIMITS, Calls, GrammarRefused, table_of, write_grammar
 from pxd.chat.reasoning import KNOWN
 from pxd.chat.tool_formats import FORMATS, PLAIN
-from pxd.engine.sampling import Stuck
+from pxd.engine.sampling import ConstraintError
 from pxd.executors.structured_output import GrammarMask
-from pxd.serving.requests.output_text import AnswerText
-from pxd.wire import MAX_GRAMMAR, History, Opening, Sampling
+from pxd.serving.requests.output_text import OutputText
+from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
 from tests.serving.requests.http_harness import masks_for
 
 END = "<|return|>"
@@ -51,7 +51,7 @@ def fits(grammar: bytes, text: str) -> bool:
     ready = masks()
     found = set()
     for whole_words in (True, False):
-        mask = GrammarMask(Opening(1, Sampling(grammar=grammar)), ready, len(PIECES) + 3)
+        mask = GrammarMask(NewRequest(1, SamplingParams(grammar=grammar)), ready, len(PIECES) + 3)
         rest, possible = text.encode(), True
         while rest and possible:
             words = PIECES[256:] if whole_words else [word.encode() for word in CONTROL]
@@ -190,7 +190,7 @@ def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool)
         table = table_of(known)
         for _ in range(5):
             tokens, ended = write_at_random(grammar, table, known, random)
-            answer = AnswerText(known, (), (), (KNOW, LEARN))
+            answer = OutputText(known, (), (), (KNOW, LEARN))
             delta = answer.add(tokens, (), "stop" if ended else "length")
             for call in delta.calls:
                 tool = {"know": KNOW, "learn": LEARN}[call.name]
@@ -257,15 +257,15 @@ def test_an_answer_that_cannot_go_on_is_stuck() -> None:
     ready = masks()
     grammar = write_grammar(vocabulary(), YES, None, thinks=False)
     for opening in (
-        Opening(1, Sampling(grammar=grammar), history=History(answer=tuple(b"maybe"))),
-        Opening(1, Sampling(grammar=b"\xff")),
+        NewRequest(1, SamplingParams(grammar=grammar), history=History(answer=tuple(b"maybe"))),
+        NewRequest(1, SamplingParams(grammar=b"\xff")),
     ):
-        with pytest.raises(Stuck, match="constraint: "):
+        with pytest.raises(ConstraintError, match="constraint: "):
             GrammarMask(opening, ready, len(PIECES)).allowed()
     # Of "yes" and "no", a model with fewer logits has no letter.
-    with pytest.raises(Stuck, match="none of the tokens"):
-        GrammarMask(Opening(1, Sampling(grammar=grammar)), ready, 20).allowed()
+    with pytest.raises(ConstraintError, match="none of the tokens"):
+        GrammarMask(NewRequest(1, SamplingParams(grammar=grammar)), ready, 20).allowed()
     broken: Future[Any] = Future()
     broken.set_exception(OSError("no tokenizer"))
-    with pytest.raises(Stuck, match="no tokenizer"):
-        GrammarMask(Opening(1, Sampling(grammar=grammar)), broken, 20).allowed()
+    with pytest.raises(ConstraintError, match="no tokenizer"):
+        GrammarMask(NewRequest(1, SamplingParams(grammar=grammar)), broken, 20).allowed()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from pxd.chat.reasoning import KNOWN, Markers, Thoughts, markers_of
+from pxd.chat.reasoning import KNOWN, Markers, ReasoningParser, markers_of
 from pxd.chat.tokenizer import ChatTokenizer, OptionRefused
 from pxd.serving.requests.generation import Message
 
@@ -40,7 +40,7 @@ def tokenizer_with(*special: str, template: str = THINKING_TEMPLATE) -> PreTrain
 
 
 def divide(markers: Markers | None, pieces: list[str], *, begun: bool = False) -> tuple[str, str]:
-    thoughts = Thoughts(markers, begun=begun)
+    thoughts = ReasoningParser(markers, begun=begun)
     parts = [*(thoughts.add(piece) for piece in pieces), thoughts.finish()]
     said_at = [place for place, (_, said) in enumerate(parts) if said]
     thought_at = [place for place, (thought, _) in enumerate(parts) if thought]
@@ -95,7 +95,7 @@ def test_pieces_of_any_size_give_the_same(parts: list[str], places: list[int], b
 
 @given(st.text("<think>/ab \n"), st.text("<think>/ab \n"))
 def test_without_markers_all_is_said_at_once(first: str, second: str) -> None:
-    thoughts = Thoughts(None)
+    thoughts = ReasoningParser(None)
     assert thoughts.add(first) == ("", first)
     assert thoughts.add(second) == ("", second)
     assert thoughts.finish() == ("", "")

@@ -13,11 +13,11 @@ import pytest
 import trio
 
 from pxd.chat import tokenizer_pool
-from pxd.chat import tokenizer_process as chat_process
+from pxd.chat import tokenizer_process as tokenizer_process
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import GrammarRefused
 from pxd.chat.tokenizer import OptionRefused, PromptTooLong
-from pxd.chat.tokenizer_process import ChatProcess, ChatStopped
+from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.models.errors import ModelError
 from pxd.process.child_process import worker_environment
 from pxd.serving.requests.generation import Message
@@ -48,11 +48,11 @@ def directory(tmp_path: Path) -> Path:
 async def test_what_takes_too_much_is_stopped_and_others_go_on(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chat_process, "MEMORY", 500 << 20)
+    monkeypatch.setattr(tokenizer_process, "MEMORY", 500 << 20)
     monkeypatch.setattr(tokenizer_pool, "POLL_S", 0.01)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
-            chat: ChatProcess = await nursery.start(ChatProcess("greedy", directory).run)
+            chat: TokenizerProcess = await nursery.start(TokenizerProcess("greedy", directory).run)
             tokens = await chat.encode((Message("user", "hi"),), {}, 100)
             assert all(chat.vocabulary.knows(token) for token in tokens)
             with pytest.raises(PromptTooLong) as caught:
@@ -75,13 +75,13 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
                 await chat.validate(json.dumps({"$ref": (directory / "config.json").as_uri()}), "1")
 
             assert await chat.count((Message("user", "hi"),), {}) == len(tokens)
-            monkeypatch.setattr(chat_process, "GRAMMAR_S", 0.5)
+            monkeypatch.setattr(tokenizer_process, "GRAMMAR_S", 0.5)
             for constraint in EXPENSIVE:
                 with pytest.raises(GrammarRefused, match="too complex"):
                     await chat.write_grammar(constraint, None, tokens, is_chat=True)
 
             async def hog() -> None:
-                with pytest.raises(ChatStopped, match=r"greedy took more than .* of memory"):
+                with pytest.raises(TokenizerStopped, match=r"greedy took more than .* of memory"):
                     await chat.encode((Message("user", "hog"),), {}, 100)
 
             async with trio.open_nursery() as clients:
@@ -89,7 +89,7 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
                 # Waits for its turn, and gets it from the next process.
                 assert await chat.encode((Message("user", "hi"),), {}, 100) == tokens
             chat.stop()
-    with pytest.raises(ChatStopped, match="no longer served"):
+    with pytest.raises(TokenizerStopped, match="no longer served"):
         await chat.encode((Message("user", "hi"),), {}, 100)
 
 
@@ -97,7 +97,7 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokenizer_pool, "CPU_BURST_S", 0.1)
-    monkeypatch.setattr(chat_process, "CHAT_S", DEADLINE_S)
+    monkeypatch.setattr(tokenizer_process, "CHAT_S", DEADLINE_S)
     hi, spin = (Message("user", "hi"),), (Message("user", "spin"),)
 
     def demoted() -> list[psutil.Process]:
@@ -106,10 +106,10 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
 
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
-            chat: ChatProcess = await nursery.start(ChatProcess("busy", directory).run)
+            chat: TokenizerProcess = await nursery.start(TokenizerProcess("busy", directory).run)
             async with trio.open_nursery() as guests:
                 guests.start_soon(partial(chat.count, spin, {}, tenant="a"))
-                long = (*spin, Message("user", "x" * chat_process.MAX_SHORT))
+                long = (*spin, Message("user", "x" * tokenizer_process.MAX_SHORT))
                 guests.start_soon(partial(chat.count, long, {}, tenant="b"))
                 while len(busy := demoted()) < 2:
                     await trio.sleep(0.05)
@@ -132,7 +132,7 @@ def tokenizers() -> list[psutil.Process]:
 async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Path) -> None:
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
-            chat: ChatProcess = await nursery.start(ChatProcess("idle", directory).run)
+            chat: TokenizerProcess = await nursery.start(TokenizerProcess("idle", directory).run)
             tokens = await chat.encode((Message("user", "hi"),), {}, 100)
             [process] = tokenizers()
             process.kill()
@@ -147,7 +147,7 @@ async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Pat
 async def test_a_tokenizer_that_cannot_be_loaded_says_so(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         with pytest.raises(ModelError, match="has no tokenizer"):
-            await nursery.start(ChatProcess("bare", write_model(tmp_path / "bare")).run)
+            await nursery.start(TokenizerProcess("bare", write_model(tmp_path / "bare")).run)
 
 
 async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> None:
@@ -155,10 +155,10 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             with pytest.raises(ModelError, match="code of its makers"):
-                await nursery.start(ChatProcess("coded", directory).run)
+                await nursery.start(TokenizerProcess("coded", directory).run)
             assert not (directory / "ran").exists()
-            process = ChatProcess("coded", directory, run_code=True)
-            chat: ChatProcess = await nursery.start(process.run)
+            process = TokenizerProcess("coded", directory, run_code=True)
+            chat: TokenizerProcess = await nursery.start(process.run)
             assert (directory / "ran").exists()
             tokens = await chat.encode("é🎉", {}, 100)
             pieces = [chat.vocabulary.pieces[token] or b"" for token in tokens]

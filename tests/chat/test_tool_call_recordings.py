@@ -11,7 +11,7 @@ from canitoolcall.results import Observation, ParsedToolCall, ParseResult, Statu
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.reasoning import KNOWN
 from pxd.serving.requests.generation import Tool
-from pxd.serving.requests.output_text import AnswerText
+from pxd.serving.requests.output_text import OutputText
 from tests.chat.test_detokenizer import BYTE_LEVEL, vocabulary_of
 
 VOCABULARY = vocabulary_of(BYTE_LEVEL)
@@ -67,7 +67,7 @@ def read(fixture: Fixture, family: Family, step: int) -> ParseResult:
         Tool(tool["function"]["name"], "", tool["function"].get("parameters") or {})
         for tool in fixture.tools
     ]
-    answer = AnswerText(known, (), [len(VOCABULARY.pieces)], tools)
+    answer = OutputText(known, (), [len(VOCABULARY.pieces)], tools)
     tokens = [NAMES[bytes([byte])] for byte in fixture.raw_output.encode()]
     deltas = [answer.add(tokens[at : at + step], (), None) for at in range(0, len(tokens), step)]
     deltas.append(answer.add((), (), "length" if "truncated" in fixture.tags else "stop"))

@@ -97,7 +97,7 @@ def test_thoughts_are_no_part_of_the_answer(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append(list(deltas))
     talk = Conversation(Client(server.url))
     thoughts: list[str] = []
-    talk.on_thought = thoughts.append
+    talk.on_reasoning = thoughts.append
     assert "".join(talk.ask("well?")) == "Yes"
     assert "".join(thoughts) == "So be it."
     assert list(talk.ask("and?")) == ["and?"]

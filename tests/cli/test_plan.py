@@ -295,7 +295,7 @@ def live() -> Planning:
     model = ModelCost(
         layer_bytes=(1 << 30,) * layers,
         embedding_bytes=1 << 28,
-        head_bytes=1 << 28,
+        lm_head_bytes=1 << 28,
         tied=False,
         kv_bytes_per_token=(4096,) * layers,
         splits=(1, 2, 3),

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.executors.block_tables import BlockTables
 from pxd.executors.mlx.block_mirror import BlockMirror
-from pxd.wire import SampledToken, Sampling
+from pxd.wire import SampledToken, SamplingParams
 
-GREEDY = Sampling(temperature=0)
+GREEDY = SamplingParams(temperature=0)
 EOS = 7
 
 
@@ -19,10 +19,10 @@ def request(
     tokens: list[int] | range,
     max_new: int,
     *,
-    sampling: Sampling = GREEDY,
+    sampling: SamplingParams = GREEDY,
     **more: object,
-) -> NewRequest:
-    return NewRequest(
+) -> EngineRequest:
+    return EngineRequest(
         number=number,
         tokens=list(tokens),
         max_new=max_new,
@@ -62,8 +62,8 @@ class Oracle:
         wrong = [dice.choice([0, EOS])] * count
         return [*answer(list(tokens), min(count, right)), *wrong][:count]
 
-    def learn(self, guessed: int, right: int) -> None:
-        assert 0 <= right <= guessed
+    def learn(self, num_draft_tokens: int, right: int) -> None:
+        assert 0 <= right <= num_draft_tokens
 
 
 class Pipeline:
@@ -77,7 +77,7 @@ class Pipeline:
         self.mirror = BlockMirror()
         self.pieces: dict[int, list[int]] = {}
         self.open: dict[int, int] = {}
-        self.guessed: dict[int, int] = {}
+        self.num_draft_tokens: dict[int, int] = {}
         self.given: dict[int, tuple[int, ...]] = {}
         self.tables: dict[int, list[int]] = {}
         self.ends = ends or {}
@@ -86,11 +86,11 @@ class Pipeline:
 
     def run(self, step: PlannedStep) -> list[SampledToken]:
         self._forget(step)
-        self.mirror.check(step.openings, {k: len(v) for k, v in self.pieces.items()})
-        for opening in step.openings:
-            assert opening.request not in self.open
-            runs = self.mirror.open(opening)
-            number = self.mirror.piece_of(opening.request)
+        self.mirror.check(step.new_requests, {k: len(v) for k, v in self.pieces.items()})
+        for new_request in step.new_requests:
+            assert new_request.request not in self.open
+            runs = self.mirror.open(new_request)
+            number = self.mirror.piece_of(new_request.request)
             self.pieces[number] = [
                 token
                 for run in runs
@@ -98,14 +98,14 @@ class Pipeline:
                     run.first * BLOCK_TOKENS : (run.first + run.count) * BLOCK_TOKENS
                 ]
             ]
-            assert len(self.pieces[number]) == opening.cached
-            self.copied += opening.cached
-            self.open[opening.request] = number
-            self.given[opening.request] = opening.sampling.given
-            self.tables[opening.request] = []
-        for grant in step.grants:
-            self.tables[grant.request] += grant.blocks
-        for piece in self.mirror.grant(step.grants):
+            assert len(self.pieces[number]) == new_request.cached
+            self.copied += new_request.cached
+            self.open[new_request.request] = number
+            self.given[new_request.request] = new_request.sampling.given
+            self.tables[new_request.request] = []
+        for allocation in step.new_blocks:
+            self.tables[allocation.request] += allocation.blocks
+        for piece in self.mirror.allocation(step.new_blocks):
             del self.pieces[piece]
         self._check_blocks()
         assert self.mirror.pieces == len(self.pieces)
@@ -114,7 +114,7 @@ class Pipeline:
     def _forget(self, step: PlannedStep) -> None:
         for request in step.releases:
             self.open.pop(request, None)
-            self.guessed.pop(request, None)
+            self.num_draft_tokens.pop(request, None)
             self.tables.pop(request, None)
         for piece in self.mirror.release(step.releases):
             del self.pieces[piece]
@@ -131,18 +131,18 @@ class Pipeline:
         sampled, offset = [], 0
         for row in step.rows:
             known = self.pieces[self.open[row.request]]
-            assert 0 <= len(known) - row.position <= self.guessed.pop(row.request, 0)
+            assert 0 <= len(known) - row.position <= self.num_draft_tokens.pop(row.request, 0)
             del known[row.position :]
             known.extend(step.tokens[offset : offset + row.count])
             offset += row.count
             assert len(known) <= len(self.tables[row.request]) * BLOCK_TOKENS
-            assert row.draws <= row.count
-            for place in range(len(known) - row.draws + 1, len(known) + 1):
+            assert row.num_samples <= row.count
+            for place in range(len(known) - row.num_samples + 1, len(known) + 1):
                 ends = self.ends.get(row.request) == place
                 token = drawn(known[:place], self.given[row.request], ends=ends)
                 sampled.append(SampledToken(row.request, place, token))
-            if row.draws > 1:
-                self.guessed[row.request] = row.draws - 1
+            if row.num_samples > 1:
+                self.num_draft_tokens[row.request] = row.num_samples - 1
         return sampled
 
 
@@ -156,22 +156,22 @@ class SharingPipeline:
         self.tables = BlockTables(capacity)
         self.content: dict[int, list[int]] = {}
         self.open: dict[int, int] = {}
-        self.guessed: dict[int, int] = {}
+        self.num_draft_tokens: dict[int, int] = {}
         self.given: dict[int, tuple[int, ...]] = {}
         self.ends = ends or {}
 
     def run(self, step: PlannedStep) -> list[SampledToken]:
         for request in step.releases:
             self.open.pop(request, None)
-            self.guessed.pop(request, None)
+            self.num_draft_tokens.pop(request, None)
         self.tables.release(step.releases)
         lengths = {row.request: row.position + row.count for row in step.rows}
-        self.tables.check(step.openings, step.grants, lengths)
-        assert self.tables.open(step.openings, step.grants) == [], "nothing is copied"
-        for opening in step.openings:
-            assert opening.request not in self.open
-            self.open[opening.request] = opening.cached
-            self.given[opening.request] = opening.sampling.given
+        self.tables.check(step.new_requests, step.new_blocks, lengths)
+        assert self.tables.open(step.new_requests, step.new_blocks) == [], "nothing is copied"
+        for new_request in step.new_requests:
+            assert new_request.request not in self.open
+            self.open[new_request.request] = new_request.cached
+            self.given[new_request.request] = new_request.sampling.given
         return self._compute(step)
 
     def known(self, request: int) -> list[int]:
@@ -193,14 +193,18 @@ class SharingPipeline:
     def _compute(self, step: PlannedStep) -> list[SampledToken]:
         sampled, offset = [], 0
         for row in step.rows:
-            assert 0 <= self.open[row.request] - row.position <= self.guessed.pop(row.request, 0)
+            assert (
+                0
+                <= self.open[row.request] - row.position
+                <= self.num_draft_tokens.pop(row.request, 0)
+            )
             self.put(row.request, row.position, step.tokens[offset : offset + row.count])
             offset += row.count
             known = self.known(row.request)
-            for place in range(len(known) - row.draws + 1, len(known) + 1):
+            for place in range(len(known) - row.num_samples + 1, len(known) + 1):
                 ends = self.ends.get(row.request) == place
                 token = drawn(known[:place], self.given[row.request], ends=ends)
                 sampled.append(SampledToken(row.request, place, token))
-            if row.draws > 1:
-                self.guessed[row.request] = row.draws - 1
+            if row.num_samples > 1:
+                self.num_draft_tokens[row.request] = row.num_samples - 1
         return sampled

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
 from pxd.executors.mlx.block_mirror import BlockMirror, MirrorError, Run
-from pxd.wire import Grant, Opening, Sampling
+from pxd.wire import NewBlocks, NewRequest, SamplingParams
 
-GREEDY = Sampling(temperature=0)
+GREEDY = SamplingParams(temperature=0)
 
 
 def names(*tokens: int, root: bytes = b"m") -> list[bytes]:
@@ -102,48 +102,48 @@ def test_no_block_leaks_or_has_two_owners(operations: list[tuple[int, int]]) -> 
         assert all(pool.holders(block) == count for block, count in counts.items())
 
 
-def opening(request: int, *hits: int) -> Opening:
-    return Opening(request, GREEDY, len(hits) * BLOCK_TOKENS, hits)
+def new_request(request: int, *hits: int) -> NewRequest:
+    return NewRequest(request, GREEDY, len(hits) * BLOCK_TOKENS, hits)
 
 
 def test_a_request_begins_with_what_others_have_left() -> None:
     mirror = BlockMirror()
-    assert mirror.open(opening(1)) == []
-    mirror.grant([Grant(1, (5, 6, 7))])
+    assert mirror.open(new_request(1)) == []
+    mirror.allocation([NewBlocks(1, (5, 6, 7))])
     mirror.release([1])
     full = {0: 3 * BLOCK_TOKENS}
-    mirror.check([opening(2, 5, 6)], full)
-    assert mirror.open(opening(2, 5, 6)) == [Run(0, 0, 2)]
+    mirror.check([new_request(2, 5, 6)], full)
+    assert mirror.open(new_request(2, 5, 6)) == [Run(0, 0, 2)]
     # It takes the first block over and has a copy of the second.
-    assert mirror.grant([Grant(2, (5, 8))]) == []
+    assert mirror.allocation([NewBlocks(2, (5, 8))]) == []
     assert mirror.blocks_kept(0) == 3
-    mirror.check([opening(3, 5, 6)], full | {1: 2 * BLOCK_TOKENS})
-    assert mirror.open(opening(3, 5, 6)) == [Run(1, 0, 1), Run(0, 1, 1)]
-    assert mirror.grant([Grant(3, (6, 7))]) == [0]
+    mirror.check([new_request(3, 5, 6)], full | {1: 2 * BLOCK_TOKENS})
+    assert mirror.open(new_request(3, 5, 6)) == [Run(1, 0, 1), Run(0, 1, 1)]
+    assert mirror.allocation([NewBlocks(3, (6, 7))]) == [0]
 
 
 @pytest.mark.parametrize(
     ("asked", "full"),
     [
-        (opening(2, 9), {0: 128}),
-        (opening(2, 6), {0: 128}),
-        (opening(2, 5), {0: BLOCK_TOKENS - 1}),
-        (Opening(2, GREEDY, 1, (5,)), {0: 128}),
+        (new_request(2, 9), {0: 128}),
+        (new_request(2, 6), {0: 128}),
+        (new_request(2, 5), {0: BLOCK_TOKENS - 1}),
+        (NewRequest(2, GREEDY, 1, (5,)), {0: 128}),
     ],
 )
-def test_hits_that_are_not_there_are_refused(asked: Opening, full: dict[int, int]) -> None:
+def test_hits_that_are_not_there_are_refused(asked: NewRequest, full: dict[int, int]) -> None:
     mirror = BlockMirror()
-    mirror.open(opening(1))
-    mirror.grant([Grant(1, (5, 6))])
+    mirror.open(new_request(1))
+    mirror.allocation([NewBlocks(1, (5, 6))])
     with pytest.raises(MirrorError):
         mirror.check([asked], full)
 
 
 def test_what_a_stage_has_lost_is_no_hit() -> None:
     mirror = BlockMirror()
-    mirror.open(opening(1))
-    mirror.grant([Grant(1, (5,))])
+    mirror.open(new_request(1))
+    mirror.allocation([NewBlocks(1, (5,))])
     mirror.lose(1)
     assert mirror.pieces == 0
     with pytest.raises(MirrorError):
-        mirror.check([opening(2, 5)], {0: 64})
+        mirror.check([new_request(2, 5)], {0: 64})

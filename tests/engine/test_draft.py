@@ -32,16 +32,16 @@ class Drafting:
         for number in step.releases:
             del self.known[number]
         self.tables.release(step.releases)
-        self.known |= {opening.request: [] for opening in step.openings}
+        self.known |= {new_request.request: [] for new_request in step.new_requests}
         [row] = step.rows
         end = row.position + row.count
-        self.tables.check(step.openings, step.grants, {row.request: end})
-        self.tables.open(step.openings, step.grants)
+        self.tables.check(step.new_requests, step.new_blocks, {row.request: end})
+        self.tables.open(step.new_requests, step.new_blocks)
         known = self.known[row.request]
         assert row.position <= len(known)
         known[row.position :] = step.tokens
         self.positions += row.count
-        return [SampledToken(row.request, end, self.draw(known))] if row.draws else []
+        return [SampledToken(row.request, end, self.draw(known))] if row.num_samples else []
 
     def advance(self) -> bool:
         """Run one step, if there is one."""
@@ -61,12 +61,12 @@ class Run:
         self.scheduler, self.pipeline = Scheduler(self.policy), Pipeline()
         self.drafting = Drafting(self.draft, draw, blocks)
         self.waits: list[int] = []
-        self.guesses: list[int] = []
+        self.draft_tokens: list[int] = []
 
     def answer(self, number: int, prompt: list[int], count: int) -> list[int]:
-        """Run a request alone; `waits` and `guesses` have an entry for each of its passes."""
+        """Run a request alone; `waits` and `draft_tokens` have an entry for each of its passes."""
         self.scheduler.add(request(number, prompt, count, eos=frozenset({EOS})))
-        self.waits, self.guesses, said = [], [], []
+        self.waits, self.draft_tokens, said = [], [], []
         while self.scheduler.requests:
             waits = 0
             while (step := self.scheduler.next_step()) is None:
@@ -77,9 +77,9 @@ class Run:
                 pass
             for result in self.scheduler.step_done(step.number, drawn):
                 said += result.tokens
-            if any(row.draws for row in step.rows):
+            if any(row.num_samples for row in step.rows):
                 self.waits.append(waits)
-                self.guesses.append(step.rows[0].draws - 1)
+                self.draft_tokens.append(step.rows[0].num_samples - 1)
         self.draft.release(number)
         return said
 
@@ -91,7 +91,7 @@ def wrong(known: list[int]) -> int:
 def test_a_good_draft_saves_passes_and_goes_on_meanwhile() -> None:
     run = Run(next_token)
     assert run.answer(0, PROMPT, 200) == answer(PROMPT, 200)
-    assert len(run.guesses) < 20
+    assert len(run.draft_tokens) < 20
     assert run.waits[0] > 0
     assert sum(run.waits[4:]) == 0
 
@@ -99,8 +99,8 @@ def test_a_good_draft_saves_passes_and_goes_on_meanwhile() -> None:
 def test_a_wrong_draft_is_left_alone_but_for_a_trial_now_and_then() -> None:
     run = Run(wrong)
     assert run.answer(0, PROMPT, 400) == answer(PROMPT, 400)
-    assert sum(run.guesses[:40]) > 0
-    assert sum(run.guesses[40:]) == sum(run.waits[40:]) == 0
+    assert sum(run.draft_tokens[:40]) > 0
+    assert sum(run.draft_tokens[40:]) == sum(run.waits[40:]) == 0
     before = run.drafting.positions
     run.answer(1, [5, *PROMPT], 400)
     assert run.drafting.positions - before < 3 * 400
@@ -109,16 +109,16 @@ def test_a_wrong_draft_is_left_alone_but_for_a_trial_now_and_then() -> None:
 def test_a_draft_that_improves_is_used_again() -> None:
     run = Run(lambda known: wrong(known) if len(known) < 100 else next_token(known))
     run.answer(0, PROMPT, 400)
-    assert sum(run.guesses[50:90]) == 0
-    assert len(run.guesses) < 250
+    assert sum(run.draft_tokens[50:90]) == 0
+    assert len(run.draft_tokens) < 250
 
 
 def test_requests_that_do_not_fit_go_on_without() -> None:
     run = Run(next_token, blocks=2)
     assert run.answer(0, PROMPT, 3 * BLOCK_TOKENS) == answer(PROMPT, 3 * BLOCK_TOKENS)
-    assert run.guesses[-5:] == [0] * 5
+    assert run.draft_tokens[-5:] == [0] * 5
     assert run.answer(1, PROMPT, 20) == answer(PROMPT, 20)
-    assert sum(run.guesses) > 0
+    assert sum(run.draft_tokens) > 0
 
 
 def test_nobody_waits_for_a_late_draft_nor_for_one_that_failed() -> None:
@@ -137,7 +137,7 @@ def test_nobody_waits_for_a_late_draft_nor_for_one_that_failed() -> None:
             run.draft.late = True
         step = run.scheduler.next_step()
         assert step is not None
-        assert step.rows[0].draws == 1
+        assert step.rows[0].num_samples == 1
 
 
 def test_who_waits_comes_before_others_with_long_texts() -> None:

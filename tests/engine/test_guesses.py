@@ -6,7 +6,7 @@ from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import Generated
 from pxd.engine.scheduler import Admission, Continuous, ContinuousConfig, Scheduler
-from pxd.wire import Logprobs, SampledToken, Sampling
+from pxd.wire import Logprobs, SampledToken, SamplingParams
 
 from .pipeline import EOS, Pipeline, answer, next_token, request
 
@@ -24,8 +24,8 @@ class Fixed:
         right = answer(list(tokens), most)
         return [0 if len(tokens) + i in self.wrong else t for i, t in enumerate(right)]
 
-    def learn(self, guessed: int, right: int) -> None:
-        self.learnt.append((guessed, right))
+    def learn(self, num_draft_tokens: int, right: int) -> None:
+        self.learnt.append((num_draft_tokens, right))
 
 
 class Run:
@@ -35,21 +35,21 @@ class Run:
         self,
         wrong: Sequence[int] = (),
         *,
-        guesses: int = 4,
+        draft_tokens: int = 4,
         blocks: int = 8,
         in_flight: int = 1,
         step_tokens: int = 4096,
         admission: Admission = "reserve",
     ) -> None:
-        self.guesser = Fixed(wrong)
+        self.proposer = Fixed(wrong)
         config = ContinuousConfig(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
             step_tokens=step_tokens,
             admission=admission,
         )
-        self.policy = Continuous(config, lambda: self.guesser)
-        self.policy.guesses = guesses
+        self.policy = Continuous(config, lambda: self.proposer)
+        self.policy.draft_tokens = draft_tokens
         self.scheduler = Scheduler(self.policy)
         self.pipeline = Pipeline()
 
@@ -64,7 +64,7 @@ class Run:
 
     def prefill(self) -> None:
         step, _ = self.step()
-        assert all(row.draws == 0 for row in step.rows)
+        assert all(row.num_samples == 0 for row in step.rows)
 
 
 def test_right_guesses_are_taken_with_one_token_more() -> None:
@@ -72,11 +72,11 @@ def test_right_guesses_are_taken_with_one_token_more() -> None:
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
     step, (result,) = run.step()
-    assert [(row.position, row.count, row.draws) for row in step.rows] == [(2, 5, 5)]
+    assert [(row.position, row.count, row.num_samples) for row in step.rows] == [(2, 5, 5)]
     assert list(result.tokens) == answer(PROMPT, 5)
     step, _ = run.step()
     assert step.rows[0].position == 7
-    assert run.guesser.learnt == [(4, 4), (4, 4)]
+    assert run.proposer.learnt == [(4, 4), (4, 4)]
 
 
 def test_behind_the_first_wrong_guess_all_is_sent_again() -> None:
@@ -89,23 +89,23 @@ def test_behind_the_first_wrong_guess_all_is_sent_again() -> None:
     assert step.rows[0].position == 5
     assert step.tokens[0] == answer(PROMPT, 3)[-1]
     assert list(result.tokens) == answer(PROMPT, 8)[3:]
-    assert run.guesser.learnt == [(4, 2), (4, 4)]
+    assert run.proposer.learnt == [(4, 2), (4, 4)]
 
 
 def test_nothing_is_guessed_beyond_the_last_token_nor_behind_the_end() -> None:
-    run = Run(guesses=16)
+    run = Run(draft_tokens=16)
     run.scheduler.add(request(0, PROMPT, 4))
     run.prefill()
     step, (result,) = run.step()
-    assert step.rows[0].draws == 4
+    assert step.rows[0].num_samples == 4
     assert (list(result.tokens), result.finish) == (answer(PROMPT, 4), "length")
 
-    run = Run(guesses=16)
+    run = Run(draft_tokens=16)
     end = answer(PROMPT, 3)[2]
     run.scheduler.add(request(0, PROMPT, 9, eos=frozenset({end})))
     run.prefill()
     step, (result,) = run.step()
-    assert step.rows[0].draws == 3
+    assert step.rows[0].num_samples == 3
     assert (list(result.tokens), result.finish) == (answer(PROMPT, 2), "stop")
     assert run.policy.pool.used == 0
 
@@ -134,11 +134,11 @@ def test_each_token_that_is_taken_has_its_log_probabilities() -> None:
 def test_with_penalties_nothing_is_guessed() -> None:
     run = Run()
     run.scheduler.add(
-        request(0, PROMPT, 20, sampling=Sampling(temperature=0, presence_penalty=0.5))
+        request(0, PROMPT, 20, sampling=SamplingParams(temperature=0, presence_penalty=0.5))
     )
     run.prefill()
     step, _ = run.step()
-    assert step.rows[0].draws == 1
+    assert step.rows[0].num_samples == 1
 
 
 def test_only_who_has_a_step_to_itself_guesses() -> None:
@@ -148,21 +148,21 @@ def test_only_who_has_a_step_to_itself_guesses() -> None:
     run.prefill()
     for _ in range(4):
         step, _ = run.step()
-        assert [row.draws for row in step.rows] == [1, 1]
+        assert [row.num_samples for row in step.rows] == [1, 1]
     run.scheduler.cancel(0)
     step, _ = run.step()
-    assert [row.draws for row in step.rows] == [5]
+    assert [row.num_samples for row in step.rows] == [5]
 
 
 def test_guesses_stay_within_the_step_and_the_blocks_at_hand() -> None:
-    run = Run(guesses=16, step_tokens=4)
+    run = Run(draft_tokens=16, step_tokens=4)
     run.scheduler.add(request(0, PROMPT, 60))
     run.prefill()
     step, _ = run.step()
     assert len(step.tokens) == 4
 
     prompt = list(range(BLOCK_TOKENS - 3))
-    run = Run(guesses=16, admission="preempt")
+    run = Run(draft_tokens=16, admission="preempt")
     run.scheduler.add(request(0, prompt, 60))
     run.prefill()
     step, _ = run.step()
@@ -182,13 +182,13 @@ def test_blocks_are_found_again_only_as_far_as_guesses_came_true() -> None:
     assert run.policy.pool.cached == 0
     run.scheduler.add(request(1, known, 5))
     step, _ = run.step()
-    assert [opening.cached for opening in step.openings] == [0]
+    assert [new_request.cached for new_request in step.new_requests] == [0]
     run.scheduler.cancel(1)
     run.step()
     assert run.policy.pool.cached == 1
     run.scheduler.add(request(2, known, 5))
     step, _ = run.step()
-    assert [opening.cached for opening in step.openings] == [BLOCK_TOKENS]
+    assert [new_request.cached for new_request in step.new_requests] == [BLOCK_TOKENS]
 
 
 def test_tokens_that_are_not_due_are_ignored() -> None:

@@ -35,8 +35,8 @@ def evict_everything(system: Tiered, number: int) -> None:
 def is_at_rest(system: Tiered) -> bool:
     """Nobody holds anything, and nothing is missing."""
     assert not system.scheduler.requests
-    free = system.tier.slots.free + system.tier.retired
-    return system.pool.used == 0 and free == system.tier.slots.capacity
+    free = system.offload.slots.free + system.offload.retired
+    return system.pool.used == 0 and free == system.offload.slots.capacity
 
 
 def names(system: Tiered, tokens: list[int]) -> list[bytes]:
@@ -53,8 +53,8 @@ def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None
     step = system.step()
     assert step is not None
     assert step.load is not None
-    assert list(step.load.slots) == system.tier.find(names(system, prompt(1, 2)))
-    assert list(step.load.blocks) == list(step.grants[0].blocks[:2])
+    assert list(step.load.slots) == system.offload.find(names(system, prompt(1, 2)))
+    assert list(step.load.blocks) == list(step.new_blocks[0].blocks[:2])
     assert not step.rows
     assert (system.loading, system.scheduler.running) == (1, 1)
     system.settle()
@@ -76,7 +76,7 @@ def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
     assert not empty.rows
     assert empty.store is not None
     assert len(empty.store.blocks) == len(empty.store.slots) == 2
-    assert system.tier.slots.used == system.pool.used == 2
+    assert system.offload.slots.used == system.pool.used == 2
     system.settle()
     assert len(system.stores) == 1
     assert is_at_rest(system)
@@ -115,14 +115,18 @@ def test_what_is_in_the_tier_takes_no_further_slot(stages: int) -> None:
     ask(system, 0, prompt(1, 2))
     system.settle()
     evict_everything(system, 1)
-    free, cached, stores = system.tier.slots.free, system.tier.slots.cached, len(system.stores)
+    free, cached, stores = (
+        system.offload.slots.free,
+        system.offload.slots.cached,
+        len(system.stores),
+    )
     for number in (2, 3):
         ask(system, number, prompt(1, 2))
-        while (step := system.step()) is not None or system.tier.copying:
+        while (step := system.step()) is not None or system.offload.copying:
             assert step is None or step.store is None
             if step is None:
                 system.finish()
-        assert (system.tier.slots.free, system.tier.slots.cached) == (free, cached)
+        assert (system.offload.slots.free, system.offload.slots.cached) == (free, cached)
     assert len(system.stores) == stores
     assert len(system.loads) == 1, "the second one found them on the device"
 
@@ -134,16 +138,16 @@ def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> N
     system.settle()
     ask(system, 1, prompt(2, 2))
     system.settle()
-    assert system.tier.slots.free == 4, "stored blocks are evictable"
-    assert system.tier.slots.cached == 4, "yet findable"
+    assert system.offload.slots.free == 4, "stored blocks are evictable"
+    assert system.offload.slots.cached == 4, "yet findable"
     if touched:
         ask(system, 2, prompt(1, 2))
         system.settle()
     ask(system, 3, prompt(3, 2))
     system.settle()
-    left = [len(system.tier.find(names(system, prompt(n, 2)))) for n in (1, 2, 3)]
+    left = [len(system.offload.find(names(system, prompt(n, 2)))) for n in (1, 2, 3)]
     assert left == ([2, 0, 2] if touched else [0, 2, 2])
-    assert system.tier.slots.free == 4
+    assert system.offload.slots.free == 4
 
 
 def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int) -> None:
@@ -152,7 +156,7 @@ def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int
     system.run()
     assert not system.scheduler.requests
     for stage in range(stages):
-        assert system.pool.used == system.tier.slots.used == 2
+        assert system.pool.used == system.offload.slots.used == 2
         system.finish(only=[stage])
     assert is_at_rest(system)
 
@@ -170,7 +174,7 @@ def test_blocks_of_who_leaves_during_a_load_stay_until_it_is_done(stages: int, w
     assert not system.scheduler.requests
     system.run()
     for stage in range(stages):
-        assert system.pool.used == system.tier.slots.used == 4
+        assert system.pool.used == system.offload.slots.used == 4
         system.finish(only=[stage])
     assert is_at_rest(system)
     assert 2 not in system.answers
@@ -182,7 +186,7 @@ def stored_and_evicted(stages: int, **options: object) -> Tiered:
     ask(system, 0, prompt(1, 4))
     system.settle()
     evict_everything(system, 1)
-    assert len(system.tier.find(names(system, prompt(1, 4)))) == 4
+    assert len(system.offload.find(names(system, prompt(1, 4)))) == 4
     assert is_at_rest(system)
     return system
 
@@ -192,7 +196,7 @@ def test_blocks_without_a_hash_are_never_stored(stages: int) -> None:
     ask(system, 0, [5] * (BLOCK_TOKENS + 30), new=20)
     ask(system, 1, [6] * 40, new=10)
     system.settle()
-    table = next(g.blocks for s in system.steps for g in s.grants if g.request == 0)
+    table = next(g.blocks for s in system.steps for g in s.new_blocks if g.request == 0)
     assert [copy.blocks for copy in system.stores] == [(table[0],)]
     blind = Tiered(stages, prefix_cache=False)
     ask(blind, 0, prompt(1, 4))
@@ -218,11 +222,11 @@ def test_a_load_fills_exactly_what_follows_the_local_hit(
     ask(system, 2, tokens, new=2)
     step = system.step()
     assert step is not None
-    [opening], [grant] = step.openings, step.grants
+    [new_request], [allocation] = step.new_requests, step.new_blocks
     assert step.load is not None
-    assert (opening.cached, list(opening.hits)) == (2 * BLOCK_TOKENS, held[:2])
-    assert list(step.load.blocks) == list(grant.blocks[2 : 2 + loaded])
-    assert list(step.load.slots) == system.tier.find(names(system, tokens))[2:known]
+    assert (new_request.cached, list(new_request.hits)) == (2 * BLOCK_TOKENS, held[:2])
+    assert list(step.load.blocks) == list(allocation.blocks[2 : 2 + loaded])
+    assert list(step.load.slots) == system.offload.find(names(system, tokens))[2:known]
     system.settle()
     first = next(r for s in system.steps for r in s.rows if r.request == 2)
     assert first.position == (2 + loaded) * BLOCK_TOKENS
@@ -261,7 +265,7 @@ def test_slots_being_loaded_from_are_given_to_nobody(stages: int) -> None:
     system.pool.drop(system.pool.allocate(16))
     ask(system, 1, prompt(1, 3, tail=4))
     system.run()
-    assert system.tier.slots.free == 1
+    assert system.offload.slots.free == 1
     ask(system, 2, prompt(2, 3))
     system.run()
     assert [len(copy.slots) for copy in system.stores] == [3, 1]
@@ -306,8 +310,8 @@ def test_a_store_that_fails_on_one_stage_is_in_the_tier_of_none(stages: int) -> 
     middle = system.pool.find(names(system, prompt(1, 3)))[1]
     system.finish(broken=[by_block[middle]])
     assert system.pool.used == 0
-    assert len(system.tier.find(names(system, prompt(1, 3)))) == 1
-    assert (system.tier.slots.free, system.tier.retired) == (7, 1)
+    assert len(system.offload.find(names(system, prompt(1, 3)))) == 1
+    assert (system.offload.slots.free, system.offload.retired) == (7, 1)
     system.settle()
     assert by_block[middle] not in system.stores[-1].slots or len(system.stores) == 1
     assert is_at_rest(system)
@@ -319,22 +323,22 @@ def test_when_every_store_fails_it_is_given_up(stages: int) -> None:
     for number in range(12):
         ask(system, number, prompt(number, 3))
         system.run()
-        while system.tier.copying:
+        while system.offload.copying:
             system.finish(broken=range(8))
             system.run()
-    assert system.tier.retired == 8
+    assert system.offload.retired == 8
     assert sum(len(copy.slots) for copy in system.stores) == 8
     assert is_at_rest(system)
 
 
 def test_who_waits_for_a_load_that_fails_is_computed_again(stages: int) -> None:
     system = stored_and_evicted(stages)
-    slots = system.tier.find(names(system, prompt(1, 4)))
+    slots = system.offload.find(names(system, prompt(1, 4)))
     ask(system, 2, prompt(1, 4, tail=8), new=2)
     system.run()
     system.finish(broken=[slots[1]])
-    assert system.tier.find(names(system, prompt(1, 4))) == slots[:1]
-    assert system.tier.retired == 1
+    assert system.offload.find(names(system, prompt(1, 4))) == slots[:1]
+    assert system.offload.retired == 1
     system.settle()
     assert system.answers[2] == answer(prompt(1, 4, tail=8), 2)
     assert [len(copy.slots) for copy in system.loads] == [4, 1]
@@ -352,11 +356,11 @@ def test_copies_of_a_step_that_not_all_stages_saw_are_sent_again(stages: int, re
     system.stages.run(step, min(reached, stages))
     assert system.scheduler.step_failed(step.number) == [2]
     system.run()
-    assert system.pool.used == system.tier.slots.used == 4
+    assert system.pool.used == system.offload.slots.used == 4
     ask(system, 3, [1] * 10)
     system.settle()
     assert system.answers[3] == answer([1] * 10, 1)
-    assert system.tier.retired == 0
+    assert system.offload.retired == 0
     assert is_at_rest(system)
     ask(system, 4, prompt(1, 4, tail=8))
     system.settle()
@@ -384,7 +388,7 @@ def test_a_stage_that_is_lost_in_the_middle_of_a_copy(stages: int, kind: str) ->
     tokens = prompt(1, 4, tail=8) if kind == "load" else prompt(5, 4)
     ask(system, 2, tokens)
     system.run()
-    assert system.tier.copying
+    assert system.offload.copying
     assert system.pool.used >= 4
     given_up = system.scheduler.requests
     assert given_up == ([2] if kind == "load" else [])
@@ -419,7 +423,7 @@ def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
     if stages > 1:
         assert system.pool.used == 2
     system.settle()
-    assert system.tier.retired == 0
+    assert system.offload.retired == 0
     assert is_at_rest(system)
 
 
@@ -432,8 +436,8 @@ def test_with_preemption_a_lone_request_waits_for_a_copy_instead_of_making_room(
         system.step()
     ask(system, 1, [4] * 100, new=5 * BLOCK_TOKENS - 100)
     system.run()
-    assert system.tier.copying
+    assert system.offload.copying
     assert system.scheduler.running == 1
     system.settle()
     assert system.answers[1] == answer([4] * 100, 5 * BLOCK_TOKENS - 100)
-    assert sum(len(s.openings) for s in system.steps) == 2, "nobody was preempted"
+    assert sum(len(s.new_requests) for s in system.steps) == 2, "nobody was preempted"

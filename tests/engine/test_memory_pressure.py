@@ -5,7 +5,7 @@ import pytest
 from pxd.engine.batch import PlannedStep
 from pxd.engine.scheduler import (
     EASE_STEPS,
-    LEAST_POSITIONS,
+    MIN_POSITIONS,
     Continuous,
     ContinuousConfig,
     Pressure,
@@ -53,10 +53,10 @@ def test_prompts_are_cut_shorter_first_and_then_fewer_run() -> None:
         (1024, 256),
         (256, 256),
         (64, 256),
-        (LEAST_POSITIONS, 256),
-        (LEAST_POSITIONS, 4),
-        (LEAST_POSITIONS, 2),
-        (LEAST_POSITIONS, 1),
+        (MIN_POSITIONS, 256),
+        (MIN_POSITIONS, 4),
+        (MIN_POSITIONS, 2),
+        (MIN_POSITIONS, 1),
     ]
 
 
@@ -131,7 +131,7 @@ def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:
     again = scheduler.next_step()
     assert again is not None
     assert again.releases == [1]
-    assert [opening.request for opening in again.openings] == [1]
+    assert [new_request.request for new_request in again.new_requests] == [1]
     assert len(again.tokens) == 25
 
 
@@ -150,7 +150,7 @@ def test_who_came_back_while_the_release_was_lost_begins_once_more() -> None:
     assert again is not None
     assert behind is not None
     assert set(again.releases) == {0, 1}
-    assert len(behind.openings) == 1
+    assert len(behind.new_requests) == 1
     pipeline.run(again)
     drawn = pipeline.run(behind)
     assert scheduler.step_failed(again.number, starved=True) == []

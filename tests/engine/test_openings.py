@@ -5,11 +5,11 @@ from collections import Counter
 from pxd import wire
 from pxd.engine.batch import MAX_OPENING_COST, PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import Generated, NewRequest
+from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
-from pxd.wire import MAX_CONTEXT, History, Logprobs, SampledToken, Sampling
+from pxd.wire import MAX_CONTEXT, History, Logprobs, SampledToken, SamplingParams
 
-NEEDS_ANSWER = Sampling(temperature=0, repetition_penalty=1.2, grammar=b"{}")
+NEEDS_ANSWER = SamplingParams(temperature=0, repetition_penalty=1.2, grammar=b"{}")
 
 
 def frame(step: PlannedStep) -> wire.Step:
@@ -19,8 +19,8 @@ def frame(step: PlannedStep) -> wire.Step:
         step=step.number,
         rows=step.rows,
         tensor=wire.Tensor("i32", (len(step.tokens),)),
-        openings=step.openings,
-        grants=step.grants,
+        new_requests=step.new_requests,
+        new_blocks=step.new_blocks,
         releases=step.releases,
     )
 
@@ -32,7 +32,7 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
     prompts = {0: [1, 1, 2], 1: [5, 6, 7, 8]}
     for number, generated in ((0, 0), (1, 2)):
         scheduler.add(
-            NewRequest(
+            EngineRequest(
                 number=number,
                 tokens=prompts[number],
                 max_new=2 * BLOCK_TOKENS,
@@ -41,16 +41,18 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
             )
         )
     answers = {0: [], 1: prompts[1][2:]}
-    openings = Counter[int]()
+    new_requests = Counter[int]()
     while (step := scheduler.next_step()) is not None:
-        for opening in step.openings:
-            openings[opening.request] += 1
-            prompt = {0: (1, 1, 2), 1: (5, 6)}[opening.request]
-            assert opening.history == History(prompt, tuple(answers[opening.request]))
-        drawn = [SampledToken(r.request, r.position + 1, r.position) for r in step.rows if r.draws]
+        for new_request in step.new_requests:
+            new_requests[new_request.request] += 1
+            prompt = {0: (1, 1, 2), 1: (5, 6)}[new_request.request]
+            assert new_request.history == History(prompt, tuple(answers[new_request.request]))
+        drawn = [
+            SampledToken(r.request, r.position + 1, r.position) for r in step.rows if r.num_samples
+        ]
         for result in scheduler.step_done(step.number, drawn):
             answers[result.request] += result.tokens
-    assert openings == {0: 1, 1: 2}
+    assert new_requests == {0: 1, 1: 2}
     assert {number: len(answer) for number, answer in answers.items()} == {0: 128, 1: 130}
 
 
@@ -61,19 +63,21 @@ def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
     bias = tuple((token, 0.5) for token in range(100_000, 100_000 + wire.MAX_BIASES))
     for number in range(80):
         scheduler.add(
-            NewRequest(
+            EngineRequest(
                 number=number,
                 tokens=range(7 * number, 7 * number + 7 * size, 7),
                 max_new=10,
-                sampling=Sampling(presence_penalty=1, repetition_penalty=1.1, logit_bias=bias),
+                sampling=SamplingParams(
+                    presence_penalty=1, repetition_penalty=1.1, logit_bias=bias
+                ),
             )
         )
     opened: list[int] = []
     while len(opened) < 80:
         step = scheduler.next_step()
         assert step is not None
-        assert step.openings
-        opened += [opening.request for opening in step.openings]
+        assert step.new_requests
+        opened += [new_request.request for new_request in step.new_requests]
         wire.encode(frame(step), 4 * len(step.tokens))
         scheduler.step_done(step.number, [])
     assert opened == list(range(80))
@@ -81,25 +85,25 @@ def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
 
 def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None:
     half = (1 << 30,) * (MAX_CONTEXT // 2)
-    sampling = Sampling(
+    sampling = SamplingParams(
         logit_bias=tuple((token, 0.5) for token in range(1 << 30, (1 << 30) + wire.MAX_BIASES)),
-        barred=tuple(range(1 << 30, (1 << 30) + wire.MAX_ENDS)),
+        suppressed=tuple(range(1 << 30, (1 << 30) + wire.MAX_ENDS)),
         grammar=bytes(wire.MAX_GRAMMAR),
         given=half[: wire.MAX_GIVEN],
     )
-    openings = [
-        wire.Opening(1, sampling, 0, (), History(prompt=(127,) * MAX_OPENING_COST)),
-        wire.Opening(2, sampling, 0, (1 << 40,) * 16384, History(half, half)),
+    new_requests = [
+        wire.NewRequest(1, sampling, 0, (), History(prompt=(127,) * MAX_OPENING_COST)),
+        wire.NewRequest(2, sampling, 0, (1 << 40,) * 16384, History(half, half)),
     ]
     rows = [wire.Row(request, 100_000, 1, 1) for request in range(256)]
-    step = PlannedStep(1, rows, [1] * 256, openings)
+    step = PlannedStep(1, rows, [1] * 256, new_requests)
     wire.encode(frame(step), 1024)
 
 
 def test_a_request_without_a_next_token_ends_alone() -> None:
     scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=1024)))
     for number in range(2):
-        scheduler.add(NewRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
+        scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
     step = scheduler.next_step()
     assert step is not None
     drawn = [SampledToken(0, 1, 0, failure="constraint: why"), SampledToken(1, 1, 7)]
@@ -115,8 +119,8 @@ def test_a_request_without_a_next_token_ends_alone() -> None:
 def test_log_probabilities_go_with_their_token() -> None:
     scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=1024)))
     scheduler.add(
-        NewRequest(
-            number=0, tokens=[1], max_new=2, sampling=Sampling(logprobs=1), eos=frozenset({9})
+        EngineRequest(
+            number=0, tokens=[1], max_new=2, sampling=SamplingParams(logprobs=1), eos=frozenset({9})
         )
     )
     scores = Logprobs(-0.5, ((4, -0.5),))
@@ -138,21 +142,21 @@ def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
     poolings = ["mean", None, "lasttoken", *["mean"] * (2 * wire.MAX_VECTORS)]
     most = 0
     for number, pooling in enumerate(poolings):
-        sampling = Sampling(temperature=0, pooling=pooling)
-        scheduler.add(NewRequest(number=number, tokens=tokens, max_new=1, sampling=sampling))
+        sampling = SamplingParams(temperature=0, pooling=pooling)
+        scheduler.add(EngineRequest(number=number, tokens=tokens, max_new=1, sampling=sampling))
         if number > 2:
             continue
         while (step := scheduler.next_step()) is not None:
-            cached |= {opening.request: opening.cached for opening in step.openings}
+            cached |= {new_request.request: new_request.cached for new_request in step.new_requests}
             scheduler.step_done(step.number, [SampledToken(number, len(tokens), 0)])
     assert cached == {0: 0, 1: BLOCK_TOKENS, 2: BLOCK_TOKENS}
     while (step := scheduler.next_step()) is not None:
-        assert not any(opening.cached for opening in step.openings)
+        assert not any(new_request.cached for new_request in step.new_requests)
         vector = bytes(wire.MAX_VECTOR_BYTES)
         drawn = [
             SampledToken(row.request, len(tokens), 0, vector=vector)
             for row in step.rows
-            if row.draws
+            if row.num_samples
         ]
         wire.encode(wire.Sampled(pipeline="p", session=1, step=step.number, tokens=tuple(drawn)))
         results = scheduler.step_done(step.number, drawn)

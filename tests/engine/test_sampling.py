@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from pxd.engine.requests import history_of
 from pxd.engine.sampling import Sampler, logprobs, uniform
-from pxd.wire import LEAST_LOGPROB, Sampling
+from pxd.wire import MIN_LOGPROB, SamplingParams
 
 VOCABULARY = 17
 # Some lie beyond the vocabulary.
 tokens = st.integers(0, VOCABULARY + 2)
 samplings = st.builds(
-    Sampling,
+    SamplingParams,
     temperature=st.one_of(st.just(0.0), st.floats(0.05, 5.0)),
     top_p=st.one_of(st.just(1.0), st.floats(0.0, 1.0)),
     top_k=st.one_of(st.just(0), st.integers(1, 40)),
@@ -32,7 +32,7 @@ samplings = st.builds(
         lambda biases: tuple((token, bias / 4) for token, bias in biases.items())
     ),
     min_length=st.integers(0, 30),
-    barred=st.lists(tokens, max_size=VOCABULARY + 2).map(tuple),
+    suppressed=st.lists(tokens, max_size=VOCABULARY + 2).map(tuple),
 )
 # Coarse values make ties, as the few bits of bfloat16 do.
 logit = st.one_of(st.integers(-12, 12).map(lambda n: n / 2), st.just(-math.inf))
@@ -52,7 +52,7 @@ long_rows = st.builds(long_row, st.integers(0, 1 << 32), st.floats(0, 8))
 
 class Case(NamedTuple):
     logits: list[float]
-    sampling: Sampling
+    sampling: SamplingParams
     prompt: list[int]
     answer: list[int]
 
@@ -75,7 +75,7 @@ long_cases = st.builds(
     st.one_of(
         samplings,
         st.builds(
-            Sampling,
+            SamplingParams,
             temperature=st.floats(0.05, 2),
             top_p=st.floats(0, 1),
             top_k=st.integers(0, 20),
@@ -91,8 +91,10 @@ def adjusted(case: Case) -> list[float]:
     """Bar, add the bias, then the penalties one after the other."""
     sampling, scores = case.sampling, list(case.logits)
     if case.position < sampling.min_length:
-        barred = [-math.inf if t in sampling.barred else score for t, score in enumerate(scores)]
-        scores = barred if max(barred) > -math.inf else scores
+        suppressed = [
+            -math.inf if t in sampling.suppressed else score for t, score in enumerate(scores)
+        ]
+        scores = suppressed if max(suppressed) > -math.inf else scores
     for token, bias in sampling.logit_bias:
         if token < len(scores):
             scores[token] += bias
@@ -152,7 +154,7 @@ def test_equals_the_definition(case: Case) -> None:
 @settings(deadline=None)
 @given(samplings, st.lists(tokens, max_size=20), st.lists(st.integers(0, 16), max_size=20))
 def test_a_sampler_that_went_along_equals_one_that_opens_later(
-    sampling: Sampling, prompt: list[int], answer: list[int]
+    sampling: SamplingParams, prompt: list[int], answer: list[int]
 ) -> None:
     """As after a preemption, or on another pipeline."""
     along = Case([0.0] * VOCABULARY, sampling, prompt, []).sampler
@@ -175,19 +177,19 @@ def test_a_bias_of_a_hundred_is_a_must_and_of_minus_a_hundred_a_ban(temperature:
     for position in range(50):
         for bias, allowed in ((100.0, {0}), (-100.0, set(range(best)))):
             token = 0 if bias > 0 else best
-            sampling = Sampling(temperature=temperature, seed=1, logit_bias=((token, bias),))
+            sampling = SamplingParams(temperature=temperature, seed=1, logit_bias=((token, bias),))
             assert draw(Case(logits, sampling, [0] * position, [])) in allowed
 
 
 def test_only_penalties_need_a_history() -> None:
-    assert history_of(Sampling(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1) is None
-    found = history_of(Sampling(frequency_penalty=1), [900, 3, 7, 5, 7], 2)
+    assert history_of(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1) is None
+    found = history_of(SamplingParams(frequency_penalty=1), [900, 3, 7, 5, 7], 2)
     assert found is not None
     assert (found.prompt, found.answer) == ((), (7, 5, 7))
-    found = history_of(Sampling(repetition_penalty=1.1), [900, 3, 3, 1 << 30, 7], 4)
+    found = history_of(SamplingParams(repetition_penalty=1.1), [900, 3, 3, 1 << 30, 7], 4)
     assert found is not None
     assert (found.prompt, found.answer) == ((900, 3, 3, 1 << 30), (7,))
-    found = history_of(Sampling(presence_penalty=1, penalty_window=3), [900, 3, 4, 5, 7], 4)
+    found = history_of(SamplingParams(presence_penalty=1, penalty_window=3), [900, 3, 4, 5, 7], 4)
     assert found is not None
     assert (found.prompt, found.answer) == ((4, 5), (7,))
 
@@ -197,7 +199,7 @@ def test_only_penalties_need_a_history() -> None:
 def test_logprobs_are_those_of_the_logits(values: list[float], token: int, top: int) -> None:
     found = logprobs(np.array(values, np.float32), token, top)
     total = math.log(math.fsum(math.exp(value) for value in values))
-    expected = [max(value - total, LEAST_LOGPROB) for value in values]
+    expected = [max(value - total, MIN_LOGPROB) for value in values]
     assert found.token == pytest.approx(expected[token])
     order = sorted(range(VOCABULARY), key=lambda t: (-values[t], t))[:top]
     assert [t for t, _ in found.top] == order
@@ -210,7 +212,7 @@ def test_frequencies_follow_the_distribution(top_p: float) -> None:
     probabilities = np.array([0.5, 0.3, 0.15, 0.04, 0.01])
     count = 4000
     logits = np.log(probabilities)
-    sampler = Sampler(Sampling(temperature=1.0, top_p=top_p, seed=11), 5)
+    sampler = Sampler(SamplingParams(temperature=1.0, top_p=top_p, seed=11), 5)
     drawn = np.bincount([sampler.draw(logits, i) for i in range(count)], minlength=5) / count
     expected = probabilities if top_p == 1 else np.array([0.5, 0.3, 0.15, 0, 0]) / 0.95
     # Four standard deviations of a binomial share.
@@ -218,9 +220,9 @@ def test_frequencies_follow_the_distribution(top_p: float) -> None:
 
 
 def test_seed_and_position_both_matter() -> None:
-    draws = {uniform(seed, position) for seed in range(30) for position in range(30)}
-    assert len(draws) == 900
-    assert all(0 <= draw < 1 for draw in draws)
+    num_samples = {uniform(seed, position) for seed in range(30) for position in range(30)}
+    assert len(num_samples) == 900
+    assert all(0 <= draw < 1 for draw in num_samples)
 
 
 def test_the_random_numbers_never_change() -> None:
@@ -231,16 +233,16 @@ def test_the_random_numbers_never_change() -> None:
 
 def test_a_tiny_temperature_takes_the_greatest() -> None:
     for temperature in (1e-300, 1e-9):
-        setting = Sampling(temperature=temperature, seed=3)
+        setting = SamplingParams(temperature=temperature, seed=3)
         assert draw(Case([-1e30, 3.0, 2.9999, -np.inf], setting, [], [])) == 1
 
 
 def test_only_what_may_change_the_greatest_needs_all_logits() -> None:
-    silent = Sampler(Sampling(temperature=0, barred=(1,), min_length=5), 3)
+    silent = Sampler(SamplingParams(temperature=0, suppressed=(1,), min_length=5), 3)
     assert silent.takes_greatest(5)
     assert not silent.takes_greatest(4)
-    assert not Sampler(Sampling(temperature=0, logit_bias=((1, 5.0),)), 3).takes_greatest(5)
-    assert not Sampler(Sampling(temperature=1), 3).takes_greatest(5)
+    assert not Sampler(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), 3).takes_greatest(5)
+    assert not Sampler(SamplingParams(temperature=1), 3).takes_greatest(5)
 
 
 def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
@@ -249,13 +251,15 @@ def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
     logits = generator.normal(size=(7, 50_000)).astype(np.float32) * 3
     logits[4:] *= 0.1
     settings = [
-        Sampling(temperature=0.8, top_p=0.95, seed=1),
-        Sampling(temperature=1.5, top_k=50, seed=2),
-        Sampling(temperature=1.0, top_p=0.5, top_k=1000, seed=3),
-        Sampling(temperature=1.0, seed=4),
-        Sampling(temperature=1.0, min_p=0.4, repetition_penalty=1.3, frequency_penalty=1, seed=5),
-        Sampling(temperature=1.0, top_p=0.99, seed=6),
-        Sampling(temperature=1.0, top_k=40_000, top_p=0.9, min_p=0.1, seed=7),
+        SamplingParams(temperature=0.8, top_p=0.95, seed=1),
+        SamplingParams(temperature=1.5, top_k=50, seed=2),
+        SamplingParams(temperature=1.0, top_p=0.5, top_k=1000, seed=3),
+        SamplingParams(temperature=1.0, seed=4),
+        SamplingParams(
+            temperature=1.0, min_p=0.4, repetition_penalty=1.3, frequency_penalty=1, seed=5
+        ),
+        SamplingParams(temperature=1.0, top_p=0.99, seed=6),
+        SamplingParams(temperature=1.0, top_k=40_000, top_p=0.9, min_p=0.1, seed=7),
     ]
     for length in range(5):
         prompt = generator.integers(0, 50_000, 3000).tolist()
@@ -292,7 +296,7 @@ def test_a_mask_goes_before_everything_else(
     temperature: float, logits: list[float], bias: tuple[tuple[int, float], ...]
 ) -> None:
     mask = OnlySome()
-    sampler = Sampler(Sampling(temperature=temperature, logit_bias=bias), 4, None, mask)
+    sampler = Sampler(SamplingParams(temperature=temperature, logit_bias=bias), 4, None, mask)
     assert not sampler.takes_greatest(5)
     drawn = [sampler.draw(np.array(logits, np.float32), position) for position in (5, 6)]
     assert drawn == mask.drawn == [1, 3]
@@ -301,5 +305,5 @@ def test_a_mask_goes_before_everything_else(
 def test_if_only_the_end_is_allowed_it_is_not_barred() -> None:
     mask = OnlySome()
     mask.add(1)
-    sampler = Sampler(Sampling(temperature=0, barred=(3,), min_length=9), 4, None, mask)
+    sampler = Sampler(SamplingParams(temperature=0, suppressed=(3,), min_length=9), 4, None, mask)
     assert sampler.draw(np.zeros(4, np.float32), 5) == 3

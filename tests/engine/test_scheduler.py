@@ -7,7 +7,7 @@ import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import (
-    LEAST_POSITIONS,
+    MIN_POSITIONS,
     Continuous,
     ContinuousConfig,
     NeverFits,
@@ -58,7 +58,7 @@ def test_a_greeting_is_one_step_that_does_nothing() -> None:
     scheduler.greet()
     greeting = scheduler.next_step()
     assert greeting is not None
-    assert (greeting.rows, greeting.openings, greeting.releases) == ([], [], [])
+    assert (greeting.rows, greeting.new_requests, greeting.releases) == ([], [], [])
     scheduler.step_done(greeting.number, [])
     assert scheduler.next_step() is None
 
@@ -68,12 +68,12 @@ def test_the_last_prompt_token_is_a_decode() -> None:
     scheduler.add(request(0, [1, 2, 3], 2))
     first = scheduler.next_step()
     assert first is not None
-    assert [(r.position, r.count, r.draws) for r in first.rows] == [(0, 2, 0)]
+    assert [(r.position, r.count, r.num_samples) for r in first.rows] == [(0, 2, 0)]
     assert scheduler.next_step() is None, "one stage takes one step at a time"
     scheduler.step_done(first.number, [])
     second = scheduler.next_step()
     assert second is not None
-    assert [(r.position, r.count, r.draws) for r in second.rows] == [(2, 1, 1)]
+    assert [(r.position, r.count, r.num_samples) for r in second.rows] == [(2, 1, 1)]
     assert second.tokens == [3]
 
 
@@ -142,7 +142,7 @@ def test_prompts_go_on_however_many_requests_decode(starved: bool) -> None:
         scheduler.add(request(number, [number], 50))
     if starved:
         # Stages had no memory for larger steps.
-        scheduler.policy.starved(LEAST_POSITIONS * 4, 1)
+        scheduler.policy.starved(MIN_POSITIONS * 4, 1)
     scheduler.add(request(0, range(130), 1))
     steps = [counts(scheduler, pipeline).get(0, 0) for _ in range(40)]
     assert sum(steps) == 130
@@ -284,7 +284,7 @@ def order_of_admission(scheduler: Scheduler) -> list[int]:
     """With one request at a time and one token for each."""
     pipeline, order = Pipeline(), []
     while (step := scheduler.next_step()) is not None:
-        order += [row.request for row in step.rows if row.draws]
+        order += [row.request for row in step.rows if row.num_samples]
         scheduler.step_done(step.number, pipeline.run(step))
     return order
 
@@ -383,9 +383,9 @@ def test_a_common_prefix_is_computed_once() -> None:
     scheduler.add(request(1, [*common, 2], 3))
     first = scheduler.next_step()
     assert first is not None
-    [opening] = first.openings
-    assert (opening.cached, len(opening.hits)) == (2 * BLOCK_TOKENS, 2)
-    assert [(row.position, row.draws) for row in first.rows] == [(2 * BLOCK_TOKENS, 1)]
+    [new_request] = first.new_requests
+    assert (new_request.cached, len(new_request.hits)) == (2 * BLOCK_TOKENS, 2)
+    assert [(row.position, row.num_samples) for row in first.rows] == [(2 * BLOCK_TOKENS, 1)]
     [result] = scheduler.step_done(first.number, pipeline.run(first))
     assert result.cached == 2 * BLOCK_TOKENS
     # The second one has taken the blocks over; a third one meanwhile gets copies.
@@ -433,18 +433,18 @@ def test_shared_blocks_are_held_by_all_who_use_them() -> None:
     for _ in range(2):
         step = scheduler.next_step()
         assert step is not None
-        sampled = [SampledToken(0, len(common) + 1, 9)] if step.rows[0].draws else []
+        sampled = [SampledToken(0, len(common) + 1, 9)] if step.rows[0].num_samples else []
         scheduler.step_done(step.number, sampled)
     used = pool(scheduler).used
     scheduler.add(request(1, [*common, 2], 30))
     step = scheduler.next_step()
     assert step is not None
-    [opening] = step.openings
-    [grant] = [grant for grant in step.grants if grant.request == 1]
-    assert grant.blocks[:2] == opening.hits
+    [new_request] = step.new_requests
+    [allocation] = [allocation for allocation in step.new_blocks if allocation.request == 1]
+    assert allocation.blocks[:2] == new_request.hits
     assert pool(scheduler).used == used + 1
     scheduler.cancel(0)
-    assert pool(scheduler).holders(opening.hits[0]) == 1
+    assert pool(scheduler).holders(new_request.hits[0]) == 1
 
 
 def test_when_blocks_run_out_the_latest_comer_makes_room_and_is_done_all_the_same() -> None:

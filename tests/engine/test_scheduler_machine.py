@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
 from pxd.engine.waiting_queue import QueueFull
-from pxd.wire import MAX_GUESSES, SampledToken, Sampling
+from pxd.wire import MAX_DRAFT_TOKENS, SampledToken, SamplingParams
 
 from .pipeline import EOS, Oracle, Pipeline, SharingPipeline, answer, request
 
@@ -78,7 +78,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             number,
             tokens[: len(tokens) - len(given)],
             new + len(given),
-            sampling=Sampling(temperature=0, given=given),
+            sampling=SamplingParams(temperature=0, given=given),
             eos=frozenset({EOS}),
             priority=priority,
             source=source,
@@ -111,9 +111,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.policy.shared = shared
         self.policy.budget = 8 if shared else float("inf")
 
-    @rule(most=st.sampled_from([0, 1, 4, MAX_GUESSES]))
+    @rule(most=st.sampled_from([0, 1, 4, MAX_DRAFT_TOKENS]))
     def guesses_are_made(self, most: int) -> None:
-        self.policy.guesses = most
+        self.policy.draft_tokens = most
 
     @precondition(lambda self: self.flying)
     @rule(count=st.integers(1, 3))

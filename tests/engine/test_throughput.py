@@ -32,7 +32,7 @@ def problem(stages: int, rtt: float, speeds: Sequence[float]) -> Problem:
     model = ModelCost(
         layer_bytes=(20_000_000,) * LAYERS,
         embedding_bytes=100_000_000,
-        head_bytes=100_000_000,
+        lm_head_bytes=100_000_000,
         tied=False,
         kv_bytes_per_token=(1024,) * LAYERS,
         hidden_size=1024,

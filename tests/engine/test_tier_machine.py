@@ -35,12 +35,12 @@ class TierMachine(SchedulerMachine):
                 max_running=5,
                 admission=admission,
                 stages=stages,
-                tier_slots=slots,
+                offload_slots=slots,
                 shares_blocks=shares,
             ),
             Stages(stages, blocks, shares=shares),
         )
-        self.tier = self.policy.tier
+        self.offload = self.policy.offload
         for stage in range(stages):
             self.scheduler.found(stage, {})
 
@@ -88,10 +88,10 @@ class TierMachine(SchedulerMachine):
     @invariant()
     def slots_are_counted(self) -> None:
         if hasattr(self, "scheduler"):
-            slots = self.tier.slots
+            slots = self.offload.slots
             assert slots.free + slots.used == slots.capacity
-            if not self.tier.copying:
-                assert slots.used == self.tier.retired
+            if not self.offload.copying:
+                assert slots.used == self.offload.retired
 
     def something_happens(self) -> bool:
         for number, stage in enumerate(self.pipeline.all):
@@ -100,7 +100,7 @@ class TierMachine(SchedulerMachine):
                 return True
         if super().something_happens():
             return True
-        if self.tier.copying:
+        if self.offload.copying:
             # What was lost with the very last step goes out with somebody else's.
             self.somebody_asks(9, 0, 1, 1, None, 0, "a", None, scored=False)
             return True

@@ -169,13 +169,13 @@ class Tiered:
         config = ContinuousConfig(
             kv_tokens=blocks * BLOCK_TOKENS,
             stages=stages,
-            tier_slots=slots,
+            offload_slots=slots,
             **options,  # type: ignore[arg-type]
         )
         self.policy = Continuous(config)
         self.scheduler = Scheduler(self.policy)
         self.stages = Stages(stages, blocks)
-        self.pool, self.tier = self.policy.pool, self.policy.tier
+        self.pool, self.offload = self.policy.pool, self.policy.offload
         for stage in range(stages if tells else 0):
             self.scheduler.found(stage, {})
         self.answers: dict[int, list[int]] = {}
@@ -208,7 +208,7 @@ class Tiered:
         while any(stage.jobs for stage in self.stages.all):
             self.finish()
             self.run()
-        assert not self.tier.copying
+        assert not self.offload.copying
 
     @property
     def loading(self) -> int:

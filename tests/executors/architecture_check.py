@@ -21,7 +21,7 @@ import msgspec
 from mlx_lm.generate import generate_step
 from mlx_lm.models.cache import make_prompt_cache
 
-from pxd.executors.mlx.batching_trial import supports_batches, supports_guesses
+from pxd.executors.mlx.batching_trial import supports_batches, supports_speculation
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.mlx.loader import load_stage
@@ -220,11 +220,11 @@ def check_random_batches(subject: Subject) -> None:
 TRIMS = {"qwen3", "llama", "qwen3_moe", "mixtral", "deepseek_v2", "deepseek_v3", "gemma2"}
 
 
-def check_guesses(subject: Subject, *, trims: bool) -> None:
+def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
     """Several positions in one pass, of which those behind a wrong guess are taken back."""
     for cuts, pipeline in subject.pipelines:
-        assert pipeline.trims == trims, f"cuts {cuts}: {pipeline.trims}"
-        for number, prompt in enumerate(PROMPTS if trims else ()):
+        assert pipeline.can_rollback == can_rollback, f"cuts {cuts}: {pipeline.can_rollback}"
+        for number, prompt in enumerate(PROMPTS if can_rollback else ()):
             text = prompt + subject.expected(prompt, 24)
             pipeline.prefill(number, prompt)
             place = len(prompt) - 1
@@ -253,15 +253,15 @@ def try_out(architecture: str, directory: Path) -> Row:
     check_random_batches(subject)
     whole = load_stage(path, describe_checkpoint(path), 0, description.layers, lambda _: None)
     caches = whole.stage.make_caches()
-    guesses = can_take_back(caches) and supports_guesses(whole.stage, whole.dtype)
-    check_guesses(subject, trims=guesses)
+    draft_tokens = can_take_back(caches) and supports_speculation(whole.stage, whole.dtype)
+    check_draft_tokens(subject, can_rollback=draft_tokens)
     return Row(
         name=architecture,
         layers=description.layers,
         cuts=description.splits,
         batches=supports_batches(whole.stage, whole.dtype),
         prefixes=can_share_prefixes(caches),
-        guesses=guesses,
+        draft_tokens=draft_tokens,
         reason=description.unsupported,
     )
 
@@ -297,7 +297,7 @@ def main() -> None:
     if arguments.dtype == "float32" and not arguments.quantize:
         check_batches(subject)
         check_random_batches(subject)
-        check_guesses(subject, trims=arguments.architecture in TRIMS)
+        check_draft_tokens(subject, can_rollback=arguments.architecture in TRIMS)
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     cuts: tuple[int, ...] | None = None
     batches: bool = False
     prefixes: bool = False
-    guesses: bool = False
+    draft_tokens: bool = False
     reference: str = "-"
     reason: str = ""
 
@@ -73,7 +73,9 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def line(self) -> str:
-        marks = ["yes" if mark else "-" for mark in (self.batches, self.prefixes, self.guesses)]
+        marks = [
+            "yes" if mark else "-" for mark in (self.batches, self.prefixes, self.draft_tokens)
+        ]
         reason = self.reason.replace("|", r"\|")
         return f"| {' | '.join((self.name, self.where, *marks, self.reference, reason))} |"
 

@@ -19,7 +19,7 @@ from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.stage import Stage
 from pxd.executors.mlx.tensors import from_wire, to_wire
 from pxd.models.describe import describe_checkpoint
-from pxd.wire import Coding
+from pxd.wire import ActivationQuant
 
 
 class Effect(NamedTuple):
@@ -44,19 +44,21 @@ def load_stages(path: Path, cuts: Sequence[int]) -> list[Stage]:
 
 
 def logits(
-    stages: Sequence[Stage], texts: Sequence[Sequence[int]], coding: Coding | None
+    stages: Sequence[Stage], texts: Sequence[Sequence[int]], quant: ActivationQuant | None
 ) -> np.ndarray:
     """f32 ``(tokens of all texts, vocabulary)``, of one pass over each."""
-    return np.concatenate([_logits(stages, tokens, coding) for tokens in texts])
+    return np.concatenate([_logits(stages, tokens, quant) for tokens in texts])
 
 
-def _logits(stages: Sequence[Stage], tokens: Sequence[int], coding: Coding | None) -> np.ndarray:
+def _logits(
+    stages: Sequence[Stage], tokens: Sequence[int], quant: ActivationQuant | None
+) -> np.ndarray:
     state = mx.array(list(tokens))[None]
     for stage in stages:
         state = stage.forward(state, stage.make_caches())
         if not stage.last:
-            tensor, body = to_wire(state[0], coding)
-            assert tensor.coding == coding
+            tensor, body = to_wire(state[0], quant)
+            assert tensor.quant == quant
             state = from_wire(tensor, bytes(body))[None]
     return np.array(state[0].astype(mx.float32))
 
@@ -89,9 +91,9 @@ def main() -> None:
     texts = draw.integers(0, stages[-1].vocabulary, (4, arguments.tokens // 4)).tolist()
     print(f"{'':6}", *(f"{name:>16}" for name in Effect._fields))
     exact = logits(stages, texts, None)
-    for coding in get_args(Coding):
-        found = effect(exact, logits(stages, texts, coding))
-        print(f"{coding:6}", *(f"{value:16.5f}" for value in found))
+    for quant in get_args(ActivationQuant):
+        found = effect(exact, logits(stages, texts, quant))
+        print(f"{quant:6}", *(f"{value:16.5f}" for value in found))
 
 
 if __name__ == "__main__":

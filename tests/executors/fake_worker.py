@@ -1,7 +1,7 @@
 """A worker without a model, for tests of the process around it: `python fake_worker.py FD`.
 
 Its engine does what the pipeline name of a step says: ``echo``, ``sleep:SECONDS``, ``exit:CODE``,
-``reject``, ``starve``, ``forward``; ``copy`` reports a copy, ``coding`` forwards in the coding said
+``reject``, ``starve``, ``forward``; ``copy`` reports a copy, ``quant`` forwards in the coding said
 last.
 """
 
@@ -29,13 +29,13 @@ from pxd.executors.protocol import (
 from pxd.executors.worker import serve
 from pxd.lean_imports import without_torch
 from pxd.process.scratch import own_directory
-from pxd.wire import Buffer, Coding, Copied, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, Copied, Step, Tensor
 
 
 class FakeEngine:
     def __init__(self, report: Report) -> None:
         self.report = report
-        self.coding: Coding | None = None
+        self.quant: ActivationQuant | None = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         if spec.path == "/refused":
@@ -66,16 +66,16 @@ class FakeEngine:
             raise StepRejected("out-of-memory", "no room", tuple(row.request for row in step.rows))
         elif action == "forward":
             return step.tensor, bytes(body)
-        elif action == "coding":
-            return Tensor("f32", (0, 0), self.coding), b""
+        elif action == "quant":
+            return Tensor("f32", (0, 0), self.quant), b""
         elif action == "copy" and step.store:
             copied = Copied(pipeline=step.pipeline, session=step.session, event=step.store.event)
             # Its own thread, and this step's reply after it or before it.
             threading.Thread(target=self.report, args=(copied,)).start()
-        return tuple(100 + row.request for row in step.rows if row.draws)
+        return tuple(100 + row.request for row in step.rows if row.num_samples)
 
-    def send_as(self, coding: Coding | None) -> None:
-        self.coding = coding
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        self.quant = quant
 
     def probe(self) -> StepOutput:
         return Tensor("f32", (2, 1)), bytes(8)
@@ -103,7 +103,7 @@ class FakeBackend(Backend):
             context=os.getpid(),
             layer_bytes=(1,),
             embedding_bytes=1,
-            head_bytes=1,
+            lm_head_bytes=1,
             tied=True,
             kv_bytes_per_token=(1,),
             splits=(),

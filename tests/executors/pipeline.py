@@ -12,9 +12,19 @@ import numpy as np
 from pxd.engine.blocks import blocks_for
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import Engine, LoadSpec, StageInfo
-from pxd.wire import Buffer, Coding, Grant, History, Opening, Row, Sampling, Step, Tensor
+from pxd.wire import (
+    ActivationQuant,
+    Buffer,
+    History,
+    NewBlocks,
+    NewRequest,
+    Row,
+    SamplingParams,
+    Step,
+    Tensor,
+)
 
-GREEDY = Sampling(temperature=0)
+GREEDY = SamplingParams(temperature=0)
 
 
 def new_engine(kind: str) -> Engine:
@@ -32,9 +42,9 @@ def torch_weight_bytes(engine: Any) -> int:
     return sum({t.data_ptr(): t.nbytes for t in tensors}.values())
 
 
-def granted(request: int) -> Grant:
+def granted(request: int) -> NewBlocks:
     """Two blocks that no other request has."""
-    return Grant(request, (2 * request, 2 * request + 1))
+    return NewBlocks(request, (2 * request, 2 * request + 1))
 
 
 class Pipeline:
@@ -42,7 +52,7 @@ class Pipeline:
 
     def __init__(self, engines: Sequence[Engine], infos: Sequence[StageInfo] = ()) -> None:
         self.engines = list(engines)
-        self.trims = bool(infos) and all(info.trims for info in infos)
+        self.can_rollback = bool(infos) and all(info.can_rollback for info in infos)
         self._steps = itertools.count()
         self._blocks: dict[int, list[int]] = {}
         self._free = list(reversed(range(2048)))
@@ -53,7 +63,7 @@ class Pipeline:
         path: Path,
         layers: int,
         cuts: Sequence[int] = (),
-        coding: Coding | None = None,
+        quant: ActivationQuant | None = None,
         kinds: Sequence[str] = ("mlx",),
     ) -> "Pipeline":
         """The stages' engines are of `kinds` by turns."""
@@ -63,13 +73,13 @@ class Pipeline:
             engines.append(new_engine(kind))
             spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=1 << 30)
             infos.append(engines[-1].load(spec, lambda _: None))
-            engines[-1].send_as(coding)
+            engines[-1].send_as(quant)
         return cls(engines, infos)
 
     def step(
         self,
         rows: Sequence[tuple[int, int, Sequence[int], int]],
-        samplings: dict[int, Sampling] | None = None,
+        samplings: dict[int, SamplingParams] | None = None,
         releases: Sequence[int] = (),
         histories: dict[int, History | None] | None = None,
     ) -> tuple[Any, ...]:
@@ -81,13 +91,15 @@ class Pipeline:
             pipeline="p",
             session=1,
             step=next(self._steps),
-            rows=tuple(Row(r, position, len(t), int(draws)) for r, position, t, draws in rows),
+            rows=tuple(
+                Row(r, position, len(t), int(num_samples)) for r, position, t, num_samples in rows
+            ),
             tensor=Tensor("i32", tokens.shape),
-            openings=tuple(
-                Opening(r, (samplings or {}).get(r, GREEDY), history=(histories or {}).get(r))
+            new_requests=tuple(
+                NewRequest(r, (samplings or {}).get(r, GREEDY), history=(histories or {}).get(r))
                 for r in new
             ),
-            grants=self._grants(rows),
+            new_blocks=self._grants(rows),
             releases=tuple(releases),
         )
         body: Buffer = tokens.tobytes()
@@ -119,16 +131,16 @@ class Pipeline:
         self.release([request])
         return sequence[len(prompt) :]
 
-    def _grants(self, rows: Sequence[tuple[int, int, Sequence[int], int]]) -> tuple[Grant, ...]:
-        grants = []
+    def _grants(self, rows: Sequence[tuple[int, int, Sequence[int], int]]) -> tuple[NewBlocks, ...]:
+        new_blocks = []
         for request, position, tokens, _ in rows:
             table = self._blocks.setdefault(request, [])
             count = blocks_for(position + len(tokens)) - len(table)
             if count > 0:
                 more = [self._free.pop() for _ in range(count)]
-                grants.append(Grant(request, tuple(more)))
+                new_blocks.append(NewBlocks(request, tuple(more)))
                 table += more
-        return tuple(grants)
+        return tuple(new_blocks)
 
     def _give_back(self, requests: Sequence[int]) -> None:
         for request in requests:

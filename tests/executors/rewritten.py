@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from pxd.wire import Sampling
+from pxd.wire import SamplingParams
 from tests.executors.pipeline import Pipeline
 
 LAYERS = 6
@@ -28,7 +28,7 @@ def scores(path: Path, kinds: list[str], cuts: list[int], layers: int = LAYERS) 
 
 
 def scores_of(pipeline: Pipeline) -> dict[int, float]:
-    wanted = {1: Sampling(temperature=0, logprobs=20)}
+    wanted = {1: SamplingParams(temperature=0, logprobs=20)}
     pipeline.prefill(1, PROMPT, chunk=20, samplings=wanted)
     [drawn] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])
     return dict(drawn.logprobs.top)

@@ -14,12 +14,12 @@ import msgspec
 from transformers import AutoTokenizer
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec
-from pxd.wire import MAX_GUESSES, SampledToken, Sampling
+from pxd.wire import MAX_DRAFT_TOKENS, SampledToken, SamplingParams
 from tests.executors.steps import sampled_tokens, wire_step
 
 DELAYS_MS = (0, 5, 20, 80)
@@ -54,15 +54,17 @@ class DelayedPipeline:
         return sampled_tokens(planned, output)
 
     def answer(
-        self, prompt: Sequence[int], count: int, guesses: int
+        self, prompt: Sequence[int], count: int, draft_tokens: int
     ) -> tuple[list[int], int, float]:
         """Greedy tokens, passes and seconds from the first token on."""
         self.session += 1
         policy = Continuous(ContinuousConfig(kv_tokens=8192))
-        policy.guesses = guesses
+        policy.draft_tokens = draft_tokens
         scheduler = Scheduler(policy)
         scheduler.add(
-            NewRequest(number=0, tokens=prompt, max_new=count, sampling=Sampling(temperature=0))
+            EngineRequest(
+                number=0, tokens=prompt, max_new=count, sampling=SamplingParams(temperature=0)
+            )
         )
         tokens: list[int] = []
         passes, began = 0, 0.0
@@ -88,8 +90,10 @@ def main() -> None:
         for delay in DELAYS_MS:
             pipeline.delay_s = delay / 1000
             plain, _, plain_s = pipeline.answer(prompt, arguments.tokens, 0)
-            guessed, passes, guessed_s = pipeline.answer(prompt, arguments.tokens, MAX_GUESSES)
-            assert guessed == plain
+            num_draft_tokens, passes, guessed_s = pipeline.answer(
+                prompt, arguments.tokens, MAX_DRAFT_TOKENS
+            )
+            assert num_draft_tokens == plain
             rates = [(len(plain) - 1) / seconds for seconds in (plain_s, guessed_s)]
             print(
                 f"{name:12} {delay:8} {rates[0]:8.1f} {rates[1]:8.1f} "

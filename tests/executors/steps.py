@@ -5,7 +5,7 @@ import trio
 
 from pxd.engine.batch import PlannedStep
 from pxd.executors.protocol import StepOutput, StepResult
-from pxd.executors.step_checks import draws_of
+from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step, Tensor
 
@@ -38,8 +38,8 @@ def wire_step(planned: PlannedStep, session: int) -> tuple[Step, bytes]:
         step=planned.number,
         rows=planned.rows,
         tensor=Tensor("i32", tokens.shape),
-        openings=planned.openings,
-        grants=planned.grants,
+        new_requests=planned.new_requests,
+        new_blocks=planned.new_blocks,
         releases=planned.releases,
         store=planned.store,
         load=planned.load,
@@ -51,5 +51,5 @@ def sampled_tokens(planned: PlannedStep, drawn: StepOutput) -> list[SampledToken
     """What the last stage drew in a step, as the scheduler takes it."""
     return [
         SampledToken(request, position, token)  # type: ignore[arg-type]
-        for (request, position), token in zip(draws_of(planned.rows), drawn, strict=True)
+        for (request, position), token in zip(sample_positions(planned.rows), drawn, strict=True)
     ]

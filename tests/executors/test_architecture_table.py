@@ -37,7 +37,7 @@ def test_every_architecture_has_a_row() -> None:
 
 def test_what_is_written_can_be_read() -> None:
     some = Row(name="a", layers=6, cuts=(2, 4), batches=True, reference="same")
-    every = Row(name="b", layers=3, cuts=(1, 2), guesses=True)
+    every = Row(name="b", layers=3, cuts=(1, 2), draft_tokens=True)
     none = Row(name="c", layers=3, cuts=(), reason="it crosses a|b")
     never = Row(name="d", reason="no code")
     rows = {row.name: row.line for row in (never, some, none, every)}

@@ -5,7 +5,7 @@ from typing import Any, cast
 import mlx.core as mx
 import pytest
 
-from pxd.executors.mlx.batching_trial import supports_guesses
+from pxd.executors.mlx.batching_trial import supports_speculation
 from pxd.executors.mlx.stage import Stage
 
 VOCABULARY = 8
@@ -17,8 +17,8 @@ class Counting:
     first = True
     vocabulary = VOCABULARY
 
-    def __init__(self, barred: float, wrong: float) -> None:
-        self.barred, self.wrong = barred, wrong
+    def __init__(self, suppressed: float, wrong: float) -> None:
+        self.suppressed, self.wrong = suppressed, wrong
 
     def make_caches(self) -> list[Any]:
         return []
@@ -27,17 +27,17 @@ class Counting:
         logits = inputs[..., None] * mx.arange(float(VOCABULARY))
         if inputs.shape[1] > 1:
             logits = logits + self.wrong
-        return mx.where(mx.arange(VOCABULARY) == 3, self.barred, logits)
+        return mx.where(mx.arange(VOCABULARY) == 3, self.suppressed, logits)
 
 
-@pytest.mark.parametrize("barred", [0.0, -mx.inf])
+@pytest.mark.parametrize("suppressed", [0.0, -mx.inf])
 @pytest.mark.parametrize(("wrong", "expected"), [(0.0, True), (1.0, False)])
 def test_whether_several_positions_may_be_guessed_is_tried_where_tokens_are_barred_too(
-    barred: float, wrong: float, expected: bool
+    suppressed: float, wrong: float, expected: bool
 ) -> None:
-    stage = cast(Stage, Counting(barred, wrong))
-    assert supports_guesses(stage, mx.float32) == expected
+    stage = cast(Stage, Counting(suppressed, wrong))
+    assert supports_speculation(stage, mx.float32) == expected
 
 
 def test_broken_weights_say_nothing_about_guesses() -> None:
-    assert supports_guesses(cast(Stage, Counting(mx.nan, 1.0)), mx.float32)
+    assert supports_speculation(cast(Stage, Counting(mx.nan, 1.0)), mx.float32)

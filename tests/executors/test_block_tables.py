@@ -6,23 +6,23 @@ import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.block_tables import BlockTables, TableError
-from pxd.wire import Grant, Opening, Sampling
+from pxd.wire import NewBlocks, NewRequest, SamplingParams
 
 
-def opening(request: int, hits: Sequence[int] = (), cached: int | None = None) -> Opening:
+def new_request(request: int, hits: Sequence[int] = (), cached: int | None = None) -> NewRequest:
     positions = len(hits) * BLOCK_TOKENS if cached is None else cached
-    return Opening(request, Sampling(), cached=positions, hits=tuple(hits))
+    return NewRequest(request, SamplingParams(), cached=positions, hits=tuple(hits))
 
 
 def begun(tables: BlockTables, request: int, blocks: Sequence[int], length: int) -> None:
-    tables.open([opening(request)], [Grant(request, tuple(blocks))])
+    tables.open([new_request(request)], [NewBlocks(request, tuple(blocks))])
     tables.written(request, 0, length)
 
 
 def test_a_table_is_what_was_granted_in_order() -> None:
     tables = BlockTables(8)
-    tables.open([opening(1)], [Grant(1, (5, 2)), Grant(9, (3,))])
-    tables.open([], [Grant(1, (7,))])
+    tables.open([new_request(1)], [NewBlocks(1, (5, 2)), NewBlocks(9, (3,))])
+    tables.open([], [NewBlocks(1, (7,))])
     assert list(tables.table(1)) == [5, 2, 7]
     tables.written(1, 0, BLOCK_TOKENS + 1)
     assert (tables.used, tables.kept) == (3, 0)
@@ -35,11 +35,11 @@ def test_hits_are_copied_unless_they_stay_at_their_place() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4, 6], 2 * BLOCK_TOKENS)
     tables.release([1])
-    given = opening(2, [4, 6]), Grant(2, (4, 1, 0))
+    given = new_request(2, [4, 6]), NewBlocks(2, (4, 1, 0))
     tables.check([given[0]], [given[1]], {2: 2 * BLOCK_TOKENS + 1})
     assert tables.open([given[0]], [given[1]]) == [(6, 1)]
     # The copy is a block of the prefix now, as good as the one it was made from.
-    tables.check([opening(3, [4, 1])], [Grant(3, (2, 3))], {3: 2 * BLOCK_TOKENS})
+    tables.check([new_request(3, [4, 1])], [NewBlocks(3, (2, 3))], {3: 2 * BLOCK_TOKENS})
 
 
 @pytest.mark.parametrize(
@@ -58,24 +58,24 @@ def test_hits_that_are_not_there_are_refused(
     # Of block 5 one position is missing.
     begun(tables, 1, [4, 6, 5], 3 * BLOCK_TOKENS - 1)
     with pytest.raises(TableError, match=words):
-        tables.check([opening(2, hits, cached)], [Grant(2, (0, 1, 2))], {})
+        tables.check([new_request(2, hits, cached)], [NewBlocks(2, (0, 1, 2))], {})
 
 
 def test_what_was_given_away_or_lost_is_no_hit() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4], BLOCK_TOKENS)
     tables.release([1])
-    tables.open([opening(2)], [Grant(2, (4,))])
+    tables.open([new_request(2)], [NewBlocks(2, (4,))])
     with pytest.raises(TableError, match="block 4"):
-        tables.check([opening(3, [4])], [Grant(3, (0,))], {})
+        tables.check([new_request(3, [4])], [NewBlocks(3, (0,))], {})
     begun(tables, 5, [6], BLOCK_TOKENS)
     tables.lose(5)
     with pytest.raises(TableError, match="block 6"):
-        tables.check([opening(3, [6])], [Grant(3, (0,))], {})
+        tables.check([new_request(3, [6])], [NewBlocks(3, (0,))], {})
     begun(tables, 7, [1], BLOCK_TOKENS)
     tables.clear()
     with pytest.raises(TableError, match="block 1"):
-        tables.check([opening(3, [1])], [Grant(3, (0,))], {})
+        tables.check([new_request(3, [1])], [NewBlocks(3, (0,))], {})
 
 
 def test_what_is_taken_back_is_no_hit_any_more() -> None:
@@ -83,18 +83,18 @@ def test_what_is_taken_back_is_no_hit_any_more() -> None:
     begun(tables, 1, [4], BLOCK_TOKENS)
     tables.written(1, BLOCK_TOKENS - 4, BLOCK_TOKENS - 2)
     with pytest.raises(TableError, match="block 4"):
-        tables.check([opening(3, [4])], [Grant(3, (0,))], {})
+        tables.check([new_request(3, [4])], [NewBlocks(3, (0,))], {})
 
 
 def test_too_few_blocks_and_blocks_that_there_are_not() -> None:
     tables = BlockTables(4)
-    tables.check([opening(1)], [Grant(1, (3,))], {1: BLOCK_TOKENS})
+    tables.check([new_request(1)], [NewBlocks(1, (3,))], {1: BLOCK_TOKENS})
     with pytest.raises(TableError, match="has too few blocks for 65 positions"):
-        tables.check([opening(1)], [Grant(1, (3,))], {1: BLOCK_TOKENS + 1})
+        tables.check([new_request(1)], [NewBlocks(1, (3,))], {1: BLOCK_TOKENS + 1})
     with pytest.raises(TableError, match="no block 4: this stage has 4"):
-        tables.check([opening(1)], [Grant(1, (3, 4))], {1: BLOCK_TOKENS})
+        tables.check([new_request(1)], [NewBlocks(1, (3, 4))], {1: BLOCK_TOKENS})
     begun(tables, 2, [0], 5)
-    tables.check([], [Grant(2, (1,))], {2: 2 * BLOCK_TOKENS})
+    tables.check([], [NewBlocks(2, (1,))], {2: 2 * BLOCK_TOKENS})
 
 
 def test_whose_a_block_is_and_whether_it_is_full() -> None:

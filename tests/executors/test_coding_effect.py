@@ -7,7 +7,7 @@ import pytest
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
-from pxd.wire import Coding
+from pxd.wire import ActivationQuant
 from tests.executors.coding_effect import effect, load_stages, logits
 
 ANSWERED = {
@@ -31,9 +31,9 @@ def texts() -> list[list[int]]:
 def test_the_demo_models_logits_hardly_change(cuts: Sequence[int]) -> None:
     stages = load_stages(DEMO_DIRECTORY, cuts)
     exact = logits(stages, texts(), None)
-    codings: tuple[Coding, ...] = ("fp8", "int8")
-    for coding in codings:
-        found = effect(exact, logits(stages, texts(), coding))
-        assert 0 < found.divergence < 0.01, coding
-        assert found.agreement > 0.9, coding
-        assert found.worst < 0.5 * found.deviation, coding
+    codings: tuple[ActivationQuant, ...] = ("fp8", "int8")
+    for quant in codings:
+        found = effect(exact, logits(stages, texts(), quant))
+        assert 0 < found.divergence < 0.01, quant
+        assert found.agreement > 0.9, quant
+        assert found.worst < 0.5 * found.deviation, quant

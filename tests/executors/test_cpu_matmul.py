@@ -4,7 +4,7 @@ import mlx.core as mx
 import mlx.nn as nn
 import pytest
 
-from pxd.executors.mlx.cpu_matmul import ALIGNED, LEAST_PART, make_lanes, widen
+from pxd.executors.mlx.cpu_matmul import ALIGNED, MIN_PART, make_lanes, widen
 
 LANES = (make_lanes()[0], mx.new_stream(mx.cpu), mx.new_stream(mx.cpu))
 ROWS = (1, 2, 3, 8, 17, 64)
@@ -70,7 +70,7 @@ def test_small_products_stay_whole() -> None:
     assert type(module) is nn.Linear
     module = nn.Linear(64, 128)
     widen(module, LANES[:2])
-    least = 2 * LEAST_PART // (64 * 128)
+    least = 2 * MIN_PART // (64 * 128)
     assert not module._parts.pay(mx.zeros((1, least - 1, 64)))
     assert module._parts.pay(mx.zeros((1, least, 64)))
 

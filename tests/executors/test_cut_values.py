@@ -32,9 +32,11 @@ def made(dtype: mx.Dtype) -> list[mx.array]:
     """Numbers with all their digits, over a wide range."""
     arrays = []
     for number, (one, shape) in enumerate(zip(VALUES, SHAPES, strict=True)):
-        draws = mx.random.normal(shape, key=mx.random.key(number))
-        draws = draws * mx.exp(4 * mx.random.normal(shape, key=mx.random.key(number + 9)))
-        arrays.append(draws.astype(one.dtype or dtype))
+        num_samples = mx.random.normal(shape, key=mx.random.key(number))
+        num_samples = num_samples * mx.exp(
+            4 * mx.random.normal(shape, key=mx.random.key(number + 9))
+        )
+        arrays.append(num_samples.astype(one.dtype or dtype))
     return arrays
 
 

@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 
 from pxd.engine.blocks import blocks_for
-from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import kernel
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated
 from pxd.executors.torch.cpu.kernels.matmul import Matrix
@@ -83,7 +83,7 @@ def test_attention_finds_each_requests_blocks(dtype, window) -> None:
     ours, plain = (
         KvPool({0: (2, 16, 16)}, 3 * blocks_for(200), kind, CPU) for kind in (dtype, torch.float32)
     )
-    manner = Manner(0.3, window)
+    manner = AttentionParams(0.3, window)
     for spans in ([(0, 150), (0, 1), (0, 33)], [(150, 1), (1, 4), (33, 1)]):
         rows = [(*span, table) for span, table in zip(spans, tables, strict=True)]
         new = torch.randn(sum(count for _, count in spans), 10, 16)

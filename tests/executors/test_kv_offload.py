@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
@@ -22,11 +22,11 @@ from pxd.executors.protocol import LoadSpec, StepRejected
 from pxd.wire import (
     Copied,
     Copy,
-    Grant,
-    Opening,
+    NewBlocks,
+    NewRequest,
     Row,
     SampledToken,
-    Sampling,
+    SamplingParams,
     Step,
     Stored,
     Tensor,
@@ -35,7 +35,7 @@ from tests.executors.test_under_load import LAYERS, Engines, answer_alone, make_
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
 REQUESTS = 24
-GREEDY = Sampling(temperature=0)
+GREEDY = SamplingParams(temperature=0)
 NAMES = bytes(32), bytes([1] * 32)
 PATIENCE_S = 60.0
 KINDS = [kind for kind in ("mlx", "torch") if kind in installed_kinds()]
@@ -51,18 +51,18 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def requests() -> list[NewRequest]:
+def requests() -> list[EngineRequest]:
     return make_requests(random.Random(64))[:REQUESTS]
 
 
 @pytest.fixture(scope="module")
-def alone(model: Path, requests: list[NewRequest]) -> dict[int, list[int]]:
+def alone(model: Path, requests: list[EngineRequest]) -> dict[int, list[int]]:
     engines = Engines(model, ())
     return {request.number: answer_alone(engines, request) for request in requests}
 
 
 def open_engines(model: Path, cuts: tuple[int, ...], directory: Path, kind: str = "mlx") -> Engines:
-    return Engines(model, cuts, kind, tier_bytes=32 << 20, tier_directory=str(directory))
+    return Engines(model, cuts, kind, offload_bytes=32 << 20, offload_directory=str(directory))
 
 
 CASES = [
@@ -81,7 +81,7 @@ class Served:
         self.policy = Continuous(
             ContinuousConfig(
                 stages=len(engines.stages),
-                tier_slots=engines.info.tier_slots,
+                offload_slots=engines.info.offload_slots,
                 shares_blocks=engines.info.shares_blocks,
                 **options,
             )
@@ -114,7 +114,7 @@ class Served:
         elif self.flying:
             for result in self.scheduler.step_done(*self.flying.popleft()):
                 self.answers.setdefault(result.request, []).extend(result.tokens)
-        elif self.policy.tier.copying:
+        elif self.policy.offload.copying:
             self.take_reports(wait=True)
         else:
             return False
@@ -132,7 +132,7 @@ class Served:
 )
 def test_everybody_gets_what_it_would_get_alone(
     model: Path,
-    requests: list[NewRequest],
+    requests: list[EngineRequest],
     alone: dict[int, list[int]],
     tmp_path: Path,
     kind: str,
@@ -155,7 +155,7 @@ def test_everybody_gets_what_it_would_get_alone(
     served.settle()
     assert served.answers == alone
     assert served.loads > 0
-    assert served.policy.tier.retired == 0
+    assert served.policy.offload.retired == 0
 
 
 def tokens_of(rng: random.Random, count: int) -> list[int]:
@@ -171,7 +171,9 @@ def served_twice(served: Served, meanwhile: Callable[[], None] = lambda: None) -
         if number == 2:
             meanwhile()
         tokens = tokens_of(rng, capacity - 10) if number == 1 else prompt
-        served.scheduler.add(NewRequest(number=number, tokens=tokens, max_new=10, sampling=GREEDY))
+        served.scheduler.add(
+            EngineRequest(number=number, tokens=tokens, max_new=10, sampling=GREEDY)
+        )
         served.settle()
     return [served.answers[0], served.answers[2]]
 
@@ -193,7 +195,7 @@ def test_a_stage_that_skips_layers_has_a_tier(model: Path, tmp_path: Path, kind:
     engines = open_engines(model, (2,), tmp_path, kind)
     longer = Backend(kind).engine(lambda word: engines.copied.put((0, word)))
     spec = LoadSpec(
-        path=str(model), start=0, end=4, tier_bytes=32 << 20, tier_directory=str(tmp_path)
+        path=str(model), start=0, end=4, offload_bytes=32 << 20, offload_directory=str(tmp_path)
     )
     longer.load(spec, lambda _: None)
     engines.stages[0] = longer
@@ -217,8 +219,8 @@ def test_what_cannot_be_read_is_computed_again(model: Path, tmp_path: Path, dama
     first, second = served_twice(served, harm)
     assert first == second
     assert served.loads == 3
-    assert served.policy.tier.retired == 1
-    assert served.policy.tier.slots.cached > 0
+    assert served.policy.offload.retired == 1
+    assert served.policy.offload.slots.cached > 0
 
 
 def test_a_full_disk_is_no_end(
@@ -232,7 +234,7 @@ def test_a_full_disk_is_no_end(
     first, second = served_twice(served)
     assert first == second
     assert served.loads == 0
-    assert served.policy.tier.retired > 0
+    assert served.policy.offload.retired > 0
 
 
 def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path) -> None:
@@ -288,19 +290,19 @@ def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> N
     for directory, size in ((tmp_path / "file" / "cache", 32 << 20), (tmp_path, 1000)):
         engine = MlxEngine()
         spec = LoadSpec(
-            path=str(model), start=0, end=3, tier_bytes=size, tier_directory=str(directory)
+            path=str(model), start=0, end=3, offload_bytes=size, offload_directory=str(directory)
         )
-        assert engine.load(spec, lambda _: None).tier_slots == 0
+        assert engine.load(spec, lambda _: None).offload_slots == 0
 
 
 def test_caches_of_several_kinds_have_no_tier(tmp_path: Path) -> None:
     path = make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
     engine = MlxEngine()
     spec = LoadSpec(
-        path=str(path), start=0, end=LAYERS, tier_bytes=32 << 20, tier_directory=str(tmp_path)
+        path=str(path), start=0, end=LAYERS, offload_bytes=32 << 20, offload_directory=str(tmp_path)
     )
     info = engine.load(spec, lambda _: None)
-    assert (info.tier_slots, info.prefix_cache) == (0, False)
+    assert (info.offload_slots, info.prefix_cache) == (0, False)
     for kind in ("store", "load"):
         with pytest.raises(StepRejected, match="no second KV tier"):
             engine.step(empty_step(**{kind: Copy(0, (0,), (0,))}), b"")
@@ -315,13 +317,13 @@ def empty_step(number: int = 0, **more: Any) -> Step:
 def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind: str) -> None:
     engines = open_engines(model, (), tmp_path, kind)
     [engine] = engines.stages
-    slots = engines.info.tier_slots
+    slots = engines.info.offload_slots
     engine.step(empty_step(store=Copy(5, (99,), (0,), NAMES[:1]), load=Copy(6, (98,), (0,))), b"")
     with pytest.raises(StepRejected, match="2 blocks for 1 slots"):
         engine.step(empty_step(store=Copy(4, (1, 2), (0,), NAMES[:1])), b"")
-    opening = {"openings": (Opening(1, GREEDY),), "grants": (Grant(1, (0, 1)),)}
+    new_request = {"new_requests": (NewRequest(1, GREEDY),), "new_blocks": (NewBlocks(1, (0, 1)),)}
     # The wrong order, a slot that nothing is in, and one that does not exist.
-    engine.step(empty_step(1, load=Copy(7, (1, 0), (0, 1)), **opening), b"")
+    engine.step(empty_step(1, load=Copy(7, (1, 0), (0, 1)), **new_request), b"")
     engine.step(empty_step(2, load=Copy(8, (0,), (3,))), b"")
     tokens = np.arange(BLOCK_TOKENS, dtype="<i4")
     filled = Step(
@@ -352,14 +354,14 @@ def test_who_leaves_during_a_load_leaves_nothing(model: Path, tmp_path: Path, ki
     def leave() -> None:
         rng = random.Random(3)
         prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
-        served.scheduler.add(NewRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.scheduler.add(EngineRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
         step = served.scheduler.next_step()
         assert step is not None
         assert step.load is not None
         served.engines.run(step)
         assert served.scheduler.cancel(9)
         served.scheduler.step_done(step.number, [])
-        served.scheduler.add(NewRequest(number=8, tokens=[1, 2], max_new=10, sampling=GREEDY))
+        served.scheduler.add(EngineRequest(number=8, tokens=[1, 2], max_new=10, sampling=GREEDY))
         served.settle()
 
     first, second = served_twice(served, leave)
@@ -377,9 +379,9 @@ def test_a_new_session_finds_what_the_last_one_stored(
     for loads in (0, 5):
         served = Served(engines, kv_tokens=20 * BLOCK_TOKENS)
         served.settle()
-        while served.policy.tier.slots.cached < loads:
+        while served.policy.offload.slots.cached < loads:
             served.take_reports(wait=True)
-        served.scheduler.add(NewRequest(number=1, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.scheduler.add(EngineRequest(number=1, tokens=prompt, max_new=10, sampling=GREEDY))
         served.settle()
         assert served.loads == loads
         answers.append(served.answers[1])

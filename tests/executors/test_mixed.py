@@ -9,7 +9,7 @@ import trio
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.worker_process import open_executor
-from pxd.wire import Grant, Opening, Row, Sampled, Sampling, Step, Tensor
+from pxd.wire import NewBlocks, NewRequest, Row, Sampled, SamplingParams, Step, Tensor
 from tests.executors.pipeline import Pipeline
 from tests.executors.steps import run_step
 from tests.tiny_models import make_tiny_model
@@ -38,8 +38,8 @@ async def answer_mixed(path: Path) -> list[int]:
                 step=number,
                 rows=(Row(1, len(PROMPT) + len(answer) - len(tokens), len(tokens), 1),),
                 tensor=Tensor("i32", (len(tokens),)),
-                openings=(Opening(1, Sampling(temperature=0)),) if not number else (),
-                grants=(Grant(1, (0,)),) if not number else (),
+                new_requests=(NewRequest(1, SamplingParams(temperature=0)),) if not number else (),
+                new_blocks=(NewBlocks(1, (0,)),) if not number else (),
             )
             made = await run_step(first, step, np.array(tokens, "<i4").tobytes())
             assert isinstance(made, tuple), made

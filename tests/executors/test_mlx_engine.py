@@ -14,7 +14,7 @@ from pxd.executors.mlx import passes
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec
-from pxd.wire import Opening, Row, Sampling, Step, Tensor
+from pxd.wire import NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline
 from tests.tiny_models import make_tiny_model
 
@@ -37,7 +37,7 @@ def test_releasing_gives_the_memory_back(model: Path) -> None:
         step=0,
         rows=(Row(1, 0, 900, 0),),
         tensor=Tensor("i32", (900,)),
-        openings=(Opening(1, GREEDY),),
+        new_requests=(NewRequest(1, GREEDY),),
     )
     engine.step(step, np.ones(900, "<i4").tobytes())
     held = mx.get_active_memory() - before
@@ -53,7 +53,7 @@ def test_a_long_prompt_is_taken_in_pieces(
     whole = Pipeline.load(model, LAYERS, cuts).generate(PROMPT, 8)
     hidden = describe(model).hidden_size
     # The last piece of all but one of the prompt's tokens sees 19 positions: 5 at a time.
-    monkeypatch.setattr(passes, "MOST_SCORES", 5 * 19 * hidden)
+    monkeypatch.setattr(passes, "MAX_SCORES", 5 * 19 * hidden)
     pieces: list[int] = []
 
     class Counted(passes.Pass):
@@ -69,7 +69,7 @@ def test_a_long_prompt_is_taken_in_pieces(
 def test_a_greedy_token_is_the_same_with_its_log_probabilities(model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, [3])
     wanted = pipeline.generate(PROMPT, 4)
-    pipeline.prefill(1, PROMPT, samplings={1: Sampling(temperature=0, logprobs=3)})
+    pipeline.prefill(1, PROMPT, samplings={1: SamplingParams(temperature=0, logprobs=3)})
     sequence = list(PROMPT)
     whole = mlx_lm.load(str(model))[0]
     for token in wanted:

@@ -16,12 +16,23 @@ import trio
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
-from pxd.executors.watchdog import Patience
+from pxd.executors.watchdog import StepWatchdog
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import open_executor
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
-from pxd.wire import Coding, Copy, Grant, Opening, Row, Sampled, Sampling, Step, Stored, Tensor
+from pxd.wire import (
+    ActivationQuant,
+    Copy,
+    NewBlocks,
+    NewRequest,
+    Row,
+    Sampled,
+    SamplingParams,
+    Step,
+    Stored,
+    Tensor,
+)
 from scripts.disorder.bit_flips import flip_in_memory, tensor_in
 from tests.executors.steps import run_step
 from tests.models.files import write_model
@@ -29,7 +40,7 @@ from tests.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 DEADLINE_S = 240
-CODINGS: tuple[Coding, ...] = ("fp8", "int8")
+CODINGS: tuple[ActivationQuant, ...] = ("fp8", "int8")
 NAME = bytes(range(32))
 QUESTIONS = {
     "What is 12 plus 30?": "42",
@@ -46,7 +57,7 @@ class Chain:
     def __init__(self, executors: Sequence[Any], session: int = 1) -> None:
         self.executors, self.session = executors, session
         self._numbers = itertools.count()
-        self.codings: set[Coding | None] = set()
+        self.codings: set[ActivationQuant | None] = set()
 
     async def step(self, rows: Sequence[Row], tokens: Sequence[int], opened: bool = False) -> Any:
         body: Any = np.array(tokens, "<i4").tobytes()
@@ -56,7 +67,9 @@ class Chain:
             step=next(self._numbers),
             rows=tuple(rows),
             tensor=Tensor("i32", (len(tokens),)),
-            openings=tuple(Opening(row.request, Sampling(temperature=0)) for row in rows)
+            new_requests=tuple(
+                NewRequest(row.request, SamplingParams(temperature=0)) for row in rows
+            )
             if opened
             else (),
         )
@@ -64,7 +77,7 @@ class Chain:
             answer = await run_step(executor, result, body)
             if isinstance(answer, tuple):
                 result, body = answer
-                self.codings.add(result.tensor.coding)
+                self.codings.add(result.tensor.quant)
             else:
                 result = answer
         assert isinstance(result, Sampled), result
@@ -108,7 +121,7 @@ async def test_the_demo_model_answers_a_batch_through_two_processes() -> None:
 
 async def test_a_worker_that_stands_still_in_a_step_is_killed() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with open_executor("mlx", patience=Patience(least=2.0)) as executor:
+        async with open_executor("mlx", patience=StepWatchdog(least=2.0)) as executor:
             spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=8, kv_bytes=1 << 26)
             await executor.load(spec, lambda _: None)
             chain = Chain([executor])
@@ -130,14 +143,14 @@ async def test_the_demo_model_answers_right_with_coded_hidden_states() -> None:
                 spec = LoadSpec(path=str(DEMO_DIRECTORY), start=start, end=end, kv_bytes=1 << 26)
                 await executor.load(spec, lambda _: None)
                 executors.append(executor)
-            for session, coding in enumerate(CODINGS):
+            for session, quant in enumerate(CODINGS):
                 for executor in executors:
-                    executor.send_as(coding)
+                    executor.send_as(quant)
                 chain = Chain(executors, session)
                 answers = await answer_all(chain, tokenizer, list(QUESTIONS))
                 for answer, wanted in zip(answers, QUESTIONS.values(), strict=True):
                     assert wanted in answer
-                assert chain.codings == {coding}
+                assert chain.codings == {quant}
 
 
 async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) -> None:
@@ -170,28 +183,31 @@ async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) ->
                 return result.fault
 
     def opened(request: int) -> dict[str, Any]:
-        opening = Opening(request, Sampling(temperature=0))
-        return {"openings": (opening,), "grants": (Grant(request, (request, request + 1)),)}
+        new_request = NewRequest(request, SamplingParams(temperature=0))
+        return {
+            "new_requests": (new_request,),
+            "new_blocks": (NewBlocks(request, (request, request + 1)),),
+        }
 
     with trio.fail_after(DEADLINE_S):
         spec = LoadSpec(
             path=str(DEMO_DIRECTORY),
             start=0,
             end=8,
-            tier_bytes=1 << 24,
-            tier_directory=str(tmp_path),
+            offload_bytes=1 << 24,
+            offload_directory=str(tmp_path),
         )
         async with open_executor("mlx") as executor:
             info = await executor.load(spec, lambda _: None)
-            assert info.tier_slots > 3
+            assert info.offload_slots > 3
             await run(executor, 0, [Row(1, 0, BLOCK_TOKENS, 0)], **opened(1))
             wanted = await run(executor, 1, [Row(1, BLOCK_TOKENS, 1, 1)])
             await run(executor, 2, [], store=Copy(0, (1,), (3,), (NAME,)))
-            assert await executor.tier.receive() == Stored(pipeline="demo", session=1, blocks={})
-            assert (await executor.tier.receive()).failed == ()
+            assert await executor.offload.receive() == Stored(pipeline="demo", session=1, blocks={})
+            assert (await executor.offload.receive()).failed == ()
             assert not await check(executor)
             await run(executor, 3, [], store=Copy(1, (1,), (2,), (NAME[::-1],)))
-            assert (await executor.tier.receive()).failed == ()
+            assert (await executor.offload.receive()).failed == ()
             if sys.platform == "linux":
                 name = "model.layers.3.mlp.down_proj.weight"
                 _, weight = tensor_in(DEMO_DIRECTORY / "model.safetensors", name)
@@ -203,9 +219,9 @@ async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) ->
         async with open_executor("mlx") as executor:
             await executor.load(spec, lambda _: None)
             await run(executor, 0, [], load=Copy(1, (5,), (3,)), **opened(5))
-            found = await executor.tier.receive()
+            found = await executor.offload.receive()
             assert found == Stored(pipeline="demo", session=1, blocks={3: NAME})
-            assert (await executor.tier.receive()).event == 1
+            assert (await executor.offload.receive()).event == 1
             got = await run(executor, 1, [Row(5, BLOCK_TOKENS, 1, 1)])
     assert [t.token for t in got.tokens] == [t.token for t in wanted.tokens]
 
@@ -263,6 +279,6 @@ async def test_descriptions_say_what_can_be_split_and_what_cannot_be_run(
     assert demo.splits == tuple(range(1, demo.layers))
     assert demo.layers == len(demo.layer_bytes) == len(demo.kv_bytes_per_token)
     assert demo.tied
-    assert sum(demo.layer_bytes) + demo.head_bytes < 6 << 20
+    assert sum(demo.layer_bytes) + demo.lm_head_bytes < 6 << 20
     assert looped.splits == ()
     assert "not called once each" in looped.unsupported

@@ -21,12 +21,23 @@ from pxd.executors.paged_engine import PagedEngine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.stage_memory import RESERVE
 from pxd.executors.torch.tensors import from_wire
-from pxd.wire import Buffer, Copied, Copy, Grant, Opening, Row, Sampling, Step, Stored, Tensor
+from pxd.wire import (
+    Buffer,
+    Copied,
+    Copy,
+    NewBlocks,
+    NewRequest,
+    Row,
+    SamplingParams,
+    Step,
+    Stored,
+    Tensor,
+)
 from tests.engine.pipeline import request as new_request
 from tests.executors.steps import sampled_tokens, wire_step
 
 VOCABULARY, CONTEXT, BLOCKS = 50, 3 * BLOCK_TOKENS, 6
-GREEDY = Sampling(temperature=0)
+GREEDY = SamplingParams(temperature=0)
 PATIENCE_S = 60.0
 
 
@@ -51,7 +62,7 @@ class Adding:
                 self.slots[table[block], offset] = tokens[begin + place]
                 seen = self.slots[list(table)].flatten()[: row.position + place + 1]
                 sums.append(seen.sum())
-            drawn += range(begin + row.count - row.draws, begin + row.count)
+            drawn += range(begin + row.count - row.num_samples, begin + row.count)
             begin += row.count
         hidden = torch.stack(sums)[:, None]
         if not self.last:
@@ -86,13 +97,15 @@ class Giving(Adding):
 class Driven:
     """An engine with its stage, and steps for it. No copy follows a report before `may_go_on`."""
 
-    def __init__(self, last: bool = True, make: type[Adding] = Adding, tier_bytes: int = 0) -> None:
+    def __init__(
+        self, last: bool = True, make: type[Adding] = Adding, offload_bytes: int = 0
+    ) -> None:
         self.stage = make(last)
         self.copied: queue.SimpleQueue[Copied | Stored] = queue.SimpleQueue()
         self.may_go_on = threading.Event()
         self.may_go_on.set()
         self.engine = PagedEngine(lambda *_: self.stage, logging.getLogger("test"), self.report)
-        spec = LoadSpec(path="", start=0, end=1, tier_bytes=tier_bytes)
+        spec = LoadSpec(path="", start=0, end=1, offload_bytes=offload_bytes)
         self.info = self.engine.load(spec, lambda _: None)
 
     def report(self, word: Copied | Stored) -> None:
@@ -114,7 +127,7 @@ class Driven:
             pipeline="p",
             session=more.pop("session", 0),
             step=0,
-            rows=tuple(Row(r, p, len(some), draws) for r, p, some, draws in rows),
+            rows=tuple(Row(r, p, len(some), num_samples) for r, p, some, num_samples in rows),
             tensor=Tensor("i32", (len(tokens),)),
             **more,
         )
@@ -128,14 +141,14 @@ class Driven:
 
 def opened(request: int, *blocks: int, **more: Any) -> dict[str, Any]:
     return {
-        "openings": (Opening(request, GREEDY, **more),),
-        "grants": (Grant(request, blocks),),
+        "new_requests": (NewRequest(request, GREEDY, **more),),
+        "new_blocks": (NewBlocks(request, blocks),),
     }
 
 
 def test_what_is_drawn_follows_from_all_positions_before() -> None:
     driven = Driven()
-    assert (driven.info.kv_tokens, driven.info.trims) == (BLOCKS * BLOCK_TOKENS, True)
+    assert (driven.info.kv_tokens, driven.info.can_rollback) == (BLOCKS * BLOCK_TOKENS, True)
     assert driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0)) == ()
     assert driven.step([(1, 70, [3, 5], 2)]) == (23, 28)
     # The second was a guess, and wrong.
@@ -246,8 +259,8 @@ in_memory = pytest.mark.skipif(sys.platform != "linux", reason="memory as a file
 
 @in_memory
 def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
-    driven = Driven(make=Giving, tier_bytes=1 << 20)
-    assert driven.info.tier_slots == (1 << 20) // Giving.block_bytes
+    driven = Driven(make=Giving, offload_bytes=1 << 20)
+    assert driven.info.offload_slots == (1 << 20) // Giving.block_bytes
     driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0))
     # The second block is not full.
     driven.step([], store=Copy(7, (4, 0), (2, 3), (bytes(32),) * 2))
@@ -263,7 +276,7 @@ def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
 
 @in_memory
 def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
-    driven = Driven(make=Giving, tier_bytes=1 << 20)
+    driven = Driven(make=Giving, offload_bytes=1 << 20)
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
     driven.step([], store=Copy(0, (4,), (0,), (bytes(32),)))
@@ -278,13 +291,13 @@ def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
 def test_a_tier_is_no_larger_than_the_memory_that_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
     room = 3 * Giving.block_bytes + 1
     monkeypatch.setattr(hardware, "memory_available", lambda: RESERVE + room)
-    assert Driven(make=Giving, tier_bytes=1 << 20).info.tier_slots == 3
+    assert Driven(make=Giving, offload_bytes=1 << 20).info.offload_slots == 3
     monkeypatch.setattr(hardware, "memory_available", lambda: RESERVE - 1)
-    assert Driven(make=Giving, tier_bytes=1 << 20).info.tier_slots == 0
+    assert Driven(make=Giving, offload_bytes=1 << 20).info.offload_slots == 0
 
 
 def test_a_stage_that_does_not_give_its_blocks_has_no_tier() -> None:
-    driven = Driven(tier_bytes=1 << 20)
-    assert driven.info.tier_slots == 0
+    driven = Driven(offload_bytes=1 << 20)
+    assert driven.info.offload_slots == 0
     error = driven.refused([], store=Copy(0, (0,), (0,)))
     assert "no second KV tier" in error.reason

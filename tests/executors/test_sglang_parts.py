@@ -33,11 +33,11 @@ def steps(draw: st.DrawFn) -> tuple[list[Row], list[list[int]]]:
     for request in range(draw(st.integers(1, 6))):
         position = draw(st.integers(0, 200))
         counts = draw(st.lists(st.integers(1, 90), min_size=1, max_size=3))
-        draws = draw(st.integers(0, min(counts[-1], 4)))
+        num_samples = draw(st.integers(0, min(counts[-1], 4)))
         table = [1000 * request + i for i in range(blocks_for(position + sum(counts)))]
         for number, count in enumerate(counts):
             last = number == len(counts) - 1
-            rows.append(Row(request, position, count, draws if last else 0))
+            rows.append(Row(request, position, count, num_samples if last else 0))
             tables.append(table)
             position += count
     return rows, tables
@@ -68,8 +68,8 @@ def test_every_position_is_computed_once_and_behind_those_before_it(
     decoded = {place for part in passes if part.decodes for place in part.places}
     for row in rows:
         begin += row.count
-        assert set(range(begin - row.draws, begin)) <= decoded
-        assert not decoded & set(range(begin - row.count, begin - row.draws))
+        assert set(range(begin - row.num_samples, begin)) <= decoded
+        assert not decoded & set(range(begin - row.count, begin - row.num_samples))
 
 
 def test_blocks_lie_behind_the_first_page() -> None:

@@ -15,7 +15,7 @@ from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
 from pxd.engine.sampling import GrammarFailed, Sampler
 from pxd.executors.structured_output import GrammarMask
-from pxd.wire import History, Opening, Sampling
+from pxd.wire import History, NewRequest, SamplingParams
 from tests.executors.contract.test_constraints import Schema, schemas
 from tests.serving.requests.http_harness import SIZE, demo, demo_masks
 
@@ -24,8 +24,12 @@ MOST = 200
 
 def go_on(grammar: bytes, seed: int, answer: tuple[int, ...] = ()) -> tuple[int, ...]:
     """Open a request with part of its answer, and return the whole, with its end if it has one."""
-    opening = Opening(1, Sampling(grammar=grammar, seed=seed), history=History(answer=answer))
-    sampler = Sampler(opening.sampling, SIZE, None, GrammarMask(opening, demo_masks(), SIZE))
+    new_request = NewRequest(
+        1, SamplingParams(grammar=grammar, seed=seed), history=History(answer=answer)
+    )
+    sampler = Sampler(
+        new_request.sampling, SIZE, None, GrammarMask(new_request, demo_masks(), SIZE)
+    )
     while len(answer) < MOST and not set(answer[-1:]) & set(demo().vocabulary.eos):
         logits = np.random.default_rng(len(answer)).normal(size=SIZE)
         answer += (sampler.draw(logits, len(answer)),)
@@ -55,7 +59,7 @@ def test_a_grammar_that_grows_expensive_fails_alone() -> None:
         )
     )
     before = go_on(plain, 0)
-    mask = GrammarMask(Opening(1, Sampling(grammar=ambiguous)), demo_masks(), SIZE)
+    mask = GrammarMask(NewRequest(1, SamplingParams(grammar=ambiguous)), demo_masks(), SIZE)
 
     def write_letters() -> None:
         while True:

@@ -9,9 +9,9 @@ import time
 import pytest
 
 from pxd.executors.torch.cpu import threads
-from pxd.executors.torch.cpu.threads import MOST_WAITING, ThreadCount, waited_for_cores
+from pxd.executors.torch.cpu.threads import MAX_WAITING, ThreadCount, waited_for_cores
 
-BUSY, CALM = 2 * MOST_WAITING, MOST_WAITING / 2
+BUSY, CALM = 2 * MAX_WAITING, MAX_WAITING / 2
 
 
 def counts(most: int, *windows: float) -> list[int]:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.wire import Sampling
+from pxd.wire import SamplingParams
 from tests.executors.pipeline import Pipeline, torch_weight_bytes
 
 torch = pytest.importorskip("torch")
@@ -40,11 +40,11 @@ def test_numbers_are_those_of_transformers(
     path = make_torch_model(architecture, tmp_path / architecture)
     assert describe(path).splits == (1, 2, 3, 4, 5)
     # Some queries at a time: no more scores than of four heads, three queries and the whole prompt.
-    monkeypatch.setattr(attention, "MOST_SCORES", 4 * 3 * len(PROMPT))
+    monkeypatch.setattr(attention, "MAX_SCORES", 4 * 3 * len(PROMPT))
     own = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
     pipeline = Pipeline.load(path, LAYERS, [1, 4], kinds=["torch"])
     text = list(PROMPT)
-    pipeline.prefill(1, text, chunk=20, samplings={1: Sampling(temperature=0, logprobs=5)})
+    pipeline.prefill(1, text, chunk=20, samplings={1: SamplingParams(temperature=0, logprobs=5)})
     for _ in range(3):
         [drawn] = pipeline.step([(1, len(text) - 1, text[-1:], True)])
         wanted = likeliest(own, text)
@@ -80,12 +80,12 @@ def test_attention_that_this_executor_does_not_know_is_noticed(
 ) -> None:
     """As if a model gave its attention something that ours ignores."""
     path = make_torch_model("gpt_oss", tmp_path / "gpt_oss")
-    known = attention.Manner
+    known = attention.AttentionParams
 
     def ignorant(scale: Any, window: Any, softcap: Any, sinks: Any, expand: Any) -> Any:
         return known(scale, window, softcap, None, expand)
 
-    monkeypatch.setattr(attention, "Manner", ignorant)
+    monkeypatch.setattr(attention, "AttentionParams", ignorant)
     with pytest.raises(ExecutorError, match="uses attention that"):
         load(path)
 

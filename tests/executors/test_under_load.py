@@ -16,12 +16,12 @@ import msgspec
 import pytest
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import Engine, LoadSpec
-from pxd.wire import Copied, SampledToken, Sampling, Stored
+from pxd.wire import Copied, SampledToken, SamplingParams, Stored
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
@@ -61,13 +61,13 @@ class Engines:
         return sampled_tokens(planned, output)
 
 
-def make_requests(rng: random.Random) -> list[NewRequest]:
+def make_requests(rng: random.Random) -> list[EngineRequest]:
     families = [[rng.randrange(VOCABULARY) for _ in range(200)] for _ in range(3)]
     requests = []
     for number in range(REQUESTS):
         shared = rng.choice(families)[: rng.choice([0, 64, 100, 128, 200])]
         own = [rng.randrange(VOCABULARY) for _ in range(rng.randint(1, 80))]
-        sampling = Sampling(
+        sampling = SamplingParams(
             temperature=rng.choice([0.0, 0.8]),
             top_p=0.95,
             seed=number,
@@ -75,7 +75,7 @@ def make_requests(rng: random.Random) -> list[NewRequest]:
             frequency_penalty=rng.choice([0.0, 0.0, 0.5]),
         )
         requests.append(
-            NewRequest(
+            EngineRequest(
                 number=number, tokens=shared + own, max_new=rng.randint(1, 24), sampling=sampling
             )
         )
@@ -83,18 +83,18 @@ def make_requests(rng: random.Random) -> list[NewRequest]:
 
 
 @pytest.fixture(scope="module")
-def requests() -> list[NewRequest]:
+def requests() -> list[EngineRequest]:
     return make_requests(random.Random(64))
 
 
 @pytest.fixture(scope="module")
-def alone(model: Path, requests: list[NewRequest]) -> list[list[int]]:
+def alone(model: Path, requests: list[EngineRequest]) -> list[list[int]]:
     """What each gets alone, from the model in one piece."""
     engines = Engines(model, ())
     return [answer_alone(engines, request) for request in requests]
 
 
-def answer_alone(engines: Engines, request: NewRequest) -> list[int]:
+def answer_alone(engines: Engines, request: EngineRequest) -> list[int]:
     engines.session += 1
     scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=4096)))
     scheduler.add(request)
@@ -110,18 +110,18 @@ class Knowing:
 
     def __init__(self, texts: Sequence[Sequence[int]], dice: random.Random) -> None:
         self.texts, self.dice = texts, dice
-        self.guessed = self.right = 0
+        self.num_draft_tokens = self.right = 0
 
     def guess(self, tokens: Sequence[int], most: int) -> list[int]:
         known = len(tokens)
         (text,) = [text for text in self.texts if list(text[:known]) == list(tokens)]
-        guesses = list(text[known : known + self.dice.randint(0, most)])
-        if guesses and self.dice.random() < 0.5:
-            guesses[self.dice.randrange(len(guesses))] = self.dice.randrange(VOCABULARY)
-        return guesses
+        draft_tokens = list(text[known : known + self.dice.randint(0, most)])
+        if draft_tokens and self.dice.random() < 0.5:
+            draft_tokens[self.dice.randrange(len(draft_tokens))] = self.dice.randrange(VOCABULARY)
+        return draft_tokens
 
-    def learn(self, guessed: int, right: int) -> None:
-        self.guessed += guessed
+    def learn(self, num_draft_tokens: int, right: int) -> None:
+        self.num_draft_tokens += num_draft_tokens
         self.right += right
 
 
@@ -139,19 +139,19 @@ CASES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "cuts", "admission", "chunk", "blocks", "guesses"),
+    ("kind", "cuts", "admission", "chunk", "blocks", "draft_tokens"),
     [case for case in CASES if case[0] in installed_kinds()],
 )
 def test_everybody_gets_what_it_would_get_alone(
     model: Path,
-    requests: list[NewRequest],
+    requests: list[EngineRequest],
     alone: list[list[int]],
     kind: str,
     cuts: tuple[int, ...],
     admission: Any,
     chunk: int,
     blocks: int,
-    guesses: int,
+    draft_tokens: int,
 ) -> None:
     rng = random.Random(blocks + chunk)
     engines = Engines(model, cuts, kind)
@@ -162,8 +162,8 @@ def test_everybody_gets_what_it_would_get_alone(
         ContinuousConfig(
             kv_tokens=blocks * 64,
             # All of those who run guess while there are no more than this.
-            max_in_flight=6 if guesses else len(cuts) + 1,
-            max_running=8 if guesses else 16,
+            max_in_flight=6 if draft_tokens else len(cuts) + 1,
+            max_running=8 if draft_tokens else 16,
             prefill_chunk=chunk,
             step_tokens=max(chunk, 16),
             admission=admission,
@@ -171,7 +171,7 @@ def test_everybody_gets_what_it_would_get_alone(
         ),
         lambda: knowing,
     )
-    policy.guesses = guesses
+    policy.draft_tokens = draft_tokens
     scheduler = Scheduler(policy)
     arrivals = deque(requests)
     cancelled = set(rng.sample(range(REQUESTS), 8))
@@ -183,7 +183,7 @@ def test_everybody_gets_what_it_would_get_alone(
             scheduler.add(arrivals.popleft())
         step = scheduler.next_step() if rng.random() < 0.7 else None
         if step is not None:
-            used_again += sum(opening.cached for opening in step.openings)
+            used_again += sum(new_request.cached for new_request in step.new_requests)
             flying.append((step.number, engines.run(step)))
         elif flying:
             for result in scheduler.step_done(*flying.popleft()):
@@ -193,5 +193,5 @@ def test_everybody_gets_what_it_would_get_alone(
                     wanted[result.request] = answers[result.request][:]
     assert answers == dict(enumerate(wanted))
     assert used_again > 0
-    assert (0 < knowing.right < knowing.guessed) == bool(guesses)
+    assert (0 < knowing.right < knowing.num_draft_tokens) == bool(draft_tokens)
     assert policy.pool.used == 0

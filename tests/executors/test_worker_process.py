@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
-from pxd.executors.watchdog import Patience
+from pxd.executors.watchdog import StepWatchdog
 from pxd.executors.worker_process import WorkerExecutor, open_executor
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
@@ -77,7 +77,7 @@ async def test_copies_are_reported_besides_the_answers() -> None:
                 result = await run_step(executor, step, BODY)
                 assert isinstance(result, Sampled)
                 assert result.step == number
-            events = [(await executor.tier.receive()).event for _ in range(20)]
+            events = [(await executor.offload.receive()).event for _ in range(20)]
     assert sorted(events) == list(range(100, 120))
 
 
@@ -86,11 +86,11 @@ async def test_a_coding_counts_for_the_steps_behind_it() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
-            for coding in (None, "fp8", "int8", None):
-                executor.send_as(coding)
-                result = await run_step(executor, make_step("coding"), BODY)
+            for quant in (None, "fp8", "int8", None):
+                executor.send_as(quant)
+                result = await run_step(executor, make_step("quant"), BODY)
                 assert isinstance(result, tuple)
-                answers.append(result[0].tensor.coding)
+                answers.append(result[0].tensor.quant)
     assert answers == [None, "fp8", "int8", None]
 
 
@@ -254,7 +254,7 @@ async def test_a_worker_that_hangs_is_killed() -> None:
 
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=Patience(least=0.5)) as executor:
+        async with fake_executor(patience=StepWatchdog(least=0.5)) as executor:
             await executor.load(SPEC, lambda _: None)
             await run_step(executor, make_step("echo"), BODY)
             with pytest.raises(ExecutorDied, match=r"no answer for 0\.5 s"):
@@ -264,7 +264,7 @@ async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
 
 async def test_a_worker_that_is_frozen_between_steps_is_a_hang() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=Patience(least=0.5)) as executor:
+        async with fake_executor(patience=StepWatchdog(least=0.5)) as executor:
             await executor.load(SPEC, lambda _: None)
             await run_step(executor, make_step("echo"), BODY)
             os.kill(executor.pid, signal.SIGSTOP)
@@ -274,7 +274,7 @@ async def test_a_worker_that_is_frozen_between_steps_is_a_hang() -> None:
 
 async def test_a_step_that_takes_long_for_the_first_time_is_none() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=Patience(least=0.1)) as executor:
+        async with fake_executor(patience=StepWatchdog(least=0.1)) as executor:
             await executor.load(SPEC, lambda _: None)
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)
@@ -283,7 +283,7 @@ async def test_a_step_that_takes_long_for_the_first_time_is_none() -> None:
 
 async def test_a_refused_step_says_nothing_of_how_long_steps_take() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=Patience(least=0.1)) as executor:
+        async with fake_executor(patience=StepWatchdog(least=0.1)) as executor:
             await executor.load(SPEC, lambda _: None)
             assert isinstance(await run_step(executor, make_step("starve"), BODY), Nack)
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)

@@ -40,7 +40,7 @@ from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Exchange, Hello, KeyProof, ProofFailed, Role
 from pxd.p2p.transport.noise import answer, select
 from pxd.p2p.transport.yamux import StreamClosed
-from pxd.serving.operations.access_control import DoorState, read_bans
+from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message
 from pxd.serving.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS, greatest_count
@@ -136,17 +136,17 @@ def _decoded() -> Iterator[Target]:
         [gossip, *encoded(GossipMessage)],
     )
     yield Target("plans, judged", _judge, DECODE_ERRORS, encoded(Plan))
-    yield Target("doors, taken in", _door, DECODE_ERRORS, encoded(DoorState))
+    yield Target("doors, taken in", _door, DECODE_ERRORS, encoded(AccessState))
     yield Target(
         "hidden states",
         _hidden_states,
         (wire.WireError, StreamClosed, StepRejected),
-        [_step(coding) for coding in (None, *get_args(wire.Coding))],
+        [_step(quant) for quant in (None, *get_args(wire.ActivationQuant))],
     )
 
 
-def _step(coding: wire.Coding | None) -> bytes:
-    tensor = wire.Tensor("bf16", (3, HIDDEN), coding)
+def _step(quant: wire.ActivationQuant | None) -> bytes:
+    tensor = wire.Tensor("bf16", (3, HIDDEN), quant)
     rows = (wire.Row(1, 0, 2, 0), wire.Row(2, 5, 1, 1))
     step = wire.Step(pipeline="p", session=1, step=1, rows=rows, tensor=tensor)
     return wire.encode(step, tensor.nbytes) + bytes(tensor.nbytes)
@@ -197,7 +197,7 @@ def _judge(data: bytes) -> object:
 
 
 def _door(data: bytes) -> None:
-    state = msgspec.msgpack.decode(data, type=DoorState)
+    state = msgspec.msgpack.decode(data, type=AccessState)
     table = BanTable().merge(state.bans, greatest_count(_NOW))
     for banned in (True, False):
         ban = table.next(PEER, banned=banned, by=PEER)

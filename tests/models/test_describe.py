@@ -21,9 +21,9 @@ from tests.models.files import (
 def test_bytes_are_exact(tmp_path: Path) -> None:
     untied = describe_checkpoint(write_model(tmp_path / "untied"))
     assert untied.layer_bytes == (128, 256, 384)
-    assert (untied.embedding_bytes, untied.head_bytes, untied.tied) == (160, 16 + 160, False)
+    assert (untied.embedding_bytes, untied.lm_head_bytes, untied.tied) == (160, 16 + 160, False)
     tied = describe_checkpoint(write_model(tmp_path / "tied", model_shapes(tied=True)))
-    assert (tied.embedding_bytes, tied.head_bytes, tied.tied) == (160, 16 + 160, True)
+    assert (tied.embedding_bytes, tied.lm_head_bytes, tied.tied) == (160, 16 + 160, True)
     assert untied.exact
     assert untied.missing == ()
 
@@ -45,7 +45,7 @@ def test_only_the_language_model_counts(tmp_path: Path) -> None:
     checkpoint = describe_checkpoint(write_model(tmp_path, shapes, config))
     assert checkpoint.layer_prefix == "language_model.model.layers."
     assert checkpoint.layer_bytes == (128, 256, 384)
-    assert (checkpoint.embedding_bytes, checkpoint.head_bytes) == (160, 176)
+    assert (checkpoint.embedding_bytes, checkpoint.lm_head_bytes) == (160, 176)
 
 
 def test_layers_without_numbers_are_shared_out_evenly(tmp_path: Path) -> None:
@@ -87,8 +87,8 @@ def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
     assert estimated.fingerprint == whole.fingerprint
     assert not estimated.exact
     assert len(estimated.missing) == 3
-    total = sum(whole.layer_bytes) + whole.embedding_bytes + whole.head_bytes
-    guess = sum(estimated.layer_bytes) + estimated.embedding_bytes + estimated.head_bytes
+    total = sum(whole.layer_bytes) + whole.embedding_bytes + whole.lm_head_bytes
+    guess = sum(estimated.layer_bytes) + estimated.embedding_bytes + estimated.lm_head_bytes
     assert 0.9 * total < guess < 1.1 * total
     assert estimated.embedding_bytes == 160
     other = part.rename(part.with_name("beef"))

@@ -37,7 +37,7 @@ def test_weights_that_are_there_give_exact_sizes(tmp_path: Path) -> None:
     for directory in (write_model(tmp_path / "one", config=CONFIG), sharded(tmp_path / "many")):
         cost = read_cost(directory)
         assert cost.layer_bytes == (128, 256, 384)
-        assert (cost.embedding_bytes, cost.head_bytes, cost.tied) == (160, 16 + 160, False)
+        assert (cost.embedding_bytes, cost.lm_head_bytes, cost.tied) == (160, 16 + 160, False)
         assert cost.layer_flops == formula(directory).layer_flops
 
 
@@ -103,7 +103,7 @@ def test_real_models_cost_what_their_files_and_mlx_say(
     cost, files, engine = read_cost(directory), describe_checkpoint(directory), describe(directory)
     assert cost.layer_bytes == files.layer_bytes
     assert cost.embedding_bytes == files.embedding_bytes
-    assert (cost.head_bytes, cost.tied) == (files.head_bytes, files.tied)
+    assert (cost.lm_head_bytes, cost.tied) == (files.lm_head_bytes, files.tied)
     assert cost.kv_bytes_per_token == engine.kv_bytes_per_token
     assert cost.splits == engine.splits
     # The formulas alone come near, although norms weigh more in a model this small.
@@ -111,6 +111,6 @@ def test_real_models_cost_what_their_files_and_mlx_say(
     assert sum(near.layer_bytes) == pytest.approx(sum(cost.layer_bytes), rel=0.03)
     experts = [one and one.bytes_each for one in near.experts]
     assert experts == [one and one.bytes_each for one in cost.experts]
-    sizes = ("layer_bytes", "embedding_bytes", "head_bytes", "experts")
+    sizes = ("layer_bytes", "embedding_bytes", "lm_head_bytes", "experts")
     same = {name: getattr(cost, name) for name in sizes}
     assert msgspec.structs.replace(near, **same) == cost

@@ -5,7 +5,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from pxd.page.markdown import MOST_FORMULA, render
+from pxd.page.markdown import MAX_FORMULA, render
 
 TAGS = {
     *("a", "blockquote", "br", "button", "code", "del", "div", "em", "figcaption", "figure", "h1"),
@@ -93,8 +93,8 @@ def test_a_growing_answer_is_rendered_in_parts() -> None:
     [
         r"\newcommand{\a}{xx}\newcommand{\b}{\a\a}\b",
         r"\def\a{\a}\a",
-        "{" * (MOST_FORMULA // 2),
-        "x" * (MOST_FORMULA + 1),
+        "{" * (MAX_FORMULA // 2),
+        "x" * (MAX_FORMULA + 1),
         r"\frac",
     ],
 )

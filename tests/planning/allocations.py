@@ -48,7 +48,7 @@ def models(draw: st.DrawFn, most: int = 12) -> ModelCost:
     return ModelCost(
         layer_bytes=tuple(sizes),
         embedding_bytes=draw(st.integers(0, 12)),
-        head_bytes=draw(st.integers(0, 12)),
+        lm_head_bytes=draw(st.integers(0, 12)),
         tied=draw(st.booleans()),
         kv_bytes_per_token=(draw(st.integers(0, 2)),) * layers,
         splits=tuple(cut for cut in anywhere if draw(st.integers(0, 9))),
@@ -72,7 +72,7 @@ def with_small_ends(draw: st.DrawFn, most: int = 7) -> tuple[ModelCost, list[Nod
     model = ModelCost(
         layer_bytes=(size,) * layers,
         embedding_bytes=draw(st.integers(0, size)),
-        head_bytes=draw(st.integers(0, size)),
+        lm_head_bytes=draw(st.integers(0, size)),
         tied=False,
         kv_bytes_per_token=(0,) * layers,
         splits=tuple(range(1, layers)),

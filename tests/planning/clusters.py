@@ -38,7 +38,7 @@ def model_of(layers: int, layer_gib: float = 2.99, **changes: object) -> ModelCo
     figures: dict[str, object] = {
         "layer_bytes": (int(layer_gib * GIB),) * layers,
         "embedding_bytes": GIB,
-        "head_bytes": GIB,
+        "lm_head_bytes": GIB,
         "tied": False,
         "kv_bytes_per_token": (4096,) * layers,
         "splits": tuple(range(1, layers)),
@@ -153,7 +153,7 @@ def check_memory(inputs: PlanInputs, node: str, start: int, end: int) -> None:
     model, settings = inputs.model, inputs.settings
     memory = node_of(inputs.offers, node).memory
     weights = sum(model.layer_bytes[start:end])
-    weights += model.embedding_bytes * (start == 0) + model.head_bytes * (end == model.layers)
+    weights += model.embedding_bytes * (start == 0) + model.lm_head_bytes * (end == model.layers)
     assert start < end
     assert weights <= math.floor(memory * settings.weight_share)
     kv = sum(model.kv_bytes_per_token[start:end]) * settings.min_kv_tokens

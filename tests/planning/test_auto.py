@@ -182,7 +182,7 @@ def layers_of(plan: ClusterPlan) -> dict[str, int]:
 
 def test_measured_figures_replace_rooflines() -> None:
     offers = offers_of(["rtx5090", "rtx5090"])
-    model = model_of(12, 2.9, embedding_bytes=0, head_bytes=0)
+    model = model_of(12, 2.9, embedding_bytes=0, lm_head_bytes=0)
     assert layers_of(plan_cluster(inputs_of(model, offers))) == {"rtx5090-0": 6, "rtx5090-1": 6}
     times = (0.010, 0.020)
     measured = tuple(

@@ -175,7 +175,7 @@ def test_ends_are_tied_where_the_family_says_so() -> None:
     assert cost("gemma-3-27b").tied  # its configuration does not say
     assert not cost("llama-3.1-8b").tied
     tied = cost("llama-3.1-8b", tie_word_embeddings=True)
-    assert tied.embedding_bytes == tied.head_bytes == tied.ends_bytes() == 128256 * 4096 * 2
+    assert tied.embedding_bytes == tied.lm_head_bytes == tied.ends_bytes() == 128256 * 4096 * 2
 
 
 def test_gemma_4_shares_caches_and_feeds_layers_their_own_embedding() -> None:
@@ -225,7 +225,7 @@ def test_tensors_beat_every_formula() -> None:
     formula, model = cost_from_config(small), cost_from_config(small, TENSORS)
     assert model.layer_bytes == (10 + 8 + 8 + 5, 40)
     assert [one and one.bytes_each for one in model.experts] == [8, 20]
-    assert (model.embedding_bytes, model.head_bytes, model.tied) == (1000, 2003, False)
+    assert (model.embedding_bytes, model.lm_head_bytes, model.tied) == (1000, 2003, False)
     assert model.layer_flops == formula.layer_flops
     assert model.kv_bytes_per_token == formula.kv_bytes_per_token
 
@@ -234,7 +234,7 @@ def test_tensors_tell_whether_the_ends_are_tied() -> None:
     small = config("mixtral-8x7b", num_hidden_layers=2, num_local_experts=2)
     tied = {name: size for name, size in TENSORS.items() if name != "lm_head.weight"}
     model = cost_from_config(small, tied)
-    assert (model.embedding_bytes, model.head_bytes, model.tied) == (1000, 1003, True)
+    assert (model.embedding_bytes, model.lm_head_bytes, model.tied) == (1000, 1003, True)
 
 
 def test_layers_without_numbers_get_equal_parts() -> None:

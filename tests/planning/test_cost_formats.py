@@ -33,7 +33,7 @@ def hub(method: str, **options: Any) -> dict[str, Any]:
 def test_mlx_quantises_the_ends_too_and_keeps_a_scale_and_a_bias_per_group() -> None:
     quantised = model(DENSE, quantization={"bits": 4, "group_size": 64})
     assert quantised.layer_bytes[0] == (ATTENTION + MLP) * (4 / 8 + 4 / 64)
-    assert quantised.embedding_bytes == quantised.head_bytes == ENDS * (4 / 8 + 4 / 64)
+    assert quantised.embedding_bytes == quantised.lm_head_bytes == ENDS * (4 / 8 + 4 / 64)
     assert quantised.expansion == pytest.approx(2 / (4 / 8 + 4 / 64))
     assert model(DENSE).expansion == model(MIXTURE).expansion == 1
     mixture = model(MIXTURE, quantization={"bits": 8, "group_size": 64})
@@ -82,7 +82,7 @@ def test_mlx_may_treat_single_matrices_differently() -> None:
     down, values = 256 * 512, 256 * 64 * 2
     more = down * (8 - 4) / 8 + values * (2 - 4 / 8 - 4 / 64)
     assert mixed.layer_bytes[1] - mixed.layer_bytes[0] == more
-    assert mixed.head_bytes == ENDS * (6 / 8 + 4 / 64)
+    assert mixed.lm_head_bytes == ENDS * (6 / 8 + 4 / 64)
     assert mixed.embedding_bytes == ENDS * (4 / 8 + 4 / 64)
 
 
@@ -122,7 +122,7 @@ def test_methods_of_the_hub_leave_the_ends_alone(
 ) -> None:
     quantised = model(DENSE, **quantisation)
     assert quantised.layer_bytes[0] == pytest.approx((ATTENTION + MLP) * per_weight, rel=1e-4)
-    assert quantised.embedding_bytes == quantised.head_bytes == ENDS * 2
+    assert quantised.embedding_bytes == quantised.lm_head_bytes == ENDS * 2
 
 
 def test_compressed_tensors_come_in_groups() -> None:

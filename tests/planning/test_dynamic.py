@@ -64,7 +64,7 @@ def test_what_greedy_misses() -> None:
     cost = ModelCost(
         layer_bytes=(1,) * 70,
         embedding_bytes=0,
-        head_bytes=0,
+        lm_head_bytes=0,
         tied=False,
         kv_bytes_per_token=(0,) * 70,
         splits=tuple(range(1, 70)),

@@ -28,7 +28,7 @@ def model(layers: int = 2, **figures: Any) -> ModelCost:
     plain: dict[str, Any] = {
         "layer_bytes": (10**9,) * layers,
         "embedding_bytes": 0,
-        "head_bytes": 0,
+        "lm_head_bytes": 0,
         "tied": False,
         "kv_bytes_per_token": (0,) * layers,
         "splits": tuple(range(1, layers)),
@@ -87,7 +87,7 @@ def test_faster_number_formats_speed_arithmetic_alone() -> None:
 
 
 def test_the_head_is_read_at_every_token_and_never_for_the_prompt() -> None:
-    found = estimated(model(head_bytes=3 * 10**9), (node("a"), 0, 1), (node("b"), 1, 2))
+    found = estimated(model(lm_head_bytes=3 * 10**9), (node("a"), 0, 1), (node("b"), 1, 2))
     plain = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2))
     assert [stage.decode_s for stage in found.stages] == pytest.approx(
         [1 * MS + OVER, 4 * MS + OVER]
@@ -150,7 +150,7 @@ def test_one_more_token_in_the_prompt_is_little_more_work() -> None:
 def test_measured_figures_are_what_is_expected() -> None:
     a = node("a", measured=Measured(0, 1, 7 * MS, 0.5 * MS))
     b = node("b", measured=Measured(1, 3, 11 * MS, 0.25 * MS))
-    found = estimated(model(3, head_bytes=10**9), (a, 0, 1), (b, 1, 3))
+    found = estimated(model(3, lm_head_bytes=10**9), (a, 0, 1), (b, 1, 3))
     assert [stage.decode_s for stage in found.stages] == pytest.approx([7 * MS, 11 * MS])
     assert [stage.prefill_s for stage in found.stages] == pytest.approx([500 * MS, 250 * MS])
     assert found.token_s == pytest.approx(18 * MS + sum(stage.hop_s for stage in found.stages))

@@ -22,7 +22,7 @@ def sizes_of(*layer_bytes: int) -> StageSizes:
     model = ModelCost(
         layer_bytes=layer_bytes,
         embedding_bytes=0,
-        head_bytes=0,
+        lm_head_bytes=0,
         tied=False,
         kv_bytes_per_token=(0,) * layers,
         splits=tuple(range(1, layers)),

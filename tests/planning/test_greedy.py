@@ -64,7 +64,7 @@ def test_unequal_layers_get_one_more_node_where_the_mean_promised_too_much() -> 
     cost = ModelCost(
         layer_bytes=(30, 30, 6, 6),
         embedding_bytes=0,
-        head_bytes=0,
+        lm_head_bytes=0,
         tied=False,
         kv_bytes_per_token=(0,) * 4,
         splits=(1, 2, 3),
@@ -77,7 +77,7 @@ def test_a_layer_that_no_node_can_hold() -> None:
     cost = ModelCost(
         layer_bytes=(100, 1, 1, 1),
         embedding_bytes=0,
-        head_bytes=0,
+        lm_head_bytes=0,
         tied=False,
         kv_bytes_per_token=(0,) * 4,
         splits=(1, 2, 3),

@@ -27,7 +27,7 @@ def costs(draw: st.DrawFn) -> ModelCost:
     return ModelCost(
         layer_bytes=draw(each),
         embedding_bytes=draw(SIZES),
-        head_bytes=draw(SIZES),
+        lm_head_bytes=draw(SIZES),
         tied=draw(st.booleans()),
         kv_bytes_per_token=draw(each),
         splits=draw(st.lists(SIZES | st.integers(0, layers), max_size=8).map(tuple)),

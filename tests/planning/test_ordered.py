@@ -42,7 +42,7 @@ def test_water_filling_follows_its_definition(case: dict[str, Any], settings: Pl
 
 
 def test_the_first_node_pays_for_the_embedding_and_the_last_for_the_head() -> None:
-    cost = model_of(4, 1.0, embedding_bytes=2 * GIB, head_bytes=GIB)
+    cost = model_of(4, 1.0, embedding_bytes=2 * GIB, lm_head_bytes=GIB)
     small, large = NodeOffer("small", 4 * GIB, 1.0), NodeOffer("large", 11 * GIB, 9.0)
     assert in_order(cost, [large, small], HALVES) == (("large", 0, 3), ("small", 3, 4))
     assert in_order(cost, [small, large], HALVES) is None
@@ -55,7 +55,9 @@ def test_compute_that_is_not_known_counts_as_the_mean() -> None:
 
 
 def test_unequal_layers_are_cut_by_their_sizes() -> None:
-    cost = model_of(5, layer_bytes=(5 * GIB, GIB, GIB, GIB, GIB), embedding_bytes=0, head_bytes=0)
+    cost = model_of(
+        5, layer_bytes=(5 * GIB, GIB, GIB, GIB, GIB), embedding_bytes=0, lm_head_bytes=0
+    )
     nodes = [NodeOffer("a", 10 * GIB, 1.0), NodeOffer("b", 8 * GIB, 1.0)]
     assert in_order(cost, nodes, HALVES) == (("a", 0, 1), ("b", 1, 5))
 

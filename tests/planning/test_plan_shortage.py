@@ -11,7 +11,7 @@ def shortage(layers: int, layer_bytes: int, *nodes: NodeOffer) -> Shortage:
     model = ModelCost(
         layer_bytes=(layer_bytes,) * layers,
         embedding_bytes=0,
-        head_bytes=0,
+        lm_head_bytes=0,
         tied=False,
         kv_bytes_per_token=(0,) * layers,
         splits=tuple(range(1, layers)),

@@ -40,7 +40,7 @@ def test_sizes_of_the_vectors() -> None:
     cost = to_model_cost(model())
     [expert] = set(cost.experts)
     assert expert is not None
-    assert cost.embedding_bytes == cost.head_bytes == DERIVED["embedding_io_bytes"]
+    assert cost.embedding_bytes == cost.lm_head_bytes == DERIVED["embedding_io_bytes"]
     assert cost.kv_bytes_per_token[0] == DERIVED["per_token_per_layer_kv_size"]
     assert expert.bytes_each == DERIVED["ffn_param_bytes_one_expert"]
     assert cost.layer_bytes[0] == DERIVED["decoder_layer_io_bytes(roofline=False)"]

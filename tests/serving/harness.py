@@ -15,9 +15,9 @@ import msgspec
 import trio
 
 from pxd.chat.grammars import Calls, write_grammar
-from pxd.chat.reasoning import Thoughts
+from pxd.chat.reasoning import ReasoningParser
 from pxd.chat.schemas import violation
-from pxd.chat.tokenizer import MOST_TOKENS, ChatTokenizer, PromptTooLong
+from pxd.chat.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
 from pxd.chat.tokenizer_worker import Written
 from pxd.chat.tool_formats import PLAIN
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
@@ -40,15 +40,15 @@ from pxd.serving.pipeline.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings
 from pxd.wire import (
+    ActivationQuant,
     Buffer,
-    Coding,
     Copied,
     Frame,
     Logprobs,
     Nack,
     Sampled,
     SampledToken,
-    Sampling,
+    SamplingParams,
     Step,
     Stored,
     Tensor,
@@ -81,7 +81,7 @@ def reference(tokens: list[int], count: int, stages: int) -> list[int]:
 class FakeTokenizer:
     """A message is its characters; a token is written as its number in brackets.
 
-    It stands for a `ChatProcess` and its `Vocabulary`.
+    It stands for a `TokenizerProcess` and its `Vocabulary`.
     """
 
     eos = (EOS,)
@@ -137,15 +137,15 @@ class FakeTokenizer:
     def knows(self, token: int) -> bool:
         return token < VOCABULARY
 
-    def thoughts(self, prompt: list[int]) -> Thoughts:
-        return Thoughts(None)
+    def thoughts(self, prompt: list[int]) -> ReasoningParser:
+        return ReasoningParser(None)
 
     def piece(self, token: int) -> bytes:
         return self.add([token]).encode()
 
 
 class InThisProcess:
-    """A real tokenizer in the place of a `ChatProcess`."""
+    """A real tokenizer in the place of a `TokenizerProcess`."""
 
     def __init__(self, tokenizer: ChatTokenizer) -> None:
         self._tokenizer = tokenizer
@@ -168,7 +168,7 @@ class InThisProcess:
     async def count(
         self, prompt: Any, options: Any, tools: tuple[Tool, ...], *, tenant: str
     ) -> int:
-        return len(await self.encode(prompt, options, MOST_TOKENS, tools))
+        return len(await self.encode(prompt, options, MAX_TOKENS, tools))
 
     async def write_grammar(
         self,
@@ -200,7 +200,7 @@ class FakeModels:
     verified = directory
 
 
-_Submitted = tuple[Step, Buffer, Coding | None, Callable[[StepResult], None]]
+_Submitted = tuple[Step, Buffer, ActivationQuant | None, Callable[[StepResult], None]]
 
 
 class ArithmeticExecutor:
@@ -211,10 +211,10 @@ class ArithmeticExecutor:
         self.hung = False
         self.node = node
         self.caches: dict[int, list[float]] = {}
-        self.guessed: dict[int, int] = {}
+        self.num_draft_tokens: dict[int, int] = {}
         self.drafts: set[int] = set()
-        self.samplings: dict[int, Sampling] = {}
-        self.send_tier, self.tier = trio.open_memory_channel[Copied | Stored](math.inf)
+        self.samplings: dict[int, SamplingParams] = {}
+        self.send_tier, self.offload = trio.open_memory_channel[Copied | Stored](math.inf)
         self._send_step, self._steps = trio.open_memory_channel[_Submitted](math.inf)
         self.scope = trio.CancelScope()
         self._died = trio.Event()
@@ -223,9 +223,9 @@ class ArithmeticExecutor:
         self._session = -1
         self.steps = self.checks = 0
         self.fault = ""
-        self.coding: Coding | None = None
-        self._next_coding: Coding | None = None
-        self.sent_as: list[Coding | None] = []
+        self.quant: ActivationQuant | None = None
+        self._next_coding: ActivationQuant | None = None
+        self.sent_as: list[ActivationQuant | None] = []
 
     def die(self, why: str) -> None:
         self._why = why
@@ -238,7 +238,10 @@ class ArithmeticExecutor:
         self.start, self._last = spec.start, spec.end == LAYERS
         node = self.node
         return StageInfo(
-            kv_tokens=node.kv_tokens, trims=node.trims, hidden_bytes=4, baseline=node.baseline
+            kv_tokens=node.kv_tokens,
+            can_rollback=node.can_rollback,
+            hidden_bytes=4,
+            baseline=node.baseline,
         )
 
     async def wait_died(self) -> str:
@@ -255,14 +258,14 @@ class ArithmeticExecutor:
         self.checks += 1
         take(Checked(seconds=0.001, fault=self.fault))
 
-    def send_as(self, coding: Coding | None) -> None:
-        self._next_coding = coding
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        self._next_coding = quant
 
     async def run(self) -> None:
         """Run what is submitted, one after the other, until the process dies."""
         with self.scope:
-            async for step, body, coding, take in self._steps:
-                self.coding = coding
+            async for step, body, quant, take in self._steps:
+                self.quant = quant
                 try:
                     result: StepResult = await self.step(step, body)
                 except (ExecutorDied, ExecutorError) as error:
@@ -280,10 +283,10 @@ class ArithmeticExecutor:
         return MemoryReport(requests=len(self.caches), held=held)
 
     def open(self, step: Step) -> None:
-        for opening in step.openings:
-            self.caches[opening.request] = []
-            self.samplings[opening.request] = opening.sampling
-            self.drafts |= {opening.request} if opening.drafts else set()
+        for new_request in step.new_requests:
+            self.caches[new_request.request] = []
+            self.samplings[new_request.request] = new_request.sampling
+            self.drafts |= {new_request.request} if new_request.drafts else set()
 
     def result(self, request: int, values: list[float]) -> SampledToken:
         """Log probabilities depend on all values so far, too."""
@@ -311,14 +314,20 @@ class ArithmeticExecutor:
         sampled, offset = [], 0
         for row in step.rows:
             cache = self.caches[row.request]
-            guessed = self.guessed.pop(row.request, 0)
+            num_draft_tokens = self.num_draft_tokens.pop(row.request, 0)
             back = len(cache) - row.position
-            assert back == 0 or 0 < back <= guessed or (back > 0 and row.request in self.drafts)
+            assert (
+                back == 0
+                or 0 < back <= num_draft_tokens
+                or (back > 0 and row.request in self.drafts)
+            )
             del cache[row.position :]
             cache.extend(value + 1 for value in values[offset : offset + row.count])
             offset += row.count
-            self.guessed[row.request] = max(row.draws - 1, 0)
-            for place in range(len(cache) - row.draws + 1, len(cache) + 1) if self._last else ():
+            self.num_draft_tokens[row.request] = max(row.num_samples - 1, 0)
+            for place in (
+                range(len(cache) - row.num_samples + 1, len(cache) + 1) if self._last else ()
+            ):
                 sampled.append(self.result(row.request, cache[:place]))
         if self._last:
             return Sampled(
@@ -328,7 +337,7 @@ class ArithmeticExecutor:
                 tokens=tuple(sampled),
             )
         if step.rows:
-            self.sent_as.append(self.coding)
+            self.sent_as.append(self.quant)
         out = array("f", [value + 1 for value in values])
         tensor = Tensor("f32", (len(out), 1))
         return msgspec.structs.replace(step, tensor=tensor), out.tobytes()
@@ -360,7 +369,7 @@ class ServingNode:
         self.baseline = Baseline()
         self.executor_type: Callable[[ServingNode], ArithmeticExecutor] = ArithmeticExecutor
         self.pace = self.delay = 0.0
-        self.trims = True
+        self.can_rollback = True
         self.kv_tokens = 4096
         self.scope = trio.CancelScope()
         self.view = view(peer_id, gossip=_Told(cluster, peer_id))

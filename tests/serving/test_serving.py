@@ -17,7 +17,7 @@ from pxd.serving.requests.generation import (
     NotReady,
     UnknownModel,
 )
-from pxd.wire import Output, Sampling, Step, Tensor
+from pxd.wire import Output, SamplingParams, Step, Tensor
 
 from .harness import LAYERS, FakeTokenizer, ServingCluster, ServingNode, reference
 
@@ -304,7 +304,7 @@ async def test_a_head_refuses_what_it_cannot_hold(clock: MockClock) -> None:
             tokens=(1,) * 5000,
             generated=0,
             max_new=1,
-            sampling=Sampling(temperature=0),
+            sampling=SamplingParams(temperature=0),
             eos=(),
         )
         with pytest.raises(CallFailed, match="holds 4096") as caught:

@@ -30,14 +30,14 @@ from pxd.executors.worker_messages import (
     LoadProgress,
     Memory,
     ReadMemory,
-    Reply,
+    ResponseFormatter,
     SendAs,
     reply_decoder,
 )
 from pxd.executors.worker_process import worker_environment
 from pxd.process import scratch
 from pxd.process.worker_socket import FrameSocket
-from pxd.wire import Buffer, Coding, Nack, Sampled, Step
+from pxd.wire import ActivationQuant, Buffer, Nack, Sampled, Step
 
 TIMEOUT_S = 600.0
 
@@ -56,7 +56,7 @@ class RemoteEngine:
                 stdin=subprocess.DEVNULL,
                 env={**worker_environment(), scratch.VARIABLE: str(self._scratch)},
             )
-        self._frames: FrameSocket[Reply] = FrameSocket(self._ours, reply_decoder)
+        self._frames: FrameSocket[ResponseFormatter] = FrameSocket(self._ours, reply_decoder)
 
     def close(self) -> None:
         self._frames.close()
@@ -64,11 +64,11 @@ class RemoteEngine:
         self.process.wait(TIMEOUT_S)
         scratch.remove(self._scratch)
 
-    def _ask(self, command: Any) -> tuple[Reply, Buffer]:
+    def _ask(self, command: Any) -> tuple[ResponseFormatter, Buffer]:
         self._frames.send(command)
         return self._answer(lambda _: None)
 
-    def _answer(self, progress: Progress) -> tuple[Reply, Buffer]:
+    def _answer(self, progress: Progress) -> tuple[ResponseFormatter, Buffer]:
         while True:
             reply, body = self._frames.receive()
             if isinstance(reply, LoadProgress):
@@ -91,7 +91,9 @@ class RemoteEngine:
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
         # A frame takes no bool for a number, as tests may.
-        rows = tuple(msgspec.structs.replace(row, draws=int(row.draws)) for row in step.rows)
+        rows = tuple(
+            msgspec.structs.replace(row, num_samples=int(row.num_samples)) for row in step.rows
+        )
         step = msgspec.structs.replace(step, rows=rows)
         self._frames.send(step, body)
         reply, answer = self._answer(lambda _: None)
@@ -107,8 +109,8 @@ class RemoteEngine:
                 return reply.tensor, answer
         raise AssertionError(reply)
 
-    def send_as(self, coding: Coding | None) -> None:
-        self._frames.send(SendAs(coding))
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        self._frames.send(SendAs(quant))
 
     def memory(self) -> MemoryReport:
         reply, _ = self._ask(ReadMemory())

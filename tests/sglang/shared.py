@@ -11,10 +11,10 @@ from collections import OrderedDict
 import msgspec
 
 from pxd.executors.protocol import LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
-from pxd.wire import Buffer, Coding, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, Step, Tensor
 from tests.sglang.remote import RemoteEngine
 
-MOST_PROCESSES = 5
+MAX_PROCESSES = 5
 _loaded: "OrderedDict[LoadSpec, tuple[RemoteEngine, StageInfo]]" = OrderedDict()
 _lives = itertools.count(1)
 
@@ -45,7 +45,7 @@ class SharedEngine:
         self._engine, info = _loaded[spec]
         self.send_as(None)
         self.release(())
-        while len(_loaded) > MOST_PROCESSES:
+        while len(_loaded) > MAX_PROCESSES:
             _loaded.popitem(last=False)[1][0].close()
         return info
 
@@ -66,8 +66,8 @@ class SharedEngine:
         )
         self.step(empty, b"")
 
-    def send_as(self, coding: Coding | None) -> None:
-        self._there.send_as(coding)
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        self._there.send_as(quant)
 
     def memory(self) -> MemoryReport:
         return self._there.memory()

@@ -13,10 +13,10 @@ from transformers import AutoModelForCausalLM
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.prompt_lookup import PromptLookup
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
 from pxd.executors.protocol import LoadSpec
-from pxd.wire import MAX_GUESSES, Buffer, SampledToken, Step
+from pxd.wire import MAX_DRAFT_TOKENS, Buffer, SampledToken, Step
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.sglang.remote import RemoteEngine, opened
 
@@ -44,14 +44,17 @@ class Stages:
         return sampled_tokens(planned, self.step(*wire_step(planned, self.session)))
 
     def serve(
-        self, requests: Sequence[NewRequest], guesser: PromptLookup | None = None, **options: Any
+        self,
+        requests: Sequence[EngineRequest],
+        proposer: PromptLookup | None = None,
+        **options: Any,
     ) -> dict[int, list[int]]:
         """Everybody's answer. Up to two steps are in flight, or more where there is guessing."""
         self.session += 1
-        flights = 2 if guesser is None else 6
+        flights = 2 if proposer is None else 6
         config = ContinuousConfig(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
-        policy = Continuous(config, PromptLookup if guesser is None else lambda: guesser)
-        policy.guesses = 0 if guesser is None else MAX_GUESSES
+        policy = Continuous(config, PromptLookup if proposer is None else lambda: proposer)
+        policy.draft_tokens = 0 if proposer is None else MAX_DRAFT_TOKENS
         scheduler = Scheduler(policy)
         answers: dict[int, list[int]] = {request.number: [] for request in requests}
         for request in requests:

@@ -17,9 +17,9 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from pxd.engine.blocks import blocks_for
-from pxd.engine.requests import NewRequest
+from pxd.engine.requests import EngineRequest
 from pxd.executors.protocol import ExecutorError, LoadSpec, Scored, StepRejected
-from pxd.wire import Grant, Opening, Row, Sampling, Step, Tensor
+from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.test_under_load import Knowing
 from tests.sglang.remote import RemoteEngine, opened
 from tests.sglang.stages import KV_BYTES, LAYERS, Reference, Stages, pipeline
@@ -27,8 +27,8 @@ from tests.tiny_models import VOCABULARY
 from tests.torch_models import make_torch_model
 
 PROMPT = list(range(30, 50))
-GREEDY = Sampling(temperature=0)
-SCORED = Sampling(temperature=0, logprobs=5)
+GREEDY = SamplingParams(temperature=0)
+SCORED = SamplingParams(temperature=0, logprobs=5)
 
 
 class Case(NamedTuple):
@@ -49,11 +49,11 @@ def case(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cas
         yield Case(path, stages, Reference(path))
 
 
-def requests_of(dice: random.Random, count: int) -> list[NewRequest]:
+def requests_of(dice: random.Random, count: int) -> list[EngineRequest]:
     """Ragged ones, some of which begin alike."""
     families = [[dice.randrange(VOCABULARY) for _ in range(150)] for _ in range(2)]
     return [
-        NewRequest(
+        EngineRequest(
             number=number,
             tokens=[
                 *dice.choice(families)[: dice.choice([0, 64, 100, 128, 150])],
@@ -78,19 +78,19 @@ class Direct:
     def step(
         self,
         rows: Sequence[tuple[int, int, Sequence[int], int]],
-        sampling: Sampling = GREEDY,
+        sampling: SamplingParams = GREEDY,
         releases: Sequence[int] = (),
-        grants: Sequence[Grant] | None = None,
+        new_blocks: Sequence[NewBlocks] | None = None,
     ) -> tuple[Any, ...]:
         """Run rows of (request, position, tokens, draws)."""
-        return self.stages.step(*self.made(rows, sampling, releases, grants))
+        return self.stages.step(*self.made(rows, sampling, releases, new_blocks))
 
     def made(
         self,
         rows: Sequence[tuple[int, int, Sequence[int], int]],
-        sampling: Sampling = GREEDY,
+        sampling: SamplingParams = GREEDY,
         releases: Sequence[int] = (),
-        grants: Sequence[Grant] | None = None,
+        new_blocks: Sequence[NewBlocks] | None = None,
     ) -> tuple[Step, bytes]:
         new = [r for r in dict.fromkeys(row[0] for row in rows) if r not in self.granted]
         tokens = np.array([token for row in rows for token in row[2]], "<i4")
@@ -98,16 +98,18 @@ class Direct:
         for request, position, some, _ in rows:
             has = self.granted.setdefault(request, 0)
             wanted = max(0, blocks_for(position + len(some)) - has)
-            made.append(Grant(request, tuple(next(self.blocks) for _ in range(wanted))))
+            made.append(NewBlocks(request, tuple(next(self.blocks) for _ in range(wanted))))
             self.granted[request] += wanted
         step = Step(
             pipeline="p",
             session=self.stages.session,
             step=next(self.numbers),
-            rows=tuple(Row(r, position, len(some), draws) for r, position, some, draws in rows),
+            rows=tuple(
+                Row(r, position, len(some), num_samples) for r, position, some, num_samples in rows
+            ),
             tensor=Tensor("i32", tokens.shape),
-            openings=tuple(Opening(number, sampling) for number in new),
-            grants=tuple(made if grants is None else grants),
+            new_requests=tuple(NewRequest(number, sampling) for number in new),
+            new_blocks=tuple(made if new_blocks is None else new_blocks),
             releases=tuple(releases),
         )
         return step, tokens.tobytes()
@@ -126,7 +128,7 @@ def test_answers_are_those_of_transformers(case: Case) -> None:
     texts = [[*r.tokens, *wanted[r.number]] for r in requests]
     knowing = Knowing(texts, random.Random(2))
     assert case.stages.serve(requests, knowing, max_running=4) == wanted
-    assert 0 < knowing.right < knowing.guessed
+    assert 0 < knowing.right < knowing.num_draft_tokens
 
 
 def test_logits_are_those_of_transformers_at_any_chunk_boundary(case: Case) -> None:
@@ -160,7 +162,7 @@ def test_a_hidden_state_that_is_a_little_off_changes_the_logits(case: Case) -> N
 def test_draws_depend_on_nothing_but_seed_and_position(case: Case) -> None:
     requests = [
         msgspec.structs.replace(
-            request, sampling=Sampling(temperature=0.9, top_p=0.95, seed=request.number)
+            request, sampling=SamplingParams(temperature=0.9, top_p=0.95, seed=request.number)
         )
         for request in requests_of(random.Random(3), 5)
     ]
@@ -174,15 +176,15 @@ def test_what_does_not_fit_is_refused_and_harms_nobody(case: Case) -> None:
     direct = Direct(case.stages)
     wanted = case.reference.answer(PROMPT, 2)
     direct.step([(1, 0, PROMPT[:-1], 0)])
-    for reason, rows, grants in (
+    for reason, rows, new_blocks in (
         ("begins at 18", [(1, 18, [1], 1)], None),
         ("begins at 20", [(1, 20, [1], 1)], None),
         ("beyond the vocabulary", [(2, 0, [VOCABULARY], 1)], None),
-        ("too few blocks", [(3, 0, [1] * 65, 1)], [Grant(3, (9,))]),
-        ("no block 1048576", [(4, 0, [1], 1)], [Grant(4, (1 << 20,))]),
+        ("too few blocks", [(3, 0, [1] * 65, 1)], [NewBlocks(3, (9,))]),
+        ("no block 1048576", [(4, 0, [1], 1)], [NewBlocks(4, (1 << 20,))]),
         ("longer than the model's context", [(5, 0, [1] * 1025, 0)], None),
     ):
-        error = direct.rejected(rows, grants=grants)
+        error = direct.rejected(rows, new_blocks=new_blocks)
         assert error.code == "bad-step"
         assert reason in error.reason
     assert case.stages.engines[0].memory().requests == 1
@@ -216,8 +218,8 @@ def test_hidden_states_that_are_not_finite_are_told_by_request(case: Case) -> No
         step=0,
         rows=rows,
         tensor=Tensor("f32", (5, 64)),
-        openings=(Opening(1, GREEDY), Opening(2, GREEDY)),
-        grants=(Grant(1, (0,)), Grant(2, (1,))),
+        new_requests=(NewRequest(1, GREEDY), NewRequest(2, GREEDY)),
+        new_blocks=(NewBlocks(1, (0,)), NewBlocks(2, (1,))),
     )
     case.stages.session += 1
     step = msgspec.structs.replace(step, session=case.stages.session)
@@ -228,16 +230,16 @@ def test_hidden_states_that_are_not_finite_are_told_by_request(case: Case) -> No
     assert Direct(case.stages).step([(9, 0, PROMPT, 1)]) == tuple(case.reference.answer(PROMPT, 1))
 
 
-@pytest.mark.parametrize("coding", ["fp8", "int8"])
-def test_hidden_states_are_coded_as_was_said_last(case: Case, coding: Any) -> None:
+@pytest.mark.parametrize("quant", ["fp8", "int8"])
+def test_hidden_states_are_coded_as_was_said_last(case: Case, quant: Any) -> None:
     first, *rest = case.stages.engines
     if not rest:
         pytest.skip("there is nothing between the stages")
     plain, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
-    first.send_as(coding)
+    first.send_as(quant)
     coded, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
     first.send_as(None)
-    assert (plain, coded) == (Tensor("f32", (20, 64)), Tensor("f32", (20, 64), coding))
+    assert (plain, coded) == (Tensor("f32", (20, 64)), Tensor("f32", (20, 64), quant))
 
 
 def test_a_pipeline_may_mix_executors(tmp_path: Path) -> None:

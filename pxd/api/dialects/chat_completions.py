@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import MOST_ANSWERS, Answer, Call, Dialect, Reply, event
+from pxd.api.answers import MAX_ANSWERS, Answer, Call, Dialect, ResponseFormatter, event
 from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
 from pxd.api.fields import (
     MAX_MESSAGES,
@@ -140,7 +140,7 @@ class ChatRequest(SamplingFields, kw_only=True):
     messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     max_completion_tokens: TokenCount | None = None
-    n: Annotated[int, Meta(ge=1, le=MOST_ANSWERS)] | None = None
+    n: Annotated[int, Meta(ge=1, le=MAX_ANSWERS)] | None = None
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     stream: bool | None = None
@@ -164,7 +164,7 @@ def dialect() -> Dialect:
     return Dialect({"/v1/chat/completions": read})
 
 
-def read(body: bytes) -> tuple[Call, "ChatReply"]:
+def read(body: bytes) -> tuple[Call, "ChatFormatter"]:
     """Raises `InvalidRequest`, with `param` naming the field where there is one."""
     request = decode_body(body, ChatRequest)
     tools, must_call = _offered(request.tools or (), request.tool_choice)
@@ -196,7 +196,7 @@ def read(body: bytes) -> tuple[Call, "ChatReply"]:
         session=request.session_id or request.prompt_cache_key or "",
     )
     custom = {tool.custom.name for tool in request.tools or () if tool.custom}
-    return call, ChatReply(custom, include_usage=bool(options and options.include_usage))
+    return call, ChatFormatter(custom, include_usage=bool(options and options.include_usage))
 
 
 def _offered(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
@@ -261,12 +261,12 @@ def usage(answers: Sequence[Answer], choices: int) -> dict[str, Any]:
             "cached_tokens": sum(answer.cached_tokens for answer in answers[::choices])
         },
         "completion_tokens_details": {
-            "reasoning_tokens": sum(answer.thought_tokens for answer in answers)
+            "reasoning_tokens": sum(answer.reasoning_tokens for answer in answers)
         },
     }
 
 
-class ChatReply(Reply):
+class ChatFormatter(ResponseFormatter):
     def __init__(self, custom: Container[str], *, include_usage: bool) -> None:
         """`custom` has the names of the tools that take free text."""
         self._custom = custom

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from pxd.api.answers import MOST_ANSWERS, Answer, Call, Dialect, Reply, event
+from pxd.api.answers import MAX_ANSWERS, Answer, Call, Dialect, ResponseFormatter, event
 from pxd.api.dialects.chat_completions import StreamOptions, usage
 from pxd.api.fields import Label, SamplingFields, decode_body
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
@@ -23,7 +23,7 @@ Texts = (
 class CompletionRequest(SamplingFields, kw_only=True):
     prompt: Texts
     model: Name | None = None
-    n: Annotated[int, Meta(ge=1, le=MOST_ANSWERS)] | None = None
+    n: Annotated[int, Meta(ge=1, le=MAX_ANSWERS)] | None = None
     logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     echo: bool | None = None
     stream: bool | None = None
@@ -35,7 +35,7 @@ def dialect() -> Dialect:
     return Dialect({"/v1/completions": read})
 
 
-def read(body: bytes) -> tuple[Call, Reply]:
+def read(body: bytes) -> tuple[Call, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, CompletionRequest)
     echo = bool(request.echo)
@@ -56,7 +56,7 @@ def read(body: bytes) -> tuple[Call, Reply]:
         user=request.user or "",
     )
     usage_wanted = bool(options and options.include_usage)
-    reply = CompletionReply(
+    reply = CompletionFormatter(
         choices=call.choices, echo=echo, only_echo=limit == 0, include_usage=usage_wanted
     )
     return call, reply
@@ -74,7 +74,7 @@ def prompts_of(given: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
     return (tokens,)
 
 
-class CompletionReply(Reply):
+class CompletionFormatter(ResponseFormatter):
     def __init__(self, *, choices: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
         self._choices = choices
         self.echoes, self._only_echo, self._include_usage = echo, only_echo, include_usage

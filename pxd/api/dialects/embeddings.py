@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Reply
+from pxd.api.answers import Answer, Call, Dialect, ResponseFormatter
 from pxd.api.dialects.completions import Texts, prompts_of
 from pxd.api.fields import Label, decode_body
 from pxd.serving.requests.generation import Generation
@@ -47,23 +47,23 @@ def dialect() -> Dialect:
     )
 
 
-def read(body: bytes) -> tuple[Call, Reply]:
+def read(body: bytes) -> tuple[Call, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, EmbeddingRequest)
     call = _call(request.model, request.input, request.dimensions, request.user or "")
-    return call, EmbeddingReply(packed=request.encoding_format == "base64")
+    return call, EmbeddingFormatter(packed=request.encoding_format == "base64")
 
 
-def read_embed(body: bytes) -> tuple[Call, Reply]:
+def read_embed(body: bytes) -> tuple[Call, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, EmbedRequest)
-    return _call(request.model, request.input, request.dimensions), EmbedReply()
+    return _call(request.model, request.input, request.dimensions), EmbedFormatter()
 
 
-def read_old_embeddings(body: bytes) -> tuple[Call, Reply]:
+def read_old_embeddings(body: bytes) -> tuple[Call, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OldEmbeddingsRequest)
-    return _call(request.model, request.prompt), OldEmbeddingsReply()
+    return _call(request.model, request.prompt), OldEmbeddingsFormatter()
 
 
 def _call(model: str | None, texts: Texts, dimensions: int | None = None, user: str = "") -> Call:
@@ -80,7 +80,7 @@ def _as_json(embedding: Sequence[float]) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(list(embedding)))
 
 
-class EmbeddingReply(Reply):
+class EmbeddingFormatter(ResponseFormatter):
     def __init__(self, *, packed: bool) -> None:
         self._packed = packed
 
@@ -102,7 +102,7 @@ class EmbeddingReply(Reply):
         return base64.b64encode(array("f", embedding).tobytes()).decode()
 
 
-class EmbedReply(Reply):
+class EmbedFormatter(ResponseFormatter):
     def __init__(self) -> None:
         self._began = time.monotonic_ns()
 
@@ -116,7 +116,7 @@ class EmbedReply(Reply):
         }
 
 
-class OldEmbeddingsReply(Reply):
+class OldEmbeddingsFormatter(ResponseFormatter):
     def whole(self, answers: Sequence[Answer]) -> Any:
         [answer] = answers
         return {"embedding": list(answer.embedding)}

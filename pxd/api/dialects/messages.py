@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Read, Reply, event
+from pxd.api.answers import Answer, Call, Dialect, Read, ResponseFormatter, event
 from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
@@ -146,7 +146,7 @@ def dialect() -> Dialect:
     return Dialect(routes, "/v1/messages", error_body)
 
 
-def read(body: bytes) -> tuple[Call, Reply]:
+def read(body: bytes) -> tuple[Call, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, MessagesRequest)
     choice, config = request.tool_choice, request.output_config or OutputConfig()
@@ -170,7 +170,7 @@ def read(body: bytes) -> tuple[Call, Reply]:
         generation=generation,
         stream=bool(request.stream),
     )
-    return call, MessagesReply(generation.stop, request.max_tokens)
+    return call, MessagesFormatter(generation.stop, request.max_tokens)
 
 
 def read_count(body: bytes) -> tuple[Call, Callable[[int], Any]]:
@@ -263,7 +263,7 @@ def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
     return joined(texts)
 
 
-class MessagesReply(Reply):
+class MessagesFormatter(ResponseFormatter):
     def __init__(self, stops: Sequence[str], max_tokens: int) -> None:
         self._stops, self._max_tokens = stops, max_tokens
         self._blocks = 0

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Read, Reply
+from pxd.api.answers import Answer, Call, Dialect, Read, ResponseFormatter
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
@@ -154,7 +154,7 @@ def read_chat(body: bytes) -> tuple[Call, Any]:
     if not chat:
         return _load(request, _chat_part)
     tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
-    return request.call(tuple(chat), tools=tools), OllamaReply(_chat_part)
+    return request.call(tuple(chat), tools=tools), OllamaFormatter(_chat_part)
 
 
 def read_generate(body: bytes) -> tuple[Call, Any]:
@@ -166,7 +166,7 @@ def read_generate(body: bytes) -> tuple[Call, Any]:
         raise refused("system", "a raw prompt has no template to put it into; write it there")
     told = (Message("system", request.system),) if request.system else ()
     chat = (*told, Message("user", request.prompt))
-    return request.call(request.prompt if request.raw else chat), OllamaReply(_text_part)
+    return request.call(request.prompt if request.raw else chat), OllamaFormatter(_text_part)
 
 
 def _load(request: Common, part: Any) -> tuple[Call, Callable[[int], Any]]:
@@ -203,7 +203,7 @@ def _text_part(text: str, thought: str, _: Sequence[ToolCall]) -> dict[str, Any]
     return {"response": text} | ({"thinking": thought} if thought else {})
 
 
-class OllamaReply(Reply):
+class OllamaFormatter(ResponseFormatter):
     media_type = "application/x-ndjson"
 
     def __init__(self, part: Any) -> None:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Reply, event
+from pxd.api.answers import Answer, Call, Dialect, ResponseFormatter, event
 from pxd.api.client_tools import custom_arguments
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, Stored
@@ -152,7 +152,7 @@ class Responses:
     def __init__(self) -> None:
         self._store = ResponseStore()
 
-    def read(self, body: bytes, owner: str = "") -> tuple[Call, Reply]:
+    def read(self, body: bytes, owner: str = "") -> tuple[Call, ResponseFormatter]:
         """Only requests of the same `owner` find a stored response. Raises `InvalidRequest`."""
         request = decode_body(body, ResponsesRequest)
         given = request.input
@@ -185,7 +185,7 @@ class Responses:
             referenced_bytes=referenced,
         )
         store = None if request.store is False else partial(self._keep, owner)
-        return call, ResponsesReply(request, chat, store, client_tools)
+        return call, ResponsesFormatter(request, chat, store, client_tools)
 
     def _expand(self, owner: str, before: str | None, new: list[Item]) -> tuple[list[Item], int]:
         """The whole conversation, and the bytes that its references add. They are measured before
@@ -299,7 +299,7 @@ def _joined(turn: list[Message]) -> Message:
     )
 
 
-class ResponsesReply(Reply):
+class ResponsesFormatter(ResponseFormatter):
     """Builds the items of a response as they grow. The last one is open while it may."""
 
     keeps_logprobs = True
@@ -339,7 +339,7 @@ class ResponsesReply(Reply):
                 "cache_write_tokens": 0,
             },
             "output_tokens": answer.tokens,
-            "output_tokens_details": {"reasoning_tokens": answer.thought_tokens},
+            "output_tokens_details": {"reasoning_tokens": answer.reasoning_tokens},
             "total_tokens": answer.prompt_tokens + answer.tokens,
         }
         return {

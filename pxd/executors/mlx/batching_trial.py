@@ -39,7 +39,7 @@ def supports_batches(stage: Stage, dtype: mx.Dtype) -> bool:
     return True
 
 
-def supports_guesses(stage: Stage, dtype: mx.Dtype) -> bool:
+def supports_speculation(stage: Stage, dtype: mx.Dtype) -> bool:
     """Whether several positions in one pass get the same results as one by one.
 
     One known model has masks that are right only for whole prompts.

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.wire import Grant, Opening
+from pxd.wire import NewBlocks, NewRequest
 
 
 class MirrorError(Exception):
@@ -37,7 +37,7 @@ class _Piece:
 class BlockMirror:
     """Every opening gets a new piece number, even if the request was open before.
 
-    For each step, call `release`, then `check`, `open` for each opening, and `grant`.
+    For each step, call `release`, then `check`, `open` for each opening, and `allocation`.
     """
 
     def __init__(self) -> None:
@@ -65,39 +65,41 @@ class BlockMirror:
                 return place + 1
         return 0
 
-    def check(self, openings: Iterable[Opening], lengths: Mapping[int, int]) -> None:
+    def check(self, new_requests: Iterable[NewRequest], lengths: Mapping[int, int]) -> None:
         """Raises `MirrorError` if a hit is missing. `lengths` counts each piece's positions."""
-        for opening in openings:
-            if opening.cached != len(opening.hits) * BLOCK_TOKENS:
-                raise MirrorError(f"{len(opening.hits)} blocks for {opening.cached} positions")
-            for place, block in enumerate(opening.hits):
+        for new_request in new_requests:
+            if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
+                raise MirrorError(
+                    f"{len(new_request.hits)} blocks for {new_request.cached} positions"
+                )
+            for place, block in enumerate(new_request.hits):
                 piece, at = self._where.get(block, (-1, -1))
                 if at != place or lengths.get(piece, 0) < (place + 1) * BLOCK_TOKENS:
                     raise MirrorError(f"block {block} does not hold block {place} of a prefix")
 
-    def open(self, opening: Opening) -> list[Run]:
+    def open(self, new_request: NewRequest) -> list[Run]:
         """Start a request's piece; returns the runs to copy to its beginning."""
         runs: list[Run] = []
-        for place, block in enumerate(opening.hits):
+        for place, block in enumerate(new_request.hits):
             piece, _ = self._where[block]
             if runs and runs[-1].piece == piece:
                 runs[-1] = Run(piece, runs[-1].first, runs[-1].count + 1)
             else:
                 runs.append(Run(piece, place, 1))
         self._pieces[self._next] = _Piece()
-        self._of_request[opening.request] = self._next
+        self._of_request[new_request.request] = self._next
         self._next += 1
         return runs
 
-    def grant(self, grants: Iterable[Grant]) -> list[int]:
+    def allocation(self, new_blocks: Iterable[NewBlocks]) -> list[int]:
         """Assign blocks to their requests' pieces; returns pieces that are now empty."""
         emptied = []
-        for grant in grants:
-            number = self._of_request.get(grant.request)
+        for allocation in new_blocks:
+            number = self._of_request.get(allocation.request)
             if number is None:
                 continue
             piece = self._pieces[number]
-            for block in grant.blocks:
+            for block in allocation.blocks:
                 emptied += self._take_away(block)
                 self._where[block] = number, len(piece.blocks)
                 piece.blocks.append(block)

@@ -17,7 +17,7 @@ MOST = 16
 ALIGNED = 32
 """Parts begin at multiples of this, so that kernels handle the same remainders as without parts."""
 
-LEAST_PART = 1 << 16
+MIN_PART = 1 << 16
 """Multiplications per part. With fewer, handing it to another thread takes longer than it saves."""
 
 WIDTH = "256"
@@ -52,7 +52,7 @@ class _Parts:
 
     def __init__(self, products: Sequence[Product], lanes: Sequence[mx.Stream], size: int) -> None:
         self._products = list(zip(products, lanes, strict=False))
-        self._least_rows = -(-len(products) * LEAST_PART // size)
+        self._least_rows = -(-len(products) * MIN_PART // size)
 
     def pay(self, x: mx.array) -> bool:
         """Whether ``(..., inputs)`` has enough rows to make dividing the work worthwhile."""
@@ -87,7 +87,7 @@ def widen(model: nn.Module, lanes: Sequence[mx.Stream]) -> None:
         if wide is None:
             continue
         outputs, size = module.weight.shape[0], _size(module)
-        count = min(len(lanes), outputs // ALIGNED, max(2, size // LEAST_PART))
+        count = min(len(lanes), outputs // ALIGNED, max(2, size // MIN_PART))
         if count < 2:
             continue
         step = -(-outputs // (count * ALIGNED)) * ALIGNED

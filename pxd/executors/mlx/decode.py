@@ -7,7 +7,7 @@ import numpy as np
 
 from pxd.executors.draw_tokens import Given, draw_tokens, rows_to_copy
 from pxd.executors.mlx.request_caches import Request
-from pxd.executors.protocol import Drawn
+from pxd.executors.protocol import SampleResult
 from pxd.executors.step_errors import NotFinite
 
 
@@ -48,7 +48,7 @@ class Draws:
         own = mx.take_along_axis(scores, mx.array(self._given.indices), axis=-1)
         return [own, best, mx.take_along_axis(scores, best, axis=-1)]
 
-    def tokens(self) -> list[Drawn]:
+    def tokens(self) -> list[SampleResult]:
         """Raises `NotFinite`."""
         finite = np.isfinite(np.array(self._normaliser)).reshape(len(self._requests))
         if not finite.all():

@@ -11,11 +11,11 @@ from mlx_lm.utils import maybe_set_recommended_wired_limit
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.checkpoints import explained, read_checkpoint
-from pxd.executors.kv_offload import Tier
+from pxd.executors.kv_offload import KVOffloader
 from pxd.executors.kv_offload_storage import Report
-from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_guesses
+from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_speculation
 from pxd.executors.mlx.checksums import checksum, weights_of
-from pxd.executors.mlx.kv_blocks import open_tier
+from pxd.executors.mlx.kv_blocks import open_offload
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.measure import free_memory, wired_limit
 from pxd.executors.mlx.passes import Passes, parts_of
@@ -43,7 +43,7 @@ from pxd.executors.stage_memory import ADVICE, check_fits, kv_room
 from pxd.executors.step_checks import (
     check_capacity,
     check_copies,
-    check_guesses,
+    check_draft_tokens,
     check_hidden,
     check_output,
     check_rows,
@@ -52,7 +52,7 @@ from pxd.executors.step_checks import (
 )
 from pxd.executors.step_errors import code_of
 from pxd.executors.structured_output import Samplers
-from pxd.wire import Buffer, Coding, Row, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors.mlx")
 
@@ -67,14 +67,14 @@ class MlxEngine:
         self._report = report
         self._requests: dict[int, Request] = {}
         self._prefixes: PrefixStore | None = None
-        self._tier: Tier[Request] | None = None
+        self._offload: KVOffloader[Request] | None = None
         self._session = -1
         self._passes: Passes | None = None
-        self._trims = False
+        self._can_rollback = False
         self._kv_tokens: int | None = None
         self._layers = 0, 0
         self._hidden_bytes = 0
-        self._coding: Coding | None = None
+        self._quant: ActivationQuant | None = None
         self._steps = 0
         self._weights: dict[str, mx.array] = {}
 
@@ -107,21 +107,23 @@ class MlxEngine:
         self._samplers = Samplers(Path(spec.path), loaded.stage.vocabulary)
         if can_share_prefixes(loaded.stage.make_caches()):
             self._prefixes = PrefixStore(self._requests)
-        self._trims = can_take_back(caches) and supports_guesses(loaded.stage, loaded.dtype)
+        self._can_rollback = can_take_back(caches) and supports_speculation(
+            loaded.stage, loaded.dtype
+        )
         mx.clear_cache()
-        if spec.tier_bytes and self._prefixes is None:
+        if spec.offload_bytes and self._prefixes is None:
             log.warning("no KV tier: mixed or stateful caches cannot be divided into blocks")
-        elif spec.tier_bytes and self._prefixes is not None:
+        elif spec.offload_bytes and self._prefixes is not None:
             used = partial(_used_caches, loaded.stage, loaded.dtype)
-            self._tier = open_tier(spec, used, self._prefixes, self._requests, self._report)
+            self._offload = open_offload(spec, used, self._prefixes, self._requests, self._report)
         kv_tokens = kv_bytes // token_bytes if token_bytes else 1 << 40
         self._kv_tokens = kv_tokens if spec.kv_bytes else None
         return StageInfo(
             kv_tokens=kv_tokens,
             hidden_bytes=self._hidden_bytes,
             prefix_cache=self._prefixes is not None,
-            tier_slots=self._tier.slots if self._tier else 0,
-            trims=self._trims,
+            offload_slots=self._offload.slots if self._offload else 0,
+            can_rollback=self._can_rollback,
         )
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
@@ -129,18 +131,18 @@ class MlxEngine:
         nothing, except that its `releases` are freed."""
         self._follow_session(step)
         self.release(step.releases)
-        if self._tier is not None:
-            self._tier.put_in_place()
+        if self._offload is not None:
+            self._offload.put_in_place()
         passes = self._passes
         if passes is None:
             raise StepRejected("not-ready", "no layers are loaded")
         stage = passes.stage
         self._check(stage, step, body)
-        if self._tier is not None and step.store is not None:
-            self._tier.store(step, step.store)
+        if self._offload is not None and step.store is not None:
+            self._offload.store(step, step.store)
         self._open(stage, step)
-        if self._tier is not None and step.load is not None:
-            self._tier.load(step, step.load)
+        if self._offload is not None and step.load is not None:
+            self._offload.load(step, step.load)
         if not step.rows:
             return () if stage.last else (Tensor("i32", (0,)), b"")
         try:
@@ -154,8 +156,8 @@ class MlxEngine:
             reason = f"layers [{start}, {end}): {type(error).__name__}: {error}"
             raise StepRejected(code_of(error), reason, lost) from error
 
-    def send_as(self, coding: Coding | None) -> None:
-        self._coding = coding
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        self._quant = quant
 
     def skip_to(self, layer: int) -> None:
         if self._passes is None:
@@ -168,7 +170,7 @@ class MlxEngine:
             raise StepRejected("not-ready", "no layers are loaded")
         stage, apart = self._passes.stage, copy.copy(self)
         apart._requests = {}
-        apart._prefixes = apart._tier = apart._coding = apart._kv_tokens = None
+        apart._prefixes = apart._offload = apart._quant = apart._kv_tokens = None
         if stage.first:
             return apart.step(*probe_step("i32", 0, 0))
         tensor, _ = to_wire(mx.zeros((1, 1), self._dtype), None)
@@ -178,7 +180,7 @@ class MlxEngine:
         return ((name, checksum(weight)) for name, weight in self._weights.items())
 
     def prepare_commit(self) -> Callable[[], int]:
-        return self._tier.prepare_commit() if self._tier is not None else lambda: 0
+        return self._offload.prepare_commit() if self._offload is not None else lambda: 0
 
     def release(self, requests: tuple[int, ...]) -> None:
         """Free requests; unknown ones are ignored."""
@@ -197,23 +199,23 @@ class MlxEngine:
             self.release(tuple(self._requests))
             if self._prefixes is not None:
                 self._prefixes.clear()
-            if self._tier is not None:
-                self._tier.begin(step)
+            if self._offload is not None:
+                self._offload.begin(step)
             self._session = step.session
 
     def _open(self, stage: Stage, step: Step) -> None:
-        for opening in step.openings:
+        for new_request in step.new_requests:
             caches, length = stage.make_caches(), 0
             if self._prefixes is not None:
-                caches, length = self._prefixes.open(opening, caches), opening.cached
-            sampler = self._samplers.open(opening) if stage.last else None
-            number = opening.request
-            given = len(opening.sampling.given)
+                caches, length = self._prefixes.open(new_request, caches), new_request.cached
+            sampler = self._samplers.open(new_request) if stage.last else None
+            number = new_request.request
+            given = len(new_request.sampling.given)
             self._requests[number] = Request(
-                number, sampler, length, given=given, drafts=opening.drafts, caches=caches
+                number, sampler, length, given=given, drafts=new_request.drafts, caches=caches
             )
         if self._prefixes is not None:
-            self._prefixes.grant(step)
+            self._prefixes.allocation(step)
 
     def memory(self) -> MemoryReport:
         return MemoryReport(
@@ -224,12 +226,12 @@ class MlxEngine:
 
     def _check(self, stage: Stage, step: Step, body: Buffer) -> None:
         lengths = check_rows(step, self._requests)
-        check_guesses(step, self._requests, trims=self._trims)
+        check_draft_tokens(step, self._requests, can_rollback=self._can_rollback)
         if self._prefixes is not None:
             self._prefixes.check(step)
-        elif any(opening.cached for opening in step.openings):
+        elif any(new_request.cached for new_request in step.new_requests):
             raise StepRejected("bad-step", "this model's caches cannot be shared")
-        check_copies(step, has_tier=self._tier is not None)
+        check_copies(step, has_offload=self._offload is not None)
         if not step.rows:
             return
         if self._kv_tokens is not None:
@@ -263,7 +265,7 @@ class MlxEngine:
             # Positions after a request's own earlier row do not exist yet.
             request = self._requests[row.request]
             take_back(request, row.position)
-            request.guessed = row.guesses(request.given)
+            request.num_draft_tokens = row.draft_tokens(request.given)
         parts = parts_of(step.rows, self._requests)
         done = passes.run(inputs, parts)
         self._steps += 1
@@ -278,7 +280,7 @@ class MlxEngine:
         whole = hidden[0] if len(hidden) == 1 else mx.concatenate(hidden)
         carries = whole.shape[-1] > passes.stage.hidden_size
         # A row has one scale for all columns, but extra values may have a different magnitude.
-        return to_wire(whole, None if carries else self._coding)
+        return to_wire(whole, None if carries else self._quant)
 
 
 def _advice() -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 import mlx.core as mx
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors import kv_offload as kv_tier
+from pxd.executors import kv_offload as kv_offload
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.mlx.measure import has_own_memory
 from pxd.executors.mlx.prefix_cache import PrefixStore
@@ -20,8 +20,8 @@ log = logging.getLogger("pxd.executors.mlx")
 
 
 class CacheBlocks:
-    """Implements `pxd.executors.kv_offload.KvBlocks`. A block holds each cache's keys and values, one
-    cache after the other, and is padded while the stage skips layers."""
+    """Implements `pxd.executors.kv_offload.KvBlocks`. A block holds each cache's keys and values,
+    one cache after the other, and is padded while the stage skips layers."""
 
     def __init__(self, used_caches: Callable[[], Caches], prefixes: PrefixStore) -> None:
         """`used_caches` makes caches of the layers that run now. Raises `TypeError` for types that
@@ -65,17 +65,17 @@ class CacheBlocks:
         return arrays
 
 
-def open_tier(
+def open_offload(
     spec: LoadSpec,
     used_caches: Callable[[], Caches],
     prefixes: PrefixStore,
     requests: Mapping[int, Request],
     report: Report,
-) -> kv_tier.Tier[Request] | None:
-    """See `pxd.executors.kv_offload.open_tier`."""
+) -> kv_offload.KVOffloader[Request] | None:
+    """See `pxd.executors.kv_offload.open_offload`."""
     try:
         blocks = CacheBlocks(used_caches, prefixes)
     except TypeError as error:
         log.warning("no KV tier: %s", error)
         return None
-    return kv_tier.open_tier(spec, blocks, requests, report, own_memory=has_own_memory())
+    return kv_offload.open_offload(spec, blocks, requests, report, own_memory=has_own_memory())

@@ -15,11 +15,11 @@ from pxd.engine.sampling import Pool
 from pxd.executors.mlx.decode import Draws
 from pxd.executors.mlx.request_caches import Request, batch_of, own_caches
 from pxd.executors.mlx.stage import Caches, Stage
-from pxd.executors.protocol import Drawn
+from pxd.executors.protocol import SampleResult
 from pxd.executors.step_errors import NotFinite
 from pxd.wire import Row
 
-MOST_SCORES = 1 << 32
+MAX_SCORES = 1 << 32
 """The most that positions times context times hidden size may be in a CPU pass. Attention is not
 fused there: for heads of 64 numbers, this keeps its scores to 256 MiB for any prompt."""
 
@@ -45,7 +45,7 @@ class Parts:
 
     fills: list[Part] = field(default_factory=list)
     decodes: list[Part] = field(default_factory=list)
-    guesses: list[Part] = field(default_factory=list)
+    draft_tokens: list[Part] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ class Pass:
 
     parts: list[Part]
     hidden: list[mx.array]
-    draws: Draws | None
+    num_samples: Draws | None
     caches: Caches
     mark: mx.array | None = None
     normed: mx.array | None = None
@@ -67,7 +67,7 @@ class Pass:
     @property
     def arrays(self) -> list[object]:
         """The arrays to evaluate."""
-        drawn = self.draws.arrays if self.draws is not None else []
+        drawn = self.num_samples.arrays if self.num_samples is not None else []
         return [self.hidden, self.mark, self.normed, drawn, [cache.state for cache in self.caches]]
 
     def pool(self) -> None:
@@ -81,11 +81,11 @@ class Pass:
             numbers = [self.parts[i].request.number for i in not_finite_among(self.hidden)]
             raise NotFinite("the hidden states", tuple(numbers))
 
-    def tokens(self) -> list[tuple[int, list[Drawn]]]:
+    def tokens(self) -> list[tuple[int, list[SampleResult]]]:
         """Return the drawn tokens, with the index in the step's tensor where each group begins."""
-        if self.draws is None:
+        if self.num_samples is None:
             return []
-        drawn, offset, found = self.draws.tokens(), 0, []
+        drawn, offset, found = self.num_samples.tokens(), 0, []
         for part in self.parts:
             count = part.end - part.begin
             found.append((part.begin, drawn[offset : offset + count]))
@@ -109,7 +109,10 @@ class Passes:
         passes = []
         for build, groups in (
             (self._fill, [[piece] for part in parts.fills for piece in self._pieces(part)]),
-            (self._verify, [[piece] for part in parts.guesses for piece in self._pieces(part)]),
+            (
+                self._verify,
+                [[piece] for part in parts.draft_tokens for piece in self._pieces(part)],
+            ),
             # Decodes come last, because they may continue where a prompt ends.
             (self._decode, self._groups(parts.decodes)),
         ):
@@ -125,7 +128,7 @@ class Passes:
         if mx.default_device().type != mx.DeviceType.cpu:
             return [part]
         seen = part.position + part.end - part.begin
-        most = max(1, MOST_SCORES // (seen * max(1, self.stage.hidden_size)))
+        most = max(1, MAX_SCORES // (seen * max(1, self.stage.hidden_size)))
         return [
             Part(
                 part.request, part.position + begin - part.begin, begin, min(begin + most, part.end)
@@ -193,8 +196,8 @@ class Passes:
             rows_out = [output[row] for row in range(len(group))]
             return Pass(group, rows_out, None, caches, mark_of(output))
         positions = [part.position + 1 for part in group]
-        draws = Draws(output[:, -1, :], requests, positions)
-        return Pass(group, [], draws, caches, normed=normed)
+        num_samples = Draws(output[:, -1, :], requests, positions)
+        return Pass(group, [], num_samples, caches, normed=normed)
 
 
 def parts_of(rows: Sequence[Row], requests: dict[int, Request]) -> Parts:
@@ -205,12 +208,12 @@ def parts_of(rows: Sequence[Row], requests: dict[int, Request]) -> Parts:
         request, end = requests[row.request], begin + row.count
         # The last position of a long row that draws is a normal decode: the logits of the positions
         # before it are never needed.
-        filled = end - row.draws
+        filled = end - row.num_samples
         if filled > begin:
             parts.fills.append(Part(request, row.position, begin, filled))
-        if row.draws:
-            part = Part(request, row.position + row.count - row.draws, filled, end)
-            (parts.decodes if row.draws == 1 else parts.guesses).append(part)
+        if row.num_samples:
+            part = Part(request, row.position + row.count - row.num_samples, filled, end)
+            (parts.decodes if row.num_samples == 1 else parts.draft_tokens).append(part)
         begin = end
     return parts
 

@@ -14,7 +14,7 @@ from pxd.executors.mlx.block_mirror import BlockMirror, MirrorError, Run
 from pxd.executors.mlx.request_caches import Request, copy_of, own_caches, positions_of
 from pxd.executors.mlx.stage import Caches
 from pxd.executors.protocol import StepRejected
-from pxd.wire import Opening, Step
+from pxd.wire import NewRequest, Step
 
 
 def can_share_prefixes(caches: Caches) -> bool:
@@ -37,22 +37,22 @@ class PrefixStore:
 
     def check(self, step: Step) -> None:
         """Raises `StepRejected`, before any change, if reused blocks are missing."""
-        if not any(opening.hits for opening in step.openings):
+        if not any(new_request.hits for new_request in step.new_requests):
             return
         lengths = {piece: _length(caches) for piece, caches in self._kept.items()}
         for number, request in self._requests.items():
             lengths[self._mirror.piece_of(number)] = request.length
         try:
-            self._mirror.check(step.openings, lengths)
+            self._mirror.check(step.new_requests, lengths)
         except MirrorError as error:
-            openings = tuple(opening.request for opening in step.openings)
-            raise StepRejected("bad-step", str(error), openings) from error
+            new_requests = tuple(new_request.request for new_request in step.new_requests)
+            raise StepRejected("bad-step", str(error), new_requests) from error
 
-    def open(self, opening: Opening, fresh: Caches) -> Caches:
+    def open(self, new_request: NewRequest, fresh: Caches) -> Caches:
         """Return a new request's caches: `fresh`, filled with the KV that can be reused."""
         by_piece = self._by_piece()
         parts: list[tuple[Run, Caches]] = []
-        for run in self._mirror.open(opening):
+        for run in self._mirror.open(new_request):
             held = self._kept.get(run.piece)
             parts.append((run, copy_of(by_piece[run.piece]) if held is None else held))
         for place, cache in enumerate(fresh if parts else ()):
@@ -92,10 +92,10 @@ class PrefixStore:
     def _by_piece(self) -> dict[int, Request]:
         return {self._mirror.piece_of(number): r for number, r in self._requests.items()}
 
-    def grant(self, step: Step) -> None:
-        for piece in self._mirror.grant(step.grants):
+    def allocation(self, step: Step) -> None:
+        for piece in self._mirror.allocation(step.new_blocks):
             del self._kept[piece]
-        if step.grants:
+        if step.new_blocks:
             self._shrink()
 
     def release(self, request: Request) -> None:

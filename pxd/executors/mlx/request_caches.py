@@ -14,12 +14,12 @@ from dataclasses import dataclass
 import mlx.core as mx
 from mlx_lm.models.cache import BatchKVCache, KVCache
 
-from pxd.executors import request_state as open_request
+from pxd.executors import request_state as request_state
 from pxd.executors.mlx.stage import Caches
 
 
 @dataclass(eq=False)
-class Request(open_request.Request):
+class Request(request_state.Request):
     """A request whose KV is in `caches` of its own, or in one row of a batch's."""
 
     caches: Caches | None = None

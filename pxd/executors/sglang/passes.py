@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.wire import Row
 
-MOST_ENTRIES = 128
+MAX_ENTRIES = 128
 """The most entries in a pass. Each takes a row of SGLang's slot table, as wide as the context."""
 
 Numbers = NDArray[np.int64]
@@ -41,7 +41,7 @@ class Pass(msgspec.Struct, frozen=True, array_like=True):
 
 
 def passes_of(
-    rows: Sequence[Row], tables: Sequence[Sequence[int]], most: int = MOST_ENTRIES
+    rows: Sequence[Row], tables: Sequence[Sequence[int]], most: int = MAX_ENTRIES
 ) -> list[Pass]:
     """Divide a step into passes of at most `most` entries, to be run in this order. `tables` has
     the blocks of each row."""
@@ -49,7 +49,7 @@ def passes_of(
     decodes: list[tuple[Entry, list[int]]] = []
     begin = 0
     for row, table in zip(rows, tables, strict=True):
-        blocks, filled, end = tuple(table), row.count - row.draws, begin + row.count
+        blocks, filled, end = tuple(table), row.count - row.num_samples, begin + row.count
         if filled:
             places = list(range(begin, begin + filled))
             # A request's rows follow each other.

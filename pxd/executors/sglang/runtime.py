@@ -17,7 +17,7 @@ import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.sglang.passes import MOST_ENTRIES
+from pxd.executors.sglang.passes import MAX_ENTRIES
 from pxd.executors.stage_memory import DEFAULT_KV_TOKENS
 
 CPU_ENGINE = "SGLANG_USE_CPU_ENGINE"
@@ -157,7 +157,7 @@ def server_settings(view: str, dtype: str, device: str, size: int = 1, parts: in
         tp_size=size,
         pp_size=parts,
         page_size=BLOCK_TOKENS,
-        max_running_requests=MOST_ENTRIES,
+        max_running_requests=MAX_ENTRIES,
         mem_fraction_static=MEMORY_SHARE,
         attention_backend="torch_native" if device == "cpu" else None,
         sampling_backend="pytorch",

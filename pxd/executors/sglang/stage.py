@@ -14,7 +14,7 @@ from pxd.executors.sglang.runtime import RankSpec, open_runner
 from pxd.executors.torch.tensors import from_wire
 from pxd.wire import Buffer, Tensor
 
-MOST_ROWS_LOST = 0.01
+MAX_ROWS_LOST = 0.01
 """The share of a parameter's rows that may be missing. Some are composed of several tensors."""
 SENT = frozenset({"hidden_states", "residual"})
 TRIAL_TOKENS = 3
@@ -54,7 +54,7 @@ class RankStage:
 
     def forward(self, passes: Sequence[Pass], tensor: Tensor, body: Buffer) -> torch.Tensor:
         """Run the passes of a step. Returns hidden states ``(positions, hidden)``; the last stage
-        returns logits ``(draws, vocabulary)`` in the order of the step's tensor."""
+        returns logits ``(num_samples, vocabulary)`` in the order of the step's tensor."""
         given = from_wire(tensor, body, self.device)
         given = given.long() if self.first else given.to(self.dtype)
         count = tensor.shape[0]
@@ -207,7 +207,7 @@ def _is_lacking(value: torch.Tensor) -> bool:
         return False
     empty = torch.isnan(value) if value.ndim < 2 else torch.isnan(value).flatten(1).all(dim=1)
     # Stacked experts come from separate tensors, so not even one may be missing.
-    most = 0.0 if value.ndim > 2 else MOST_ROWS_LOST
+    most = 0.0 if value.ndim > 2 else MAX_ROWS_LOST
     return bool(empty.float().mean() > most)
 
 

@@ -1,7 +1,7 @@
 """Computes attention for transformers' models over KV that pxd stores itself.
 
 A model passes its new keys and values to its cache, then calls the attention function that its
-configuration names. Both lead to the same `Keeper`, which knows whose positions they are.
+configuration names. Both lead to the same `AttentionBackend`, which knows whose positions they are.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,14 +16,14 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from pxd.executors.torch.cpu.linear import is_slow
 
 NAME = "pxd"
-MOST_SCORES = 1 << 28
+MAX_SCORES = 1 << 28
 """The most that heads times positions times context may be: attention scores then take 1 GiB."""
 
 
 Expand = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor]]
 
 
-class Manner(NamedTuple):
+class AttentionParams(NamedTuple):
     """How a layer attends. `window` is the number of positions it sees, including its own; None is
     all. `expand` makes keys and values from a smaller form that is stored (MLA)."""
 
@@ -39,7 +39,7 @@ class Manner(NamedTuple):
         return (keys, values) if self.expand is None else self.expand(keys, values)
 
 
-class Keeper(Protocol):
+class AttentionBackend(Protocol):
     """Keeps keys and values during one forward pass. Also works as transformers' `Cache`."""
 
     def update(
@@ -47,11 +47,11 @@ class Keeper(Protocol):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Keep ``(1, heads, positions, numbers)`` of each, and return what attention gets."""
 
-    def attend(self, layer: int, queries: torch.Tensor, manner: Manner) -> torch.Tensor:
+    def attend(self, layer: int, queries: torch.Tensor, manner: AttentionParams) -> torch.Tensor:
         """For queries ``(1, heads, positions, numbers)`` return ``(positions, heads, numbers)``."""
 
 
-class CacheManners:
+class LayerAttentionParams:
     """Answers what models ask a cache besides `update`. Every pass seems to start at position 0,
     because the model gets its positions separately and the keeper makes the masks."""
 
@@ -71,11 +71,11 @@ class CacheManners:
         return -1
 
 
-_keeper: ContextVar[Keeper | None] = ContextVar("keeper")
+_keeper: ContextVar[AttentionBackend | None] = ContextVar("keeper")
 
 
 @contextmanager
-def kept_by(keeper: Keeper | None) -> Iterator[None]:
+def kept_by(keeper: AttentionBackend | None) -> Iterator[None]:
     """Make models compute attention with `keeper` meanwhile; None means their own attention."""
     token = _keeper.set(keeper)
     try:
@@ -100,7 +100,7 @@ def _attend(
     if keeper is None:
         raise RuntimeError("no keeper is set for the keys and values of this pass")
     expand = getattr(module, "expand_kv", None)
-    manner = Manner(scaling, sliding_window or None, softcap, s_aux, expand)
+    manner = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand)
     return keeper.attend(module.layer_idx, query, manner)[None], None
 
 
@@ -111,7 +111,7 @@ def attention(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    manner: Manner,
+    manner: AttentionParams,
     last: torch.Tensor,
 ) -> torch.Tensor:
     """Compute attention of ``(rows, heads, n, numbers)`` to ``(rows, kv heads, m, numbers)``.
@@ -120,7 +120,7 @@ def attention(
     heads, n, numbers)``. Memory is bounded, however long the rows are.
     """
     rows, heads, count = queries.shape[:3]
-    most = max(1, MOST_SCORES // (rows * heads * keys.shape[2]))
+    most = max(1, MAX_SCORES // (rows * heads * keys.shape[2]))
     place = torch.arange(keys.shape[2], device=keys.device)
     parts = []
     for begin in range(0, count, most):
@@ -133,7 +133,7 @@ def attention(
 
 
 def causal(
-    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, manner: Manner
+    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, manner: AttentionParams
 ) -> torch.Tensor:
     """Compute attention for as many queries as keys, from position 0 on."""
     count = queries.shape[2]
@@ -148,7 +148,7 @@ def _plain(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    manner: Manner,
+    manner: AttentionParams,
     sees: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Compute attention without softcap and sinks. Without `sees`, it is causal."""
@@ -170,7 +170,7 @@ def _masked(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    manner: Manner,
+    manner: AttentionParams,
     sees: torch.Tensor,
 ) -> torch.Tensor:
     """Compute attention; `sees` ``(rows, n, m)`` says which keys each query may attend to."""
@@ -191,7 +191,7 @@ def _masked(
     return shares.to(values.dtype) @ values
 
 
-class Passing(CacheManners):
+class Passing(LayerAttentionParams):
     """Computes one sequence in one pass, and remembers only the shape of a position's KV.
 
     `shapes` has (heads, key numbers, value numbers) for each layer.
@@ -208,6 +208,6 @@ class Passing(CacheManners):
         self._given[layer] = keys, values
         return keys, values
 
-    def attend(self, layer: int, queries: torch.Tensor, manner: Manner) -> torch.Tensor:
+    def attend(self, layer: int, queries: torch.Tensor, manner: AttentionParams) -> torch.Tensor:
         keys, values = manner.expanded(*self._given[layer])
         return causal(queries, keys, values, manner)[0].transpose(0, 1)

@@ -6,14 +6,15 @@ import torch
 
 from pxd.engine.sampling import Sampler
 from pxd.executors.draw_tokens import Given, draw_tokens, rows_to_copy
-from pxd.executors.protocol import Drawn
+from pxd.executors.protocol import SampleResult
 from pxd.executors.step_errors import NotFinite
 
 
 def draw(
-    logits: torch.Tensor, draws: Sequence[tuple[int, int]], samplers: Sequence[Sampler]
-) -> list[Drawn]:
-    """Draw a token for each row of `logits` ``(rows, vocabulary)``; `draws`: (request, position).
+    logits: torch.Tensor, num_samples: Sequence[tuple[int, int]], samplers: Sequence[Sampler]
+) -> list[SampleResult]:
+    """Draw a token for each row of `logits` ``(rows, vocabulary)``; `num_samples`: (request,
+    position).
 
     Only rows that need more than the greatest logit leave the device. Raises `NotFinite`.
     """
@@ -22,9 +23,9 @@ def draw(
     # On a CPU, NumPy's argmax uses SIMD.
     greatest = (logits.float().numpy() if logits.is_cpu else logits).argmax(-1)
     if not bool(finite.all()):
-        bad = {draws[row][0] for row, fine in enumerate(finite.tolist()) if not fine}
+        bad = {num_samples[row][0] for row, fine in enumerate(finite.tolist()) if not fine}
         raise NotFinite("the logits", tuple(sorted(bad)))
-    positions = [position for _, position in draws]
+    positions = [position for _, position in num_samples]
     wanted = rows_to_copy(samplers, positions)
     free = logits[wanted].float().cpu().numpy() if wanted else None
     drawn = draw_tokens(greatest.tolist(), free, samplers, positions)

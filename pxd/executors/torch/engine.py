@@ -103,5 +103,5 @@ def _drawn_places(rows: Sequence[Row]) -> list[int]:
     begin = 0
     for row in rows:
         begin += row.count
-        places += range(begin - row.draws, begin)
+        places += range(begin - row.num_samples, begin)
     return places

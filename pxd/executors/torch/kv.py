@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.torch.attention import CacheManners, Manner, attention, causal
+from pxd.executors.torch.attention import AttentionParams, LayerAttentionParams, attention, causal
 from pxd.executors.torch.device import wait_for
 from pxd.wire import Buffer
 
@@ -111,7 +111,7 @@ class Span:
     slots: torch.Tensor | slice
 
 
-class Rows(CacheManners):
+class Rows(LayerAttentionParams):
     """The rows of a step, and the pool slots of their positions.
 
     `positions` ``(places,)`` has the sequence position of each place in the batch. Rows of one
@@ -175,7 +175,7 @@ class Rows(CacheManners):
         self.pool.values[layer].index_copy_(0, self._written, values[0].transpose(0, 1))
         return keys, values
 
-    def attend(self, layer: int, queries: torch.Tensor, manner: Manner) -> torch.Tensor:
+    def attend(self, layer: int, queries: torch.Tensor, manner: AttentionParams) -> torch.Tensor:
         queries = queries[0].transpose(0, 1)
         parts: list[tuple[torch.Tensor | slice, torch.Tensor]] = []
         if self._single.size:
@@ -200,7 +200,11 @@ class Rows(CacheManners):
         return out
 
     def _attend_single(
-        self, queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, manner: Manner
+        self,
+        queries: torch.Tensor,
+        keys: torch.Tensor,
+        values: torch.Tensor,
+        manner: AttentionParams,
     ) -> torch.Tensor:
         """Compute attention for one position of each row, ``(rows, heads, numbers)``."""
         if manner.softcap is not None or manner.sinks is not None:
@@ -229,7 +233,7 @@ class Rows(CacheManners):
         return mask.masked_fill_(hidden, -torch.inf)[:, None, None]
 
     def _kept(
-        self, layer: int, slots: torch.Tensor | slice, manner: Manner
+        self, layer: int, slots: torch.Tensor | slice, manner: AttentionParams
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Keys and values of slots ``(rows, m)``, in the form that attention needs."""
         keys, values = self.pool.keys[layer], self.pool.values[layer]

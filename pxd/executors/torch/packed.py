@@ -13,9 +13,9 @@ from torch import nn
 
 from pxd.executors.torch.weights.unread_tensors import Grouped, Stored, Tensors
 
-LEAST_GROUP, MOST_GROUP = 32, 256
+MIN_GROUP, MAX_GROUP = 32, 256
 """How many weights may share a scale on a GPU."""
-MOST_BYTES = 1_600_000_000
+MAX_BYTES = 1_600_000_000
 """The largest weight on a GPU, without scales: PyTorch's kernel does not count further."""
 ROWS = 64
 """On GPUs, rows are filled up to a multiple of this, so that the kernel gets whole blocks."""
@@ -119,7 +119,7 @@ class OnGpu(PackedWeight):
 
     @property
     def group(self) -> int:
-        return math.gcd(self.stored.group, MOST_GROUP)
+        return math.gcd(self.stored.group, MAX_GROUP)
 
     @property
     def _times(self) -> int:
@@ -197,9 +197,9 @@ def can_pack(
     return (
         dtype != torch.float32
         and not stored.has_table
-        and stored.group % LEAST_GROUP == 0
+        and stored.group % MIN_GROUP == 0
         and stored.get_shape()[-1] % (16 * TILES) == 0
-        and (size <= MOST_BYTES or not multiplies)
+        and (size <= MAX_BYTES or not multiplies)
     )
 
 

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from pxd.executors.checkpoints import check_skip
-from pxd.executors.torch.attention import Keeper, kept_by
+from pxd.executors.torch.attention import AttentionBackend, kept_by
 from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
@@ -148,7 +148,7 @@ class Stage:
         self,
         inputs: torch.Tensor,
         positions: torch.Tensor,
-        keeper: Keeper | None,
+        keeper: AttentionBackend | None,
         wanted: torch.Tensor,
     ) -> torch.Tensor:
         """Run token ids ``(n,)`` or hidden states ``(n, hidden)`` at `positions` ``(n,)``.

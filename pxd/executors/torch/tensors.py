@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from pxd.wire import Buffer, Coding, DType, Tensor
+from pxd.wire import ActivationQuant, Buffer, DType, Tensor
 
 _FROM_TORCH: dict[torch.dtype, DType] = {
     torch.bfloat16: "bf16",
@@ -15,12 +15,12 @@ _TO_TORCH: dict[DType, torch.dtype] = {
     "i32": torch.int32,
 }
 
-_GREATEST: dict[Coding, float] = {"fp8": 448.0, "int8": 127.0}
+_GREATEST: dict[ActivationQuant, float] = {"fp8": 448.0, "int8": 127.0}
 _ROUNDED_DOWN = 1 - 2.0**-22
 """Keeps a scale times the greatest coded number from exceeding the original number, which might be
 the greatest possible one."""
 
-_LEAST_SCALE = 2.0**-126
+_MIN_SCALE = 2.0**-126
 """The least normal f32. Rows of numbers below 2**-117 would need a smaller one and become zeros."""
 
 
@@ -32,11 +32,11 @@ def from_wire(tensor: Tensor, body: Buffer, device: torch.device) -> torch.Tenso
     # PyTorch warns about read-only memory.
     data = torch.frombuffer(body if _is_writable(body) else bytearray(body), dtype=torch.uint8)
     data = data.to(device)
-    if tensor.coding is None:
+    if tensor.quant is None:
         return data.view(_TO_TORCH[tensor.dtype]).reshape(tensor.shape)
     scales = data[: tensor.scale_bytes].view(torch.float32)[:, None]
     values = data[tensor.scale_bytes :].reshape(tensor.shape)
-    coded = values.view(torch.float8_e4m3fn if tensor.coding == "fp8" else torch.int8)
+    coded = values.view(torch.float8_e4m3fn if tensor.quant == "fp8" else torch.int8)
     return (coded.to(torch.float32) * scales).to(_TO_TORCH[tensor.dtype])
 
 
@@ -52,31 +52,31 @@ def dtype_of(array: torch.Tensor) -> DType:
     return dtype
 
 
-def to_wire(array: torch.Tensor, coding: Coding | None = None) -> tuple[Tensor, memoryview]:
+def to_wire(array: torch.Tensor, quant: ActivationQuant | None = None) -> tuple[Tensor, memoryview]:
     """Encode ``(rows, columns)`` with `coding`, or unchanged if it is None. Raises `TypeError` like
     `dtype_of`.
 
     If any number is not finite, all are sent uncoded; the last stage reports whose it is.
     """
     dtype, shape = dtype_of(array), tuple(array.shape)
-    if coding is not None:
-        tensor = Tensor(dtype, shape, coding)
-        coded = _coded(array, coding).cpu().numpy()
+    if quant is not None:
+        tensor = Tensor(dtype, shape, quant)
+        coded = _coded(array, quant).cpu().numpy()
         if np.isfinite(coded[: tensor.scale_bytes].view("<f4")).all():
             return tensor, coded.data
     data = array.contiguous().view(torch.uint8).flatten().cpu().numpy()
     return Tensor(dtype, shape), data.data
 
 
-def _coded(array: torch.Tensor, coding: Coding) -> torch.Tensor:
+def _coded(array: torch.Tensor, quant: ActivationQuant) -> torch.Tensor:
     """Encode numbers as bytes; some scales are not finite if some numbers are not."""
     numbers = array.to(torch.float32)
     # The bits of magnitudes sort like the numbers themselves, with NaN above all.
     magnitudes = numbers.view(torch.int32) & 0x7FFFFFFF
     greatest = magnitudes.amax(dim=-1, keepdim=True).view(torch.float32)
-    scales = greatest * (_ROUNDED_DOWN / _GREATEST[coding])
-    scales = torch.where(scales < _LEAST_SCALE, 0.0, scales)
+    scales = greatest * (_ROUNDED_DOWN / _GREATEST[quant])
+    scales = torch.where(scales < _MIN_SCALE, 0.0, scales)
     numbers = numbers * torch.where(scales > 0, 1 / scales, 0.0)
-    fp8 = coding == "fp8"
+    fp8 = quant == "fp8"
     values = numbers.to(torch.float8_e4m3fn) if fp8 else numbers.round().to(torch.int8)
     return torch.cat([scales.view(torch.uint8).flatten(), values.view(torch.uint8).flatten()])

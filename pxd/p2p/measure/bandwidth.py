@@ -37,7 +37,7 @@ FROM_ALL_S = 5.0
 """Minimum average seconds between measurements that one peer, and that all peers, are granted."""
 
 PEERS_KEPT = 1024
-_LEAST_S = 1e-5
+_MIN_S = 1e-5
 
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
 _RoundIndex = Annotated[int, msgspec.Meta(ge=0, lt=len(ROUNDS))]
@@ -152,7 +152,7 @@ class Meter:
             sent = Sent(number, index)
             took = await self._network.call(peer, SENT, sent, timeout=ANSWER_TIMEOUT_S)
             # The time that the first frame took is unknown.
-            rate = len(body) * (FRAMES - 1) / max(took.seconds, _LEAST_S) / 1e9
+            rate = len(body) * (FRAMES - 1) / max(took.seconds, _MIN_S) / 1e9
             if took.seconds >= LONG_ENOUGH_S:
                 break
         return rate

@@ -19,7 +19,7 @@ from pxd.planning.auto.problem import Bools, Floats, Problem, Tables
 from pxd.planning.model import Chain
 
 Load = tuple[int, int, int]
-Held = Mapping[str, AbstractSet[tuple[int, int]]]
+Inventory = Mapping[str, AbstractSet[tuple[int, int]]]
 """The ranges of layers that nodes have loaded."""
 
 _SLACK = 1 + 1e-9
@@ -50,7 +50,7 @@ def as_cut(problem: Problem, chain: Chain) -> Cut:
     return score(problem, order, ends)
 
 
-def renamed(problem: Problem, cut: Cut, left: list[int], held: Held) -> Cut:
+def renamed(problem: Problem, cut: Cut, left: list[int], held: Inventory) -> Cut:
     """The same cut on nodes like its own, which are taken out of `left`.
 
     Of several that are alike it is the one that holds most of the layers already, then the first.

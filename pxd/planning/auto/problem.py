@@ -166,8 +166,8 @@ class Problem:
         flops = batch * (self._flops + self._attention * seen)
         flops += read * (self._flops + self._attention * before)
         moved = self._weights_read(batch + read) + batch * (self._kv * seen + self._state)
-        head_flops = float(head * batch * (self.model.head_flops or self.model.head_bytes))
-        return self._tables(flops, moved, head_flops, float(head * self.model.head_bytes))
+        head_flops = float(head * batch * (self.model.head_flops or self.model.lm_head_bytes))
+        return self._tables(flops, moved, head_flops, float(head * self.model.lm_head_bytes))
 
     @cached_property
     def prefill(self) -> Tables:

@@ -59,7 +59,7 @@ def cost_from_config(
     cost = ModelCost(
         layer_bytes=tuple(layer.size for layer in weights),
         embedding_bytes=formats.of(None, "embed_tokens").size(vocabulary * hidden + own_inputs),
-        head_bytes=formats.of(None, "lm_head").size(vocabulary * hidden),
+        lm_head_bytes=formats.of(None, "lm_head").size(vocabulary * hidden),
         tied=fields.flag("tie_word_embeddings"),
         kv_bytes_per_token=tuple(mixer.kv * fields.element_bytes for mixer in mixers),
         splits=tuple(range(1, count)),
@@ -87,7 +87,7 @@ def cost_from_config(
 
 def within_bounds(cost: ModelCost) -> ModelCost:
     """The same cost. Raises ValueError where no machine could ever hold or compute it."""
-    sizes = (*cost.layer_bytes, cost.embedding_bytes, cost.head_bytes, *cost.state_bytes)
+    sizes = (*cost.layer_bytes, cost.embedding_bytes, cost.lm_head_bytes, *cost.state_bytes)
     flops = (*cost.layer_flops, *cost.attention_flops, cost.head_flops)
     if sum(sizes) > MAX_TOTAL or sum(flops) > MAX_TOTAL:
         raise ValueError("the configuration describes a model of more than 2^60 bytes or FLOPs")
@@ -125,7 +125,7 @@ def _measured(cost: ModelCost, tensors: Mapping[str, int]) -> ModelCost:
         cost,
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
-        head_bytes=sizes.head,
+        lm_head_bytes=sizes.head,
         tied=sizes.tied,
         experts=experts,
     )

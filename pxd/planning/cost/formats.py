@@ -10,7 +10,7 @@ from pxd.planning.cost.fields import Fields
 MAX_RULES = 20_000
 MAX_RULES_FOR_ALL = 1024
 _MAX_GROUP = 1 << 20
-_MOST_PACKED = 128
+_MAX_PACKED = 128
 _FLOAT8 = frozenset({"fp8", "fbgemm_fp8", "finegrained_fp8"})
 _LEFT_OUT = (
     "modules_to_not_convert", "llm_int8_skip_modules", "ignore", "ignored_layers",
@@ -85,7 +85,7 @@ class Formats:
         if self._float4 and stored.bits == 4:
             return Format(4, 1 / 8)  # at most: NVFP4 has two bytes for 16 weights
         # A GPU repeats scales that too many weights share.
-        return Format(4 if stored.bits <= 4 else 8, 8 * max(stored.scales, 1 / _MOST_PACKED))
+        return Format(4 if stored.bits <= 4 else 8, 8 * max(stored.scales, 1 / _MAX_PACKED))
 
     def of(self, layer: int | None, name: str) -> Format:
         """The format of a matrix such as `self_attn.q_proj`; layer None is outside the layers."""

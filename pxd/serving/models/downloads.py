@@ -15,7 +15,7 @@ from pxd.models.errors import ModelError
 from pxd.models.library import Library
 from pxd.serving.cluster import Cluster, Signal
 from pxd.serving.models.given_names import known_sources, named
-from pxd.serving.models.inventory import Held
+from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.quantized_copies import Quantize, Quantizing, Recipe
 from pxd.serving.models.source import ModelSource
 from pxd.serving.operations.types import Removed
@@ -31,7 +31,7 @@ MAX_ADDED = MAX_MODELS - 8
 """The node's record must also have room for the models that are served."""
 
 
-class Added:
+class Downloads:
     """Keeps the models that people added. `quantize` is None on nodes that can serve no copy."""
 
     def __init__(
@@ -39,7 +39,7 @@ class Added:
         cluster: Cluster,
         models: ModelSource,
         library: Library,
-        held: Held,
+        held: Inventory,
         quantize: Quantize | None,
     ) -> None:
         self._cluster = cluster

@@ -33,7 +33,7 @@ class _Found(NamedTuple):
     own: bool
 
 
-class Held:
+class Inventory:
     """Finds files of the models that the cluster serves, of their drafts, and of those added
     here."""
 

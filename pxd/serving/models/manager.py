@@ -10,8 +10,8 @@ from pxd.models.errors import ModelError
 from pxd.models.library import Library
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.downloads import Added
-from pxd.serving.models.inventory import LOOK_AGAIN_S, Held
+from pxd.serving.models.downloads import Downloads
+from pxd.serving.models.inventory import LOOK_AGAIN_S, Inventory
 from pxd.serving.models.peers.fetch_model import WeightsFetch
 from pxd.serving.models.peers.serve_files import WeightsSource
 from pxd.serving.models.quantized_copies import Quantize
@@ -21,7 +21,7 @@ REPLACED_WITHIN_S = 30.0
 """How long a command waits for the leader to plan with replaced files."""
 
 
-class Shelf:
+class ModelManager:
     """Manages this node's models. `cache` holds files from other nodes and quantised copies."""
 
     def __init__(
@@ -38,12 +38,12 @@ class Shelf:
             cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
         )
         library.store.discard_unfinished()
-        self._held = Held(cluster, library)
+        self._held = Inventory(cluster, library)
         self._fetch = WeightsFetch(network, cluster, library.store, self._held)
         self._source = WeightsSource(network, cluster, library)
         self.arrivals = self._fetch.arrivals
         self.models = ModelSource(cluster, library, self._fetch, describe, nursery)
-        self.added = Added(cluster, self.models, library, self._held, quantize)
+        self.added = Downloads(cluster, self.models, library, self._held, quantize)
 
     @property
     def sharing(self) -> bool:

@@ -15,7 +15,7 @@ import trio
 from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.template_files import read_templates
 from pxd.chat.tokenizer import check_tokenizer, has_code
-from pxd.chat.tokenizer_process import ChatProcess
+from pxd.chat.tokenizer_process import TokenizerProcess
 from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
@@ -80,7 +80,7 @@ class ModelSource:
         self._completed: set[Path] = set()
         self._revisions: dict[str, str] = {}
         self._costs: dict[str, ModelCost] = {}
-        self._tokenizers: dict[tuple[str, Pin], ChatProcess] = {}
+        self._tokenizers: dict[tuple[str, Pin], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._describing, self._converting = trio.Lock(), trio.Lock()
@@ -259,7 +259,7 @@ class ModelSource:
         """The members that have files of a model."""
         return self._lending.holders(name)
 
-    async def tokenizer(self, name: str) -> ChatProcess:
+    async def tokenizer(self, name: str) -> TokenizerProcess:
         async with self._tokenizing[name]:
             pin = self._pin(name)
             key = name, pin
@@ -267,7 +267,7 @@ class ModelSource:
                 path = await self._metadata(name, _Look(name), pin)
                 is_code = await _in_thread(has_code, path)
                 allowed = await self._allowed_code(name, path, pin) if is_code else None
-                process = ChatProcess(name, allowed or path, run_code=allowed is not None)
+                process = TokenizerProcess(name, allowed or path, run_code=allowed is not None)
                 try:
                     self._tokenizers[key] = await self._nursery.start(process.run)
                 except ModelError as error:
@@ -453,7 +453,7 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
     sizes: dict[str, Any] = {
         "layer_bytes": description.layer_bytes,
         "embedding_bytes": description.embedding_bytes,
-        "head_bytes": description.head_bytes,
+        "lm_head_bytes": description.lm_head_bytes,
         "tied": description.tied,
         "kv_bytes_per_token": description.kv_bytes_per_token,
         "splits": description.splits,

@@ -49,7 +49,7 @@ NAMED = 8
 _LIVE = ("alive", "suspect")
 
 
-class DoorError(Exception):
+class AccessError(Exception):
     """The keys or bans cannot be changed. `code` is one word; the message is for people."""
 
     def __init__(self, code: str, message: str) -> None:
@@ -57,7 +57,7 @@ class DoorError(Exception):
         self.code = code
 
 
-class DoorState(msgspec.Struct, frozen=True):
+class AccessState(msgspec.Struct, frozen=True):
     """A member's keys and bans. `grace` is in seconds from now, as clocks differ."""
 
     key: Key
@@ -69,13 +69,13 @@ class DoorState(msgspec.Struct, frozen=True):
     api_keys: ApiKeyList = ()
 
 
-PUSH: Method[DoorState, str] = Method("door.push", DoorState, str)
-PULL: Method[None, DoorState] = Method("door.pull", type(None), DoorState)
+PUSH: Method[AccessState, str] = Method("door.push", AccessState, str)
+PULL: Method[None, AccessState] = Method("door.pull", type(None), AccessState)
 
 Changed = Callable[[Keyring, frozenset[str]], Awaitable[None]]
 
 
-class Door:
+class AccessControl:
     """Keeps keys and bans the same on all members while `run` runs. Each change is stored first.
     `changed` is then awaited, and must have put it in force when it returns."""
 
@@ -117,36 +117,36 @@ class Door:
     async def rotate(self, grace: float) -> Rotation:
         """Replace the cluster key; the present one stays valid for `grace` more seconds.
 
-        Raises `DoorError` if the new key cannot be stored; then nothing has changed.
+        Raises `AccessError` if the new key cannot be stored; then nothing has changed.
         """
         if not 0 <= grace <= MAX_GRACE_S:
             most = f"{MAX_GRACE_S / 86400:.0f} days"
-            raise DoorError("bad_grace", f"a grace period is between 0 and {most}")
+            raise AccessError("bad_grace", f"a grace period is between 0 and {most}")
         async with self._acting:
             return await self._rotate(grace)
 
     async def move(self, ticket: Ticket, *, alone: bool) -> None:
         """Take over the key of another cluster, if this node has always been `alone` in its own, or
-        a later key of the same cluster. Raises `DoorError`."""
+        a later key of the same cluster. Raises `AccessError`."""
         read = partial(identity.read_keyring, self._files.cluster_key, ticket, alone=alone)
         async with self._acting, self._changing:
             try:
                 await self._use(await trio.to_thread.run_sync(read))
             except IdentityError as error:
-                raise DoorError("other_cluster", str(error)) from error
+                raise AccessError("other_cluster", str(error)) from error
             except OSError as error:
-                raise DoorError("storage", nothing_changed(error)) from error
+                raise AccessError("storage", nothing_changed(error)) from error
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> Kick:
-        """Ban the node that `wanted` names. Raises `DoorError`."""
+        """Ban the node that `wanted` names. Raises `AccessError`."""
         async with self._acting:
             node = self._resolve(wanted, self._known())
             if node.id == self._network.peer_id:
                 message = "a node cannot kick itself; `pxd stop` makes it leave the cluster"
-                raise DoorError("own_node", message)
+                raise AccessError("own_node", message)
             if self.bans.is_full and node.id not in self.bans.banned:
                 message = "the list of banned nodes is full; `pxd kick --undo` some of them"
-                raise DoorError("full", message)
+                raise AccessError("full", message)
             told = await self._decide(node, banned=True)
             key = ", and the key was not replaced" if rotate else ""
             self._check_stored(f"{node.name or node.id} is banned{key}")
@@ -159,7 +159,7 @@ class Door:
         return sorted(bans, key=lambda ban: ban.order, reverse=True)
 
     async def pardon(self, wanted: str) -> Kick:
-        """Let a banned node in again. Raises `DoorError`."""
+        """Let a banned node in again. Raises `AccessError`."""
         async with self._acting:
             banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
             node = self._resolve(wanted, banned, known_only=True)
@@ -167,8 +167,8 @@ class Door:
         return Kick(node=node, banned=False, told=told)
 
     async def change_api_keys(self, *keys: ApiKey) -> Told:
-        """Add new API keys, or replace keys by their revocations. Raises `DoorError` if that cannot
-        be stored; only a revocation counts even then."""
+        """Add new API keys, or replace keys by their revocations. Raises `AccessError` if that
+        cannot be stored; only a revocation counts even then."""
         revokes = any(key.revoked for key in keys)
         async with self._changing:
             if not revokes:
@@ -228,7 +228,7 @@ class Door:
         try:
             return resolve(wanted, known, known_only=known_only)
         except LookupError as error:
-            raise DoorError("unknown_node", str(error)) from error
+            raise AccessError("unknown_node", str(error)) from error
 
     def _known(self) -> dict[str, str]:
         """Names by peer id, of members and of nodes that were ever banned."""
@@ -238,10 +238,10 @@ class Door:
     async def _rotate_after(self, banned: NodeRef) -> Rotation:
         try:
             return await self._rotate(0.0)
-        except DoorError as error:
+        except AccessError as error:
             name = banned.name or banned.id
             message = f"{name} is banned, but the key was not replaced: {error}"
-            raise DoorError(error.code, message) from error
+            raise AccessError(error.code, message) from error
 
     async def _rotate(self, grace: float) -> Rotation:
         if grace == 0:
@@ -259,7 +259,7 @@ class Door:
                     await self._use(ring)
             except OSError as error:
                 message = f"cannot store the new key: {error.strerror or error}; the old one stays"
-                raise DoorError("storage", message) from error
+                raise AccessError("storage", message) from error
             told = await self._publish()
         return Rotation(generation=ring.generation, grace=grace, told=told, superseded=superseded)
 
@@ -289,7 +289,7 @@ class Door:
         told.unconfirmed.sort(key=NodeRef.by_name)
         return told
 
-    async def _push(self, node: NodeRef, state: DoorState, told: Told) -> None:
+    async def _push(self, node: NodeRef, state: AccessState, told: Told) -> None:
         try:
             held = await self._network.call(node.id, PUSH, state, timeout=PUSH_TIMEOUT_S)
         except NetworkError as error:
@@ -300,7 +300,7 @@ class Door:
         if held != self.digest:
             self._behind.set()
 
-    async def _serve_push(self, peer: str, state: DoorState) -> str:
+    async def _serve_push(self, peer: str, state: AccessState) -> str:
         self._check(peer)
         now, before = trio.current_time(), self.digest
         allowance = self._allowance(peer)
@@ -317,7 +317,7 @@ class Door:
             raise CallFailed("storage", "cannot store bans and API keys")
         return self.digest
 
-    async def _serve_pull(self, peer: str, _request: None) -> DoorState:
+    async def _serve_pull(self, peer: str, _request: None) -> AccessState:
         self._check(peer)
         return self._state()
 
@@ -331,10 +331,10 @@ class Door:
         if peer in self.bans.banned:
             raise CallFailed("banned", "this node was kicked out of the cluster")
 
-    def _state(self) -> DoorState:
+    def _state(self) -> AccessState:
         ring, now = self.ring, self._cluster.now()
         grace = min(ring.grace(now), MAX_GRACE_S)
-        return DoorState(
+        return AccessState(
             key=ring.key,
             generation=ring.generation,
             cluster=ring.cluster,
@@ -344,7 +344,7 @@ class Door:
             api_keys=self.api_keys.entries,
         )
 
-    async def _take(self, peer: str, state: DoorState) -> bool:
+    async def _take(self, peer: str, state: AccessState) -> bool:
         """Accept a member's keys and bans. Returns false if some are too far ahead of this clock
         and must be fetched again. Raises OSError if a new key cannot be stored."""
         most = self._cluster.greatest_stamp
@@ -396,7 +396,7 @@ class Door:
 
     def _check_stored(self, change: str) -> None:
         if self._unstored:
-            raise DoorError("storage", not_stored(change, self._unstored))
+            raise AccessError("storage", not_stored(change, self._unstored))
 
     def _log_change(self, before: frozenset[str], source: str) -> None:
         banned = self.bans.banned
@@ -436,11 +436,11 @@ class Door:
 
 
 async def _store_first(write: Callable[[], None]) -> None:
-    """Store a change that lets somebody in before it counts. Raises `DoorError`."""
+    """Store a change that lets somebody in before it counts. Raises `AccessError`."""
     try:
         await trio.to_thread.run_sync(write)
     except OSError as error:
-        raise DoorError("storage", nothing_changed(error)) from error
+        raise AccessError("storage", nothing_changed(error)) from error
 
 
 def _called(bans: BanTable, peer: str) -> str:

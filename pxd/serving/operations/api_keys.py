@@ -16,7 +16,7 @@ import trio
 from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, hash_of
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.operations.access_control import Door, DoorError
+from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.serving.requests.generation import Overloaded
 from pxd.wire import Count
@@ -37,7 +37,7 @@ USED: Method[None, UsedList] = Method("api-keys.used", type(None), UsedList)
 
 
 class ApiKeys:
-    def __init__(self, network: Network, cluster: Cluster, door: Door) -> None:
+    def __init__(self, network: Network, cluster: Cluster, door: AccessControl) -> None:
         self._network = network
         self._cluster = cluster
         self._door = door
@@ -76,13 +76,15 @@ class ApiKeys:
         *,
         shares_cache: bool = False,
     ) -> NewApiKey:
-        """Make a key. Raises `DoorError`."""
+        """Make a key. Raises `AccessError`."""
         now, table = self._cluster.now(), self._door.api_keys
         if any(key.name == name for key in table.valid(now)):
-            raise DoorError("exists", f"there is a key {name!r}; revoke it, or choose another name")
+            raise AccessError(
+                "exists", f"there is a key {name!r}; revoke it, or choose another name"
+            )
         if last := table.ends_with_next(now):
             message = f"the cluster keeps {MAX_API_KEYS} keys, and the next would end the oldest"
-            raise DoorError("full", f"{message}: revoke {last.name!r} first")
+            raise AccessError("full", f"{message}: revoke {last.name!r} first")
         secret = f"pxd-{secrets.token_urlsafe(32)}"
         key = ApiKey(
             revoked=False,
@@ -98,13 +100,13 @@ class ApiKeys:
         return NewApiKey(name=name, key=secret, told=await self._door.change_api_keys(key))
 
     async def revoke(self, name: str) -> RevokedApiKey:
-        """End the key of that name, for ever. Raises `DoorError`."""
+        """End the key of that name, for ever. Raises `AccessError`."""
         valid = self._door.api_keys.valid(self._cluster.now())
         # Two members may have used a name at the same time.
         found = [key for key in valid if key.name == name]
         if not found:
             names = ", ".join(key.name for key in valid[:16]) or "none"
-            raise DoorError("unknown_key", f"there is no API key {name!r}; there is: {names}")
+            raise AccessError("unknown_key", f"there is no API key {name!r}; there is: {names}")
         revoked = (msgspec.structs.replace(key, revoked=True) for key in found)
         return RevokedApiKey(name=name, told=await self._door.change_api_keys(*revoked))
 

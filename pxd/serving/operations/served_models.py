@@ -26,7 +26,7 @@ from pxd.models.catalogue import asked_for
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.given_names import known_name, known_sources, named, put_down
-from pxd.serving.models.manager import Shelf
+from pxd.serving.models.manager import ModelManager
 from pxd.serving.operations.types import Chosen, not_stored, nothing_changed
 from pxd.settings import DEFAULT_MODEL
 
@@ -43,7 +43,7 @@ RETRY_S, MAX_RETRY_S = 30.0, 3600.0
 class Choices:
     """Makes and follows choices of models. `asked` is the model named when this node started."""
 
-    def __init__(self, cluster: Cluster, shelf: Shelf, asked: str | None) -> None:
+    def __init__(self, cluster: Cluster, shelf: ModelManager, asked: str | None) -> None:
         self._cluster = cluster
         self._shelf = shelf
         self._asked = asked or cluster.state.asked

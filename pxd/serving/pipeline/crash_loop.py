@@ -3,7 +3,7 @@
 import math
 from collections import deque
 
-from pxd.cluster.records import MAX_UNFIT, Unfit
+from pxd.cluster.records import MAX_UNFIT, Quarantine
 
 FAILURES, FAILED_LOADS = 5, 3
 WITHIN_S = 600.0
@@ -23,7 +23,7 @@ class _Case:
         self.reason = ""
 
 
-class Fitness:
+class CrashLoopBackoff:
     """Counts dead executors and failed loads. After some within `WITHIN_S` the node is unfit for
     the model for a while, and each time for longer."""
 
@@ -58,7 +58,9 @@ class Fitness:
         """Forget all failures, because a person asked for another try."""
         self._cases.clear()
 
-    def unfit(self, now: float) -> tuple[Unfit, ...]:
+    def unfit(self, now: float) -> tuple[Quarantine, ...]:
         """The models that this node must not run now."""
-        found = [Unfit(name, case.reason) for name, case in self._cases.items() if now < case.until]
+        found = [
+            Quarantine(name, case.reason) for name, case in self._cases.items() if now < case.until
+        ]
         return tuple(sorted(found)[:MAX_UNFIT])

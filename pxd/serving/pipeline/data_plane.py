@@ -9,7 +9,7 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.head import HeadHost
 from pxd.serving.pipeline.stage import OpenExecutor, StageHost
-from pxd.serving.requests.choose_pipeline import pressure_tier
+from pxd.serving.requests.choose_pipeline import pressure_level
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.settings import Settings
 from pxd.wire import Buffer, Cancel, Copied, Frame, Nack, Output, Sampled, Step, Stored
@@ -59,7 +59,9 @@ class DataPlane:
         self._cluster.update(
             running=sum(head.running for head in heads.values()),
             waiting=sum(head.waiting for head in heads.values()),
-            kv_tier=max((pressure_tier(kv.total - kv.free, kv.total) for kv in caches), default=0),
+            kv_pressure=max(
+                (pressure_level(kv.total - kv.free, kv.total) for kv in caches), default=0
+            ),
         )
         self.stages.tell(heads)
 

@@ -35,7 +35,7 @@ class Drafter:
 
     def follow(self, report: StageReport | None) -> None:
         """Begin or end as the report of the draft's stage demands."""
-        if report is None or report.state != "ready" or not report.trims:
+        if report is None or report.state != "ready" or not report.can_rollback:
             self.draft = None
         elif self.draft is None:
             self.draft = Draft(report.kv_tokens)

@@ -88,8 +88,8 @@ class Drafts:
                 continue
             state = readiness(line, self._cluster.members, tested=False)
             own = stage_report(self._cluster.record, DRAFT_PREFIX + line.id)
-            stuck = [model.name] if state.ready and not state.trims else []
-            stuck += [draft.name] if own and own.state == "ready" and not own.trims else []
+            stuck = [model.name] if state.ready and not state.can_rollback else []
+            stuck += [draft.name] if own and own.state == "ready" and not own.can_rollback else []
             found += [f"{name} cannot take guesses back, so a draft is no use" for name in stuck]
         return "; ".join(filter(None, found))
 

@@ -18,7 +18,7 @@ import trio
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan, Plan
 from pxd.cluster.records import KvBlocks
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.requests import Generated, NewRequest
+from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
 from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed, Method, Network
@@ -31,8 +31,8 @@ from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.serving.readiness import Members, Readiness, readiness, stage_report
 from pxd.wire import (
     MAX_CONTEXT,
+    MAX_DRAFT_TOKENS,
     MAX_ENDS,
-    MAX_GUESSES,
     MAX_TIMEOUT_S,
     Buffer,
     Cancel,
@@ -43,7 +43,7 @@ from pxd.wire import (
     Output,
     Priority,
     Sampled,
-    Sampling,
+    SamplingParams,
     Step,
     Stored,
     Timeout,
@@ -62,19 +62,19 @@ SHARED_S = 10.0
 FIRST_PREFILL = BLOCK_TOKENS
 """Prompt positions per step until the stages' pace is known."""
 
-CAUTION_S, MOST_CAUTION = 600.0, 3
+CAUTION_S, MAX_CAUTION = 600.0, 3
 """An executor that dies in a step has often run out of memory, though systems seldom say so.
 Sessions begin with smaller steps for this long after a death, and with still smaller ones after the
 next."""
 
 PLAIN_EVERY = 32
 """After this many steps with guesses comes one without, which shows how long that takes now."""
-LEAST_WAIT_S = 0.003
+MIN_WAIT_S = 0.003
 """The least time that a pass spends outside computing, even between processes on one machine."""
 
 MAX_TOKENS = 1 << 23
 """The most tokens of all requests together, as submitted. A token takes about 36 bytes."""
-LEAST_TOKENS = 1 << 10
+MIN_TOKENS = 1 << 10
 """The least that a request counts for."""
 
 ONE_AT_A_TIME = "one-at-a-time"
@@ -91,7 +91,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     generated: Count
     """How many of the last `tokens` already belong to the answer."""
     max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
-    sampling: Sampling
+    sampling: SamplingParams
     eos: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)]
     priority: Priority = 0
     timeout: Timeout = MAX_TIMEOUT_S
@@ -117,7 +117,7 @@ class _Client:
         """None once a step has had it."""
         self.index = submission.generated
         held = len(submission.tokens) + len(submission.sampling.given)
-        self.tokens = max(held, LEAST_TOKENS)
+        self.tokens = max(held, MIN_TOKENS)
 
 
 class Head:
@@ -152,7 +152,7 @@ class Head:
         self._ended: dict[str, float] = {}
         self._suspect: int | None = None
         self._oldest_copy: tuple[int | None, float] = None, 0.0
-        self._deaths: deque[float] = deque(maxlen=MOST_CAUTION)
+        self._deaths: deque[float] = deque(maxlen=MAX_CAUTION)
 
     async def run(self) -> None:
         """Schedule steps, have the stages run them, and hand out the tokens, until cancelled."""
@@ -202,7 +202,7 @@ class Head:
         elif frame.code == "executor-died":
             self.close_session(f"{frame.code}: {frame.reason}")
         elif frame.code == "frames-lost":
-            if self._timings.under_way or self._scheduler.policy.tier.copying:
+            if self._timings.under_way or self._scheduler.policy.offload.copying:
                 self.close_session(f"{frame.code}: {frame.reason}")
                 # The stages are as ready as before, so no news of them will do it.
                 if self._state is not None:
@@ -227,8 +227,8 @@ class Head:
         if self._scheduler is None:
             return None
         policy = self._scheduler.policy
-        policy.guesses, policy.draft = self._most_guesses(), None
-        if self._may_guess():
+        policy.draft_tokens, policy.draft = self._max_draft_tokens(), None
+        if self._may_speculate():
             policy.draft = self._drafter.at_pace(self._timings.lone)
         policy.shared = self._is_shared()
         # Prompts then get as much time as a decode, so that they at most halve the others' speed.
@@ -242,8 +242,8 @@ class Head:
             return None
         now = trio.current_time()
         self._timings.sent(step.number, step.rows, now)
-        for opening in step.openings:
-            client = self._clients.get(opening.request)
+        for new_request in step.new_requests:
+            client = self._clients.get(new_request.request)
             if client is not None and client.waits_since is not None:
                 self._waited(now - client.waits_since)
                 client.waits_since = None
@@ -255,23 +255,23 @@ class Head:
         self._ended = {tenant: at for tenant, at in self._ended.items() if now < at + SHARED_S}
         return len(self._tenants.keys() | self._ended.keys()) > 1
 
-    def _most_guesses(self) -> int:
+    def _max_draft_tokens(self) -> int:
         """How many tokens a request may guess at once from its earlier text.
 
         A guess costs computing but saves passes through the pipeline. By default a pipeline guesses
         only if a pass waits for links longer than it computes.
         """
-        if self._state is None or not self._may_guess():
+        if self._state is None or not self._may_speculate():
             return 0
         computing = self._state.decode_s
         waiting = self._timings.token.value - computing
-        slow_links = computing > 0 and waiting >= max(computing, LEAST_WAIT_S)
-        return MAX_GUESSES if slow_links or self._stages.settings.speculate == "on" else 0
+        slow_links = computing > 0 and waiting >= max(computing, MIN_WAIT_S)
+        return MAX_DRAFT_TOKENS if slow_links or self._stages.settings.speculate == "on" else 0
 
-    def _may_guess(self) -> bool:
-        can = self._state is not None and self._state.trims
+    def _may_speculate(self) -> bool:
+        can = self._state is not None and self._state.can_rollback
         wished = self._stages.settings.speculate != "off"
-        return can and wished and self._timings.guessed < PLAIN_EVERY
+        return can and wished and self._timings.num_draft_tokens < PLAIN_EVERY
 
     def _deliver(self, result: Generated) -> None:
         client = self._clients.get(result.request)
@@ -359,7 +359,7 @@ class Head:
         client = _Client(ingress, submission, now)
         if not self._quota.take(client.source, client.tokens):
             raise CallFailed("overloaded", "this pipeline holds too many requests already")
-        request = NewRequest(
+        request = EngineRequest(
             number=number,
             tokens=submission.tokens,
             max_new=submission.max_new,
@@ -426,7 +426,7 @@ class Head:
             prefix_cache=state.prefix_cache,
             shares_blocks=state.shares_blocks,
             stages=len(self.pipeline.stages),
-            tier_slots=state.tier_slots,
+            offload_slots=state.offload_slots,
             root=" ".join((self.pipeline.id, *state.wire_settings)).encode(),
         )
         policy, now = Continuous(config), trio.current_time()
@@ -442,7 +442,7 @@ class Head:
             "pipeline %s serves: %d KV token positions, %d blocks in the second tier",
             self.pipeline.id,
             state.kv_tokens,
-            state.tier_slots,
+            state.offload_slots,
         )
 
     def close_session(self, reason: str) -> None:

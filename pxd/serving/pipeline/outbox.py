@@ -11,7 +11,7 @@ from pxd.wire import Output
 log = logging.getLogger("pxd.serving.head")
 
 SEND_AGAIN_S = 0.5
-MOST_SCORES = 1 << 12
+MAX_SCORES = 1 << 12
 """The most log probabilities in one frame, so that they fit into its header."""
 MAX_WAITING = 1 << 14
 """How many requests may have tokens that one ingress has not taken yet."""
@@ -57,7 +57,7 @@ class Outbox:
         failed = False
         while waiting:
             output = waiting.pop(next(iter(waiting)))
-            if len(output.logprobs) > MOST_SCORES:
+            if len(output.logprobs) > MAX_SCORES:
                 output, waiting[output.request] = _divided(output)
             while self._waiting.get(ingress) is waiting:
                 try:
@@ -75,7 +75,7 @@ class Outbox:
 
 def _divided(output: Output) -> tuple[Output, Output]:
     """Divide an output with more log probabilities than fit into a frame."""
-    first, rest = slice(MOST_SCORES), slice(MOST_SCORES, None)
+    first, rest = slice(MAX_SCORES), slice(MAX_SCORES, None)
     return (
         replace(
             output,
@@ -86,7 +86,7 @@ def _divided(output: Output) -> tuple[Output, Output]:
         ),
         replace(
             output,
-            index=output.index + MOST_SCORES,
+            index=output.index + MAX_SCORES,
             tokens=output.tokens[rest],
             logprobs=output.logprobs[rest],
             cached=0,

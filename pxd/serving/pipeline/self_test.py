@@ -21,14 +21,14 @@ from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.data_plane import DataPlane
 from pxd.serving.pipeline.head import Submission
 from pxd.serving.requests.dispatch import Attempt
-from pxd.wire import Sampling
+from pxd.wire import SamplingParams
 
 log = logging.getLogger("pxd.serving.selftest")
 
 AGAIN_S = 10.0
 TIMEOUT_S = 300.0
 LIKELIEST = 10
-LEAST_RIGHT = 0.75
+MIN_RIGHT = 0.75
 
 LIKE_NOISE = (
     "its answers look like noise: it does not know how plain sentences end. The weights may be "
@@ -54,7 +54,7 @@ async def find_doubt(likeliest: Ask, probes: Probes) -> str:
     for group in (probes.sentences, probes.answers):
         found = await likeliest([probe.before for probe in group])
         right = sum(probe.token in dict(top) for probe, top in zip(group, found, strict=True))
-        if right >= LEAST_RIGHT * len(group):
+        if right >= MIN_RIGHT * len(group):
             # Models that only know chats may be as sure of their few answers.
             sure = group is probes.sentences and min(top[0][1] - top[-1][1] for top in found) > SURE
             return TOO_SURE if sure else ""
@@ -128,7 +128,7 @@ class SelfTest:
                     tokens=prompt,
                     generated=0,
                     max_new=1,
-                    sampling=Sampling(temperature=0.0, logprobs=LIKELIEST),
+                    sampling=SamplingParams(temperature=0.0, logprobs=LIKELIEST),
                     eos=(),
                     timeout=TIMEOUT_S,
                 )

@@ -28,10 +28,10 @@ from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.check_schedule import CheckSchedule
-from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, Fitness
+from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, CrashLoopBackoff
 from pxd.serving.pipeline.timings import HeadFigures, StageTimings
 from pxd.settings import Settings
-from pxd.wire import Buffer, Coding, Frame, Nack, NackCode, Sampled, Step, Tensor, ToHead
+from pxd.wire import ActivationQuant, Buffer, Frame, Nack, NackCode, Sampled, Step, Tensor, ToHead
 
 log = logging.getLogger("pxd.serving.stage")
 
@@ -93,7 +93,7 @@ class StageRunner:
         self._latest: Step | None = None
         self._hangs = self._out_of_memory = self._not_finite = 0
         self._submitted = self._hidden_bytes = 0
-        self._told_coding: Coding | None = None
+        self._sent_quant: ActivationQuant | None = None
         self._doubt = ""  # about the weights that are loaded
         self._measured_at = -math.inf
         self._checks = CheckSchedule(math.inf)
@@ -125,13 +125,13 @@ class StageRunner:
         self.model, self.pipeline = model, pipeline
         self.sender = nodes[index - 1] if index else self.stage.node
         self._next = nodes[index + 1] if index + 1 < len(nodes) else None
-        self._coding = self._choose_coding()
+        self._quant = self._choose_quant()
         self._skip(pipeline.stages[index - 1].end - self.stage.start if index else 0)
         untested = self._host.tests and self.stage.start == 0 and not model.resumes
         # Figures of the whole pipeline say nothing about another pipeline.
         self.set(
             pipeline=pipeline.id,
-            wire_dtype=self._coding or "native",
+            wire_dtype=self._quant or "native",
             wire_setting=self._host.settings.wire_dtype if self._next else "native",
             untested=untested,
             doubt="" if untested else self._doubt,
@@ -158,7 +158,7 @@ class StageRunner:
             with contextlib.suppress(ExecutorDied):
                 self._executor.skip_to(self.stage.start + skipped)
 
-    def _choose_coding(self) -> Coding | None:
+    def _choose_quant(self) -> ActivationQuant | None:
         """Choose the coding of hidden states. `auto` is fp8 if the link is the bottleneck.
 
         The stage computes the next step while it sends this one. A link that is faster per position
@@ -184,9 +184,9 @@ class StageRunner:
     def tell(self, head: HeadReport, *, retires: bool) -> None:
         """Report the stage's state and, if its pipeline begins here, that of `head`. Call it about
         once a second."""
-        self._coding = self._choose_coding()
+        self._quant = self._choose_quant()
         self.set(
-            wire_dtype=self._coding or "native",
+            wire_dtype=self._quant or "native",
             slow=round(self.timings.slow, 1),
             out_of_memory=self._out_of_memory,
             not_finite=self._not_finite,
@@ -233,9 +233,9 @@ class StageRunner:
         self._running.append((step, trio.current_time()))
         # If the executor has died, all of its steps are answered together.
         with contextlib.suppress(ExecutorDied):
-            if self._told_coding != self._coding:
-                self._executor.send_as(self._coding)
-                self._told_coding = self._coding
+            if self._sent_quant != self._quant:
+                self._executor.send_as(self._quant)
+                self._sent_quant = self._quant
             self._executor.submit(step, body, self._take)
 
     async def commit_offloaded(self) -> None:
@@ -359,8 +359,8 @@ class StageRunner:
             end=self.stage.end,
             fingerprint=self.model.fingerprint,
             kv_bytes=self.stage.kv_bytes,
-            tier_bytes=0 if self.drafts else settings.kv_tier_bytes,
-            tier_directory=str(settings.files.kv_tier),
+            offload_bytes=0 if self.drafts else settings.kv_offload_bytes,
+            offload_directory=str(settings.files.kv_tier),
             tensor_parallel=settings.tensor_parallel,
         )
         info = await executor.load(
@@ -373,7 +373,7 @@ class StageRunner:
         if expected is not None and (fault := difference(info.baseline, expected)):
             self._fault = fault
             raise ExecutorDied(FAILED_CHECK + fault)
-        self._executor, self._told_coding = executor, None
+        self._executor, self._sent_quant = executor, None
         self._checks = CheckSchedule(trio.current_time())
         self._hidden_bytes = info.hidden_bytes
         if self.report.skipped:
@@ -390,8 +390,8 @@ class StageRunner:
             progress=1.0,
             kv_tokens=info.kv_tokens,
             prefix_cache=info.prefix_cache,
-            tier_slots=info.tier_slots,
-            trims=info.trims,
+            offload_slots=info.offload_slots,
+            can_rollback=info.can_rollback,
             shares_blocks=info.shares_blocks,
             kv_held=0,
             kv_kept=0,
@@ -400,7 +400,7 @@ class StageRunner:
         async with trio.open_nursery() as nursery:
             self._serving = nursery.cancel_scope
             nursery.start_soon(self._pass_on)
-            nursery.start_soon(self._report_tier, executor)
+            nursery.start_soon(self._report_offload, executor)
             nursery.start_soon(self._watch_memory, executor)
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
@@ -445,8 +445,8 @@ class StageRunner:
         if peer in receivers and step is not None and step.pipeline == self.pipeline.id:
             await self._nack(step, "frames-lost", f"the data channel to {peer} broke")
 
-    async def _report_tier(self, executor: WorkerExecutor) -> None:
-        async for report in executor.tier:
+    async def _report_offload(self, executor: WorkerExecutor) -> None:
+        async for report in executor.offload:
             await self._tell_head(report)
 
     async def _watch_memory(self, executor: WorkerExecutor) -> None:
@@ -507,7 +507,7 @@ class StageHost:
         self.settings = settings
         self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
         """The drafts that this node runs beside its stages of a plan, where memory is left."""
-        self.fitness = Fitness()
+        self.fitness = CrashLoopBackoff()
         self.baselines: dict[Weights, Baseline] = {}
         """Of stages that have failed a self-check. A new process on a device that is still faulty
         would agree with itself."""

@@ -12,7 +12,7 @@ import msgspec
 
 from pxd.engine.batch import work_of
 from pxd.engine.requests import Generated
-from pxd.executors.watchdog import Patience
+from pxd.executors.watchdog import StepWatchdog
 from pxd.wire import Row
 
 CHUNK_POSITIONS = 64
@@ -31,7 +31,7 @@ LATEST_PASSES = 16
 PACE_POSITIONS = 32
 RATE_STEPS = 256
 
-STALLED_S, MOST_STALLED_S, STALLED_FACTOR = 3.0, 30.0, 5.0
+STALLED_S, MAX_STALLED_S, STALLED_FACTOR = 3.0, 30.0, 5.0
 """A step is stalled if it takes `STALLED_FACTOR` times longer than earlier ones, within these
 limits. Confirming that an executor is frozen takes half a minute or more; until then requests are
 better off elsewhere."""
@@ -72,12 +72,12 @@ def _prompt_figure() -> Figure:
 
 def _is_lone_decode(rows: Sequence[Row]) -> bool:
     """Whether a step only decodes the next token of one request."""
-    return len(rows) == 1 and rows[0].count == 1 and rows[0].draws == 1
+    return len(rows) == 1 and rows[0].count == 1 and rows[0].num_samples == 1
 
 
-def _lone_guesses(rows: Sequence[Row]) -> int:
+def _lone_draft_tokens(rows: Sequence[Row]) -> int:
     """How many guesses a step has besides the next token of its only request."""
-    return rows[0].draws - 1 if len(rows) == 1 and rows[0].draws == rows[0].count else 0
+    return rows[0].num_samples - 1 if len(rows) == 1 and rows[0].num_samples == rows[0].count else 0
 
 
 class StageTimings:
@@ -141,11 +141,11 @@ class LonePasses:
         self._latest: deque[tuple[int, float]] = deque(maxlen=LATEST_PASSES)
         self._prices: deque[float] = deque(maxlen=2 * LATEST_PASSES)
 
-    def add(self, guesses: int, seconds: float) -> None:
-        before, took = self._latest[-1] if self._latest else (guesses, 0.0)
-        if guesses != before:
-            self._prices.append((seconds - took) / (guesses - before))
-        self._latest.append((guesses, seconds))
+    def add(self, draft_tokens: int, seconds: float) -> None:
+        before, took = self._latest[-1] if self._latest else (draft_tokens, 0.0)
+        if draft_tokens != before:
+            self._prices.append((seconds - took) / (draft_tokens - before))
+        self._latest.append((draft_tokens, seconds))
 
     @property
     def guess(self) -> float:
@@ -158,7 +158,7 @@ class LonePasses:
         if len(self._latest) < LATEST_PASSES // 4:
             return 0.0
         each = self.guess
-        return max(median(took - guesses * each for guesses, took in self._latest), 0.0)
+        return max(median(took - draft_tokens * each for draft_tokens, took in self._latest), 0.0)
 
 
 class HeadFigures(msgspec.Struct, frozen=True):
@@ -180,10 +180,10 @@ class PipelineTimings:
         # By step: when it was sent, its work, and whether it has much of a prompt.
         self._sent: dict[int, tuple[float, int, bool]] = {}
         self._returned_at = -math.inf
-        self._patience = Patience(STALLED_S, MOST_STALLED_S, STALLED_FACTOR)
+        self._patience = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step: int | None = None
-        self._lone_guesses = 0
-        self.guessed = 0
+        self._lone_draft_tokens = 0
+        self.num_draft_tokens = 0
         """Steps with guesses since the last draw without, which shows how long that takes now."""
         self._lone_prompt: tuple[int, int, float] | None = None
         self.token = _decode_figure()
@@ -204,13 +204,13 @@ class PipelineTimings:
         self._lone_prompt = (request, prompt, now) if alone else None
 
     def sent(self, step: int, rows: Sequence[Row], now: float) -> None:
-        self._lone_guesses = _lone_guesses(rows)
-        alone = not self._sent and (_is_lone_decode(rows) or self._lone_guesses)
+        self._lone_draft_tokens = _lone_draft_tokens(rows)
+        alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens)
         self._lone_step = step if alone else None
-        if any(row.draws > 1 for row in rows):
-            self.guessed += 1
-        elif any(row.draws for row in rows):
-            self.guessed = 0
+        if any(row.num_samples > 1 for row in rows):
+            self.num_draft_tokens += 1
+        elif any(row.num_samples for row in rows):
+            self.num_draft_tokens = 0
         prompts = any(row.count >= PACE_POSITIONS for row in rows)
         self._sent[step] = now, round(work_of(rows)), prompts
 
@@ -226,8 +226,8 @@ class PipelineTimings:
         self._patience.took(work, seconds)
         self._work.append((seconds, sum(len(result.tokens) for result in results)))
         if step == self._lone_step:
-            self.lone.add(self._lone_guesses, now - sent)
-            if not self._lone_guesses:
+            self.lone.add(self._lone_draft_tokens, now - sent)
+            if not self._lone_draft_tokens:
                 self.token.add(now - sent)
         if prompts:
             self._pace.add(seconds / work)

@@ -18,14 +18,14 @@ PLAN_SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)
 
 PROBE_S = 0.0013
 """Time that a membership ping takes on top of the network, as both daemons have to wake up."""
-LEAST_RTT_S = 1e-5
+MIN_RTT_S = 1e-5
 
 Key = frozenset[tuple[str, int, int | None, bool]]
 
 
 def inputs_of(name: str, cost: ModelCost, members: Members) -> PlanInputs:
     """Build a plan's inputs from the current records, with the speeds that nodes measured."""
-    present = [record for record in _present(members) if name not in unfit_for(record)]
+    present = [record for record in _present(members) if name not in quarantined_for(record)]
     there = {record.id for record in present}
     links = (link for record in present for link in _links(record) if link.b in there)
     return PlanInputs(
@@ -121,7 +121,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
     )
 
 
-def unfit_for(record: NodeRecord) -> dict[str, str]:
+def quarantined_for(record: NodeRecord) -> dict[str, str]:
     """The models that a node keeps failing to run, each with the reason."""
     return {unfit.model: unfit.reason for unfit in record.unfit}
 
@@ -129,9 +129,9 @@ def unfit_for(record: NodeRecord) -> dict[str, str]:
 def left_out(name: str, members: Members) -> str:
     """Say which present nodes take no part in a model's plan, and why."""
     found = [
-        f"{record.name} is left out: {unfit_for(record)[name]}"
+        f"{record.name} is left out: {quarantined_for(record)[name]}"
         for record in _present(members)
-        if name in unfit_for(record)
+        if name in quarantined_for(record)
     ]
     found += [
         f"{member.record.name} is drained, which `pxd resume {member.record.name}` undoes"
@@ -179,6 +179,6 @@ def _measured(report: StageReport, slow: float) -> Measured:
 
 def _links(record: NodeRecord) -> Iterator[Link]:
     return (
-        Link(record.id, link.peer, max(LEAST_RTT_S, link.rtt - PROBE_S), link.bandwidth)
+        Link(record.id, link.peer, max(MIN_RTT_S, link.rtt - PROBE_S), link.bandwidth)
         for link in record.links
     )

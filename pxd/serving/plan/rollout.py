@@ -18,7 +18,7 @@ from pxd.cluster.plan_memory import Claims, claims_of, room, stage_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelChoice
 from pxd.planning.model import PlanSettings
-from pxd.serving.plan.inputs import unfit_for
+from pxd.serving.plan.inputs import quarantined_for
 from pxd.serving.readiness import Members, is_loaded, readiness, stage_report
 
 GRACE_S = 30.0
@@ -132,7 +132,7 @@ def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterat
             continue
         needed.add((stage.node, stage.start, stage.end))
         record = member.record
-        if record.drained or record.leaving or model.name in unfit_for(record):
+        if record.drained or record.leaving or model.name in quarantined_for(record):
             continue
         if any(report.state == "failed" for report in record.stages):
             # The stage may have failed for lack of memory.

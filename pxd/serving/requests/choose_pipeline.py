@@ -96,7 +96,7 @@ class PrefixMemory:
                 yield length, home
 
 
-PRESSURE_TIERS = (700, 850, 950)
+PRESSURE_LEVELS = (700, 850, 950)
 """Thousandths of its KV blocks in use from which a pipeline is in the next worse tier."""
 
 SESSION_SLACK = 8
@@ -104,15 +104,15 @@ SESSION_SLACK = 8
 
 BLOCKS_PER_PLACE = 8
 MAX_PREFIX_SLACK = 16
-GUESS_BLOCKS = 2
-GUESS_SLACK = 1
-TIGHT_TIER = 2
+DRAFT_BLOCKS = 2
+DRAFT_SLACK = 1
+TIGHT_PRESSURE = 2
 """The KV pressure from which a pipeline keeps no session where another one has more room."""
 
 
-def pressure_tier(used: int, total: int) -> int:
+def pressure_level(used: int, total: int) -> int:
     """Say how short of KV blocks a pipeline is: 0 (it has plenty) to 3 (it has almost none)."""
-    return bisect_right(PRESSURE_TIERS, used * 1000 // total)
+    return bisect_right(PRESSURE_LEVELS, used * 1000 // total)
 
 
 class NoPipeline(Exception):
@@ -122,7 +122,7 @@ class NoPipeline(Exception):
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """A pipeline of the plan. `load` is the number of requests that its head told last, and `told`
     names that word, so that a repeated one is not taken for a new one. For `tier` see
-    `pressure_tier`.
+    `pressure_level`.
 
     `fits` says whether its KV cache can hold the request, `shaky` that one of its nodes or
     executors does not answer just now, `retires` that the plan gives it up, and `caches` whether a
@@ -140,7 +140,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     caches: bool = True
 
 
-class Wish(msgspec.Struct, frozen=True, kw_only=True):
+class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
     """A request's wishes. `failures` counts its own on each pipeline so far."""
 
     session: str = ""
@@ -171,7 +171,7 @@ class Router:
         self._prefixes = PrefixMemory()
         self._pipelines: defaultdict[str, _Pipeline] = defaultdict(_Pipeline)
 
-    def choose(self, candidates: Sequence[Candidate], wish: Wish, now: float) -> str:
+    def choose(self, candidates: Sequence[Candidate], wish: RoutingHints, now: float) -> str:
         """The pipeline to send a request to; `ended` has to follow once it is no longer there.
 
         A circuit that is open, and one that failed the request more often, come after all others.
@@ -232,7 +232,7 @@ class Router:
         return max(known.held, candidate.load + max(0, known.held - known.held_then))
 
     def _best_state(
-        self, candidates: Sequence[Candidate], wish: Wish, now: float
+        self, candidates: Sequence[Candidate], wish: RoutingHints, now: float
     ) -> list[Candidate]:
         """The healthy ones that share the best state."""
         states = {
@@ -257,19 +257,19 @@ class Router:
         Where nothing is known, every ingress guesses the same one from the first blocks.
         """
         for length, home in self._prefixes.find(prefix):
-            slack = min(max(GUESS_SLACK, length // BLOCKS_PER_PLACE), MAX_PREFIX_SLACK)
+            slack = min(max(DRAFT_SLACK, length // BLOCKS_PER_PLACE), MAX_PREFIX_SLACK)
             if home in excess and excess[home] <= slack:
                 return home
-        near = [name for name, more in excess.items() if more <= GUESS_SLACK]
+        near = [name for name, more in excess.items() if more <= DRAFT_SLACK]
         if not prefix or not near:
             return None
-        return rendezvous(prefix[min(len(prefix), GUESS_BLOCKS) - 1].hex(), near)
+        return rendezvous(prefix[min(len(prefix), DRAFT_BLOCKS) - 1].hex(), near)
 
 
 def _excess(candidates: Sequence[Candidate], loads: Mapping[str, int]) -> dict[str, int]:
     """By how many requests each is more loaded than the least; those short of KV blocks are left
     out where others are not. Never empty."""
-    most = max(TIGHT_TIER - 1, min(each.tier for each in candidates))
+    most = max(TIGHT_PRESSURE - 1, min(each.tier for each in candidates))
     roomy = [each.id for each in candidates if each.tier <= most]
     least = min(loads[name] for name in roomy)
     return {name: loads[name] - least - least // 4 for name in roomy}

@@ -17,7 +17,7 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import SUBMIT, Submission
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.readiness import Members, Readiness, is_stalled, readiness, stage_report
-from pxd.serving.requests.choose_pipeline import Candidate, Router, Wish
+from pxd.serving.requests.choose_pipeline import Candidate, Router, RoutingHints
 from pxd.serving.requests.generation import NotReady, UnknownModel
 from pxd.serving.requests.throttle import Throttle
 from pxd.wire import Cancel, Output
@@ -187,7 +187,13 @@ def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
 
 
 def pick_pipeline(
-    router: Router, model: ModelPlan, members: Members, wish: Wish, *, tokens: int, now: float
+    router: Router,
+    model: ModelPlan,
+    members: Members,
+    wish: RoutingHints,
+    *,
+    tokens: int,
+    now: float,
 ) -> PipelinePlan:
     """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`.
 
@@ -217,7 +223,7 @@ def _candidates(
             id=pipeline.id,
             healthy=ready,
             load=sum(told),
-            tier=head.kv_tier if head else 0,
+            tier=head.kv_pressure if head else 0,
             told=told,
             fits=blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS,
             shaky=shaky,
@@ -269,7 +275,7 @@ class Dispatch:
         return self._suspects.setdefault(model, trio.Semaphore(1))
 
     def choose(
-        self, name: str, model: ModelPlan, wish: Wish, tokens: int, holder: str
+        self, name: str, model: ModelPlan, wish: RoutingHints, tokens: int, holder: str
     ) -> tuple[Attempt, PipelinePlan]:
         """Open an attempt at the best pipeline for a request that needs `tokens` positions.
         Raises `NotReady`."""

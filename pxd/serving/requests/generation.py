@@ -84,7 +84,8 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     still ends the answer. Requests with a lower `priority` go first. The answer must be complete
     within `timeout` seconds; None, or a longer time, means the daemon's own limit.
     `template_options` are variables for the model's chat template. With `ignore_eos`, the
-    model's own end-of-sequence tokens do not end the answer. For the rest see `pxd.wire.Sampling`.
+    model's own end-of-sequence tokens do not end the answer. For the rest see
+    `pxd.wire.SamplingParams`.
     """
 
     max_tokens: int | None = None

@@ -12,8 +12,8 @@ import trio
 
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import Calls
-from pxd.chat.tokenizer import MOST_TOKENS, OptionRefused, PromptTooLong
-from pxd.chat.tokenizer_process import ChatProcess, ChatStopped
+from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.config import Defaults
 from pxd.models.errors import ModelError
@@ -35,9 +35,9 @@ from pxd.serving.requests.generation import (
     Prompt,
     Tenant,
 )
-from pxd.serving.requests.recovery import PATIENCE_S, ChatAnswer, Terms
+from pxd.serving.requests.recovery import PATIENCE_S, RequestContext, RequestStream
 from pxd.serving.requests.validation import Validation
-from pxd.wire import MAX_CONTEXT, MAX_GIVEN, MAX_TIMEOUT_S, Sampling
+from pxd.wire import MAX_CONTEXT, MAX_GIVEN, MAX_TIMEOUT_S, SamplingParams
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -90,14 +90,14 @@ class ChatIngress:
         client: str = "",
         session: str = "",
         tenant: Tenant = NO_KEY,
-    ) -> ChatAnswer:
+    ) -> RequestStream:
         """Tokenise and route a prompt. Model None means the model being served.
 
         `client` is a name of at most 32 characters, and clients take turns. Requests of one
         `session` go to the same pipeline if that makes sense. Raises `UnknownModel`,
         `InvalidRequest`, `NotReady`, `Overloaded`, `DeadlineExceeded`.
         """
-        terms = Terms(generation, client, self._request_timeout, session, tenant)
+        terms = RequestContext(generation, client, self._request_timeout, session, tenant)
         with trio.move_on_at(terms.deadline):
             return await self._begin(model, prompt, generation, terms)
         raise terms.over(terms.obstacle)
@@ -110,13 +110,13 @@ class ChatIngress:
         chat = await self._tokenizer(planned)
         if (text := _text_of(prompt)) is None:
             return len(prompt)
-        with _prompt_errors(planned, _field(prompt, generation), MOST_TOKENS):
+        with _prompt_errors(planned, _field(prompt, generation), MAX_TOKENS):
             options, tools = generation.template_options, generation.tools
             return await chat.count(text, options, tools, tenant=tenant.id)
 
     async def _begin(
-        self, model: str | None, prompt: Prompt, generation: Generation, terms: Terms
-    ) -> ChatAnswer:
+        self, model: str | None, prompt: Prompt, generation: Generation, terms: RequestContext
+    ) -> RequestStream:
         planned = await self._find(model, terms)
         chat = await self._tokenizer(planned)
         is_chat = _is_chat(prompt)
@@ -145,7 +145,7 @@ class ChatIngress:
         eos = tuple(dict.fromkeys((*ends, *generation.stop_token_ids)))
         sampling = _sampling(generation, vocabulary, tokens, eos, grammar)
         text = prompt if isinstance(prompt, str) else None
-        answer = ChatAnswer(
+        answer = RequestStream(
             self.dispatch, planned, vocabulary, tokens, generation, sampling, eos, terms, text
         )
         if grammar:
@@ -160,7 +160,7 @@ class ChatIngress:
 
     async def _grammar(
         self,
-        chat: ChatProcess,
+        chat: TokenizerProcess,
         generation: Generation,
         prompt: list[int],
         tenant: str,
@@ -185,13 +185,13 @@ class ChatIngress:
         await self.dispatch.throttle.spend(tenant, written.seconds)
         return written.grammar
 
-    async def _tokenizer(self, model: ModelPlan) -> ChatProcess:
+    async def _tokenizer(self, model: ModelPlan) -> TokenizerProcess:
         try:
             return await self.models.tokenizer(model.name)
         except ModelError as error:
             raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
 
-    async def _find(self, name: str | None, terms: Terms) -> ModelPlan:
+    async def _find(self, name: str | None, terms: RequestContext) -> ModelPlan:
         """Wait until the named model is worth a submission, if the client has set a time limit."""
         while True:
             changed, plan = self.cluster.changed.event, self.cluster.plan
@@ -282,7 +282,7 @@ def _field(prompt: Prompt, generation: Generation) -> str:
 
 
 async def _encode(
-    chat: ChatProcess,
+    chat: TokenizerProcess,
     model: ModelPlan,
     prompt: Prompt,
     generation: Generation,
@@ -316,7 +316,7 @@ def _prompt_errors(model: ModelPlan, field: str, context: int) -> Iterator[None]
         raise InvalidRequest(str(error), param="chat_template_kwargs") from error
     except PromptTooLong as error:
         raise ContextExceeded(error.tokens, context, model.context, field) from error
-    except ChatStopped as error:
+    except TokenizerStopped as error:
         raise GenerationFailed(str(error)) from error
     except ModelError as error:
         raise InvalidRequest(str(error), param=field) from error
@@ -328,9 +328,9 @@ def _sampling(
     prompt: list[int],
     eos: tuple[int, ...],
     grammar: bytes,
-) -> Sampling:
+) -> SamplingParams:
     seed = secrets.randbits(63) if generation.seed is None else generation.seed
-    return Sampling(
+    return SamplingParams(
         temperature=_or(
             generation.temperature,
             _or(vocabulary.temperature, generation.default_temperature),
@@ -342,7 +342,7 @@ def _sampling(
         **_penalties(generation, vocabulary),
         logit_bias=generation.logit_bias,
         min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
-        barred=eos if generation.min_tokens else (),
+        suppressed=eos if generation.min_tokens else (),
         logprobs=generation.logprobs,
         grammar=grammar,
         given=tuple(prompt[1:]) if generation.score_prompt else (),
@@ -351,7 +351,7 @@ def _sampling(
 
 
 def _penalties(generation: Generation, vocabulary: Vocabulary) -> dict[str, Any]:
-    """The fields of `Sampling` for penalties."""
+    """The fields of `SamplingParams` for penalties."""
     windows = (
         generation.penalty_window,
         vocabulary.penalty_window,

@@ -10,7 +10,7 @@ from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, T
 from pxd.wire import Finish, Logprobs
 
 
-class AnswerText:
+class OutputText:
     """Turns tokens into deltas, without partial characters or parts of a stop string.
 
     Stop strings also end thoughts.
@@ -67,8 +67,8 @@ class AnswerText:
         ended: Finish | None = "stop" if stopped else finish
         thought, said = self._thoughts.add(text)
         if ended is not None:
-            thought_rest, said_rest = self._thoughts.finish()
-            thought, said = thought + thought_rest, said + said_rest
+            reasoning_rest, said_rest = self._thoughts.finish()
+            thought, said = thought + reasoning_rest, said + said_rest
         said, calls = self._calls.add(said)
         if ended is not None:
             said_rest, last_calls = self._calls.finish(cut=ended == "length")

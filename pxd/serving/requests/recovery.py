@@ -23,7 +23,7 @@ from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.head import ONE_AT_A_TIME, Submission
 from pxd.serving.readiness import context_of, readiness
-from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, Wish
+from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, RoutingHints
 from pxd.serving.requests.dispatch import (
     SILENCE,
     TOO_SLOW,
@@ -47,8 +47,8 @@ from pxd.serving.requests.generation import (
     Tenant,
     TokenLogprobs,
 )
-from pxd.serving.requests.output_text import AnswerText, named
-from pxd.wire import MAX_TIMEOUT_S, Finish, Logprobs, Output, Sampling
+from pxd.serving.requests.output_text import OutputText, named
+from pxd.wire import MAX_TIMEOUT_S, Finish, Logprobs, Output, SamplingParams
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -71,7 +71,7 @@ FAILED_GRAMMAR_S = 0.25
 """About how long a step has waited for a grammar that turned out to be too expensive."""
 
 
-class Terms:
+class RequestContext:
     """Holds the priority, client and deadline of a request."""
 
     def __init__(
@@ -98,7 +98,7 @@ class Terms:
         return DeadlineExceeded(f"the request was not done within {self._seconds:g} s: {reason}")
 
 
-class ChatAnswer:
+class RequestStream:
     """An accepted request. Iterate to its end, or leave the context to cancel it everywhere.
 
     The answer goes on wherever its tokens so far fit. It ends with "length" at `max_tokens`, or
@@ -114,9 +114,9 @@ class ChatAnswer:
         vocabulary: Vocabulary,
         prompt: list[int],
         generation: Generation,
-        sampling: Sampling,
+        sampling: SamplingParams,
         eos: tuple[int, ...],
-        terms: Terms,
+        terms: RequestContext,
         text: str | None = None,
     ) -> None:
         """`text` is the prompt as its client wrote it, if it is neither a chat nor token ids."""
@@ -153,7 +153,7 @@ class ChatAnswer:
         self._eos = eos
         self._sampling = sampling
         self._vocabulary, self._prompt = vocabulary, text
-        self._text = AnswerText(
+        self._text = OutputText(
             vocabulary,
             (*generation.stop, *vocabulary.stops),
             prompt,
@@ -186,7 +186,7 @@ class ChatAnswer:
         blocks = min(len(self._tokens) // BLOCK_TOKENS, LONGEST_PREFIX)
         return self._hashes.of(self._tokens, blocks)
 
-    async def __aenter__(self) -> "ChatAnswer":
+    async def __aenter__(self) -> "RequestStream":
         return self
 
     async def __aexit__(self, _: object, error: object, __: object) -> None:
@@ -268,7 +268,9 @@ class ChatAnswer:
         model = self._planned()
         if model.fingerprint != self._fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
-        wish = Wish(session=self._terms.session, prefix=self._prefix, failures=self._failures)
+        wish = RoutingHints(
+            session=self._terms.session, prefix=self._prefix, failures=self._failures
+        )
         known = max(len(self._tokens), self.prompt_tokens)
         if known >= (context := context_of(model, self._dispatch.cluster.members)):
             raise ContextExceeded(known, context, model.context, None)

@@ -3,7 +3,7 @@
 import json
 
 from pxd.chat.schemas import needs_validation
-from pxd.chat.tokenizer_process import ChatProcess
+from pxd.chat.tokenizer_process import TokenizerProcess
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 
@@ -11,7 +11,7 @@ from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 class Validation:
     """Checks the structured output and the calls of strict tools in one answer."""
 
-    def __init__(self, chat: ChatProcess, generation: Generation, tenant: str) -> None:
+    def __init__(self, chat: TokenizerProcess, generation: Generation, tenant: str) -> None:
         self._chat, self._tenant = chat, tenant
         self._strict = {tool.name: tool.parameters for tool in generation.tools if tool.strict}
         wanted = generation.constraint

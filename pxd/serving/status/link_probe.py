@@ -14,7 +14,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.bandwidth import Interrupted, Meter
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.manager import Shelf
+from pxd.serving.models.manager import ModelManager
 
 log = logging.getLogger("pxd.serving.survey")
 
@@ -24,9 +24,9 @@ LOOK_EVERY_S = (5.0, 15.0)
 """Range of the random pause before each look, which measures one link at most."""
 MEASURED_FOR_S, FAILED_FOR_S = 600.0, 60.0
 """Time until a link is measured again, after a success and after a failure."""
-MOVED, LEAST_MOVED_S = 0.3, 0.001
+MOVED, MIN_MOVED_S = 0.3, 0.001
 """The relative change of a figure that is worth telling the cluster. A round trip must also change
-by `LEAST_MOVED_S`, since daemons themselves take a millisecond or two."""
+by `MIN_MOVED_S`, since daemons themselves take a millisecond or two."""
 
 
 class _Way(NamedTuple):
@@ -37,10 +37,10 @@ class _Way(NamedTuple):
     due: float = 0.0
 
 
-class Survey:
+class LinkProber:
     """Measures links to other nodes while `run` runs."""
 
-    def __init__(self, network: Libp2pNetwork, cluster: Cluster, shelf: Shelf) -> None:
+    def __init__(self, network: Libp2pNetwork, cluster: Cluster, shelf: ModelManager) -> None:
         self._network = network
         self._cluster = cluster
         self._shelf = shelf
@@ -107,7 +107,7 @@ class Survey:
 def _have_moved(told: tuple[PeerLink, ...], now: tuple[PeerLink, ...]) -> bool:
     """Whether the change is worth a new record, which travels to every node."""
     return [link.peer for link in told] != [link.peer for link in now] or any(
-        abs(new.rtt - old.rtt) > max(MOVED * old.rtt, LEAST_MOVED_S)
+        abs(new.rtt - old.rtt) > max(MOVED * old.rtt, MIN_MOVED_S)
         or abs(new.bandwidth - old.bandwidth) > MOVED * old.bandwidth
         for old, new in zip(told, now, strict=True)
     )

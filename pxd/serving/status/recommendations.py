@@ -7,31 +7,31 @@ from pxd.planning.cost.config import cost_from_config
 from pxd.planning.planner import plan_cluster
 from pxd.serving.plan.inputs import PLAN_SETTINGS, inputs_of
 from pxd.serving.readiness import Members
-from pxd.serving.status_types import Proposal
+from pxd.serving.status_types import Recommendation
 
 READABLE = 8.0
 """Tokens per second. Slower models come after all that are as fast as people read, by speed."""
 
 
-def propose(members: Members) -> list[Proposal]:
+def propose(members: Members) -> list[Recommendation]:
     """Takes a moment: run it in a thread."""
     return sorted((_proposal(known, members) for known in catalogue()), key=_order)
 
 
-def _order(proposal: Proposal) -> tuple[int, float]:
+def _order(proposal: Recommendation) -> tuple[int, float]:
     # The sort is stable, and the catalogue has the most capable models first.
     slow = proposal.tokens_per_s < READABLE
     return proposal.missing, -proposal.tokens_per_s if slow else -math.inf
 
 
-def _proposal(known: Known, members: Members) -> Proposal:
+def _proposal(known: Known, members: Members) -> Recommendation:
     cost = cost_from_config(known.config)
     inputs = inputs_of(known.repository, cost, members)
     plan = plan_cluster(inputs)
     # Some executors hold quantised weights as plain numbers.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
     fastest = min((estimate.token_s for estimate in plan.estimates), default=0.0)
-    return Proposal(
+    return Recommendation(
         name=known.name,
         repository=known.repository,
         good_at=known.good_at,

@@ -159,7 +159,7 @@ def _size(model: ModelPlan) -> int:
     if model.basis is None:
         return 0
     cost = model.basis.inputs.model
-    return sum(cost.layer_bytes) + cost.embedding_bytes + (0 if cost.tied else cost.head_bytes)
+    return sum(cost.layer_bytes) + cost.embedding_bytes + (0 if cost.tied else cost.lm_head_bytes)
 
 
 def _doubt(model: ModelPlan, members: Members) -> str:

@@ -14,7 +14,7 @@ from pxd.chat.conversation import Constraint
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import write_grammar
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.wire import History, Sampling
+from pxd.wire import History, SamplingParams
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model
 
@@ -110,7 +110,7 @@ def pipelines(kind: str, model: Path) -> list[Pipeline]:
 
 
 def go_on(
-    pipeline: Pipeline, sampling: Sampling, ends: Sequence[int], answer: Sequence[int] = ()
+    pipeline: Pipeline, sampling: SamplingParams, ends: Sequence[int], answer: Sequence[int] = ()
 ) -> list[int]:
     """Open a request with part of its answer, and return the whole, with its end if it has one."""
     text = [*PROMPT, *answer]
@@ -122,13 +122,13 @@ def go_on(
     return text[len(PROMPT) :]
 
 
-def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> Sampling:
+def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> SamplingParams:
     constraint = Constraint("json_schema", json.dumps(schema))
     grammar = write_grammar(vocabulary, constraint, None, thinks=False)
     # White space is allowed, but makes answers long.
     spaces = [token for token, piece in enumerate(vocabulary.pieces) if piece and piece.isspace()]
     bias = tuple((token, -100.0) for token in spaces)
-    return Sampling(grammar=grammar, logit_bias=bias, **options)
+    return SamplingParams(grammar=grammar, logit_bias=bias, **options)
 
 
 @settings(max_examples=settings().max_examples // 3, deadline=None)

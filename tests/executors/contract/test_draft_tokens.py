@@ -10,7 +10,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import Engine, LoadSpec, Scored, StepRejected
-from pxd.wire import MAX_DRAWS, MAX_GUESSES, Opening, Row, Sampling, Step, Tensor
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline, granted, new_engine
 from tests.tiny_models import make_tiny_model
 
@@ -31,7 +31,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_several_draws_are_those_of_as_many_steps(
     kind: str, model: Path, cuts: Sequence[int], temperature: float
 ) -> None:
-    sampling = {1: Sampling(temperature=temperature, seed=7)}
+    sampling = {1: SamplingParams(temperature=temperature, seed=7)}
     pipeline = Pipeline.load(model, LAYERS, cuts, kinds=[kind])
     pipeline.prefill(1, PROMPT, samplings=sampling)
     text = list(PROMPT)
@@ -44,9 +44,9 @@ def test_several_draws_are_those_of_as_many_steps(
     drawn = pipeline.step([(1, begin, text[begin : begin + 9], 9)])
     assert list(drawn) == text[begin + 1 : begin + 10]
     # Of these guesses the third is wrong: up to it the draws are right, and it is taken back.
-    guesses = text[begin + 9 : begin + 15]
-    guesses[3] = (guesses[3] + 1) % 200
-    drawn = pipeline.step([(1, begin + 9, guesses, 6)])
+    draft_tokens = text[begin + 9 : begin + 15]
+    draft_tokens[3] = (draft_tokens[3] + 1) % 200
+    drawn = pipeline.step([(1, begin + 9, draft_tokens, 6)])
     assert list(drawn[:3]) == text[begin + 10 : begin + 13]
     drawn = pipeline.step([(1, begin + 12, text[begin + 12 : begin + 15], 3)])
     assert list(drawn) == text[begin + 13 : begin + 16]
@@ -62,18 +62,19 @@ def test_who_guesses_and_who_does_not_share_a_step(kind: str, model: Path) -> No
     for number, prompt in enumerate(prompts):
         pipeline.prefill(number, prompt)
     # Together at first, so that the one who guesses must be taken out of the batch.
-    for draws in ((1, 1, 1), (1, 4, 1), (2, 1, 1), (1, 1, 5)):
+    for num_samples in ((1, 1, 1), (1, 4, 1), (2, 1, 1), (1, 1, 5)):
         rows = [
-            (n, at[n], texts[n][at[n] : at[n] + draws[n]], draws[n]) for n in range(len(prompts))
+            (n, at[n], texts[n][at[n] : at[n] + num_samples[n]], num_samples[n])
+            for n in range(len(prompts))
         ]
-        wanted = [t for n in range(3) for t in texts[n][at[n] + 1 : at[n] + 1 + draws[n]]]
+        wanted = [t for n in range(3) for t in texts[n][at[n] + 1 : at[n] + 1 + num_samples[n]]]
         assert list(pipeline.step(rows)) == wanted
-        at = [place + count for place, count in zip(at, draws, strict=True)]
+        at = [place + count for place, count in zip(at, num_samples, strict=True)]
 
 
 def test_each_draw_has_its_log_probabilities(kind: str, model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
-    sampling = {1: Sampling(temperature=0, logprobs=2)}
+    sampling = {1: SamplingParams(temperature=0, logprobs=2)}
     pipeline.prefill(1, PROMPT, samplings=sampling)
     text, scores = list(PROMPT), []
     for _ in range(3):
@@ -92,10 +93,10 @@ def test_each_draw_has_its_log_probabilities(kind: str, model: Path) -> None:
 def loaded(kind: str, path: Path) -> tuple[Engine, bool]:
     engine = new_engine(kind)
     info = engine.load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
-    return engine, info.trims
+    return engine, info.can_rollback
 
 
-def run(engine: Engine, rows: Sequence[Row], openings: Sequence[Opening] = ()) -> object:
+def run(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewRequest] = ()) -> object:
     count = sum(row.count for row in rows)
     step = Step(
         pipeline="p",
@@ -103,23 +104,23 @@ def run(engine: Engine, rows: Sequence[Row], openings: Sequence[Opening] = ()) -
         step=0,
         rows=tuple(rows),
         tensor=Tensor("i32", (count,)),
-        openings=tuple(openings),
-        grants=tuple(granted(opening.request) for opening in openings),
+        new_requests=tuple(new_requests),
+        new_blocks=tuple(granted(new_request.request) for new_request in new_requests),
     )
     return engine.step(step, np.ones(count, "<i4").tobytes())
 
 
-def refused(engine: Engine, rows: Sequence[Row], openings: Sequence[Opening] = ()) -> str:
+def refused(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewRequest] = ()) -> str:
     with pytest.raises(StepRejected) as caught:
-        run(engine, rows, openings)
+        run(engine, rows, new_requests)
     assert caught.value.code == "bad-step"
     return str(caught.value)
 
 
 def test_only_guesses_are_taken_back_and_only_once(kind: str, model: Path) -> None:
-    engine, trims = loaded(kind, model)
-    assert trims
-    run(engine, [Row(1, 0, 4, 0)], [Opening(1, GREEDY)])
+    engine, can_rollback = loaded(kind, model)
+    assert can_rollback
+    run(engine, [Row(1, 0, 4, 0)], [NewRequest(1, GREEDY)])
     assert "begins at 3" in refused(engine, [Row(1, 3, 1, 1)])
     run(engine, [Row(1, 4, 4, 3)])
     assert "begins at 5" in refused(engine, [Row(1, 5, 1, 1)])
@@ -130,19 +131,19 @@ def test_only_guesses_are_taken_back_and_only_once(kind: str, model: Path) -> No
 
 def test_too_many_draws_are_refused(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
-    draws = 1 + MAX_GUESSES
-    count = MAX_DRAWS // draws + 1
-    rows = [Row(number, 0, draws, draws) for number in range(count)]
-    reason = refused(engine, rows, [Opening(number, GREEDY) for number in range(count)])
-    assert f"{count * draws} draws" in reason
+    num_samples = 1 + MAX_DRAFT_TOKENS
+    count = MAX_SAMPLES // num_samples + 1
+    rows = [Row(number, 0, num_samples, num_samples) for number in range(count)]
+    reason = refused(engine, rows, [NewRequest(number, GREEDY) for number in range(count)])
+    assert f"{count * num_samples} draws" in reason
 
 
 def test_penalties_are_not_drawn_for_guesses(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
-    sampling = Sampling(presence_penalty=1.0)
-    opening = Opening(1, sampling, history=history_of(sampling, [1, 2], 1))
-    assert "penalties" in refused(engine, [Row(1, 0, 2, 2)], [opening])
-    run(engine, [Row(1, 0, 2, 1)], [opening])
+    sampling = SamplingParams(presence_penalty=1.0)
+    new_request = NewRequest(1, sampling, history=history_of(sampling, [1, 2], 1))
+    assert "penalties" in refused(engine, [Row(1, 0, 2, 2)], [new_request])
+    run(engine, [Row(1, 0, 2, 1)], [new_request])
     assert "penalties" in refused(engine, [Row(1, 2, 2, 2)])
 
 
@@ -153,27 +154,27 @@ def test_positions_taken_back_do_not_count_as_capacity(kind: str, model: Path) -
     spec = LoadSpec(path=str(model), start=0, end=LAYERS, kv_bytes=kv_bytes)
     info = engine.load(spec, lambda _: None)
     assert info.kv_tokens == 2 * BLOCK_TOKENS == 128
-    run(engine, [Row(0, 0, 126, 4)], [Opening(0, GREEDY)])
+    run(engine, [Row(0, 0, 126, 4)], [NewRequest(0, GREEDY)])
     assert "129 positions" in refused(engine, [Row(0, 126, 3, 1)])
     run(engine, [Row(0, 123, 5, 5)])
     assert "129 positions" in refused(engine, [Row(0, 124, 5, 5)])
 
 
 def test_windows_take_back_or_say_that_they_cannot(kind: str, tmp_path: Path) -> None:
-    engine, trims = loaded(
+    engine, can_rollback = loaded(
         kind, make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
     )
-    if trims:
-        run(engine, [Row(1, 0, 30, 9)], [Opening(1, GREEDY)])
+    if can_rollback:
+        run(engine, [Row(1, 0, 30, 9)], [NewRequest(1, GREEDY)])
         run(engine, [Row(1, 25, 2, 1)])
     else:
-        assert "take guesses back" in refused(engine, [Row(1, 0, 2, 2)], [Opening(1, GREEDY)])
-        run(engine, [Row(1, 0, 2, 1)], [Opening(1, GREEDY)])
+        assert "take guesses back" in refused(engine, [Row(1, 0, 2, 2)], [NewRequest(1, GREEDY)])
+        run(engine, [Row(1, 0, 2, 1)], [NewRequest(1, GREEDY)])
 
 
 def test_a_draft_takes_back_any_position(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
-    run(engine, [Row(1, 0, 4, 1)], [Opening(1, GREEDY, drafts=True)])
+    run(engine, [Row(1, 0, 4, 1)], [NewRequest(1, GREEDY, drafts=True)])
     second = run(engine, [Row(1, 4, 1, 1)])
     run(engine, [Row(1, 5, 1, 1)])
     run(engine, [Row(1, 2, 2, 1)])

@@ -14,7 +14,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import KINDS, Backend
 from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.models.describe import describe_checkpoint
-from pxd.wire import Grant, Opening, Row, Sampling, Step, Tensor
+from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine
 from tests.tiny_models import make_tiny_model
 
@@ -40,8 +40,8 @@ def step(number: int, rows: Sequence[Row], tensor: Tensor, **more: Any) -> Step:
 
 
 def opened(request: int, blocks: Sequence[int], **more: Any) -> dict[str, Any]:
-    opening = Opening(request, Sampling(temperature=0, logprobs=5), **more)
-    return {"openings": (opening,), "grants": (Grant(request, tuple(blocks)),)}
+    new_request = NewRequest(request, SamplingParams(temperature=0, logprobs=5), **more)
+    return {"new_requests": (new_request,), "new_blocks": (NewBlocks(request, tuple(blocks)),)}
 
 
 def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> None:
@@ -211,7 +211,7 @@ def test_greedy_is_the_same_with_log_probabilities(kind: str, model: Path) -> No
     pipeline = Pipeline.load(model, LAYERS, [3], kinds=[kind])
     wanted = pipeline.generate(PROMPT, 3)
     assert pipeline.generate(PROMPT, 3) == wanted
-    pipeline.prefill(1, PROMPT, samplings={1: Sampling(temperature=0, logprobs=3)})
+    pipeline.prefill(1, PROMPT, samplings={1: SamplingParams(temperature=0, logprobs=3)})
     [drawn] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])
     assert drawn.token == wanted[0] == drawn.logprobs.top[0][0]
     assert drawn.logprobs.token == drawn.logprobs.top[0][1]

@@ -17,7 +17,16 @@ from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, Scored, StepRejected
 from pxd.models.describe import describe_checkpoint
-from pxd.wire import Coding, Grant, History, Opening, Row, Sampling, Step, Tensor
+from pxd.wire import (
+    ActivationQuant,
+    History,
+    NewBlocks,
+    NewRequest,
+    Row,
+    SamplingParams,
+    Step,
+    Tensor,
+)
 from tests.executors.contract.loading import LAYERS, Editor, edited_copy, load
 from tests.executors.pipeline import GREEDY, Pipeline, granted, new_engine, torch_weight_bytes
 from tests.tiny_models import VOCABULARY, make_tiny_model
@@ -39,7 +48,10 @@ def sharded(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def make_step(
-    rows: Sequence[Row], tensor: Tensor, openings: Sequence[int] = (), releases: Sequence[int] = ()
+    rows: Sequence[Row],
+    tensor: Tensor,
+    new_requests: Sequence[int] = (),
+    releases: Sequence[int] = (),
 ) -> Step:
     """Of session 0. Requests that open get two blocks of KV."""
     return Step(
@@ -48,8 +60,8 @@ def make_step(
         step=0,
         rows=tuple(rows),
         tensor=tensor,
-        openings=tuple(Opening(number, GREEDY) for number in openings),
-        grants=tuple(map(granted, dict.fromkeys(openings))),
+        new_requests=tuple(NewRequest(number, GREEDY) for number in new_requests),
+        new_blocks=tuple(map(granted, dict.fromkeys(new_requests))),
         releases=tuple(releases),
     )
 
@@ -65,7 +77,7 @@ def rejected(engine: Engine, step: Step, body: bytes) -> StepRejected:
 
 
 @pytest.mark.parametrize(
-    ("rows", "openings", "code", "names"),
+    ("rows", "new_requests", "code", "names"),
     [
         ([Row(9, 0, 1, 1)], [], "unknown-request", (9,)),
         ([Row(1, 3, 1, 1)], [], "bad-step", (1,)),
@@ -80,13 +92,18 @@ def rejected(engine: Engine, step: Step, body: bytes) -> StepRejected:
     ],
 )
 def test_a_step_that_does_not_fit_is_rejected_and_harms_nobody(
-    kind: str, model: Path, rows: list[Row], openings: list[int], code: str, names: tuple[int, ...]
+    kind: str,
+    model: Path,
+    rows: list[Row],
+    new_requests: list[int],
+    code: str,
+    names: tuple[int, ...],
 ) -> None:
     engine = load(kind, model)
     tensor, body = tokens(4)
     engine.step(make_step([Row(1, 0, 4, 0)], tensor, [1]), body)
     tensor, body = tokens(sum(row.count for row in rows))
-    error = rejected(engine, make_step(rows, tensor, openings), body)
+    error = rejected(engine, make_step(rows, tensor, new_requests), body)
     assert (error.code, error.requests) == (code, names)
     assert engine.memory().requests == 1
     tensor, body = tokens(1)
@@ -111,13 +128,13 @@ def test_hidden_states_of_another_shape_or_type_are_rejected(
     assert rejected(engine, step, bytes(tensor.nbytes)).code == "bad-step"
 
 
-@pytest.mark.parametrize("coding", ["fp8", "int8"])
+@pytest.mark.parametrize("quant", ["fp8", "int8"])
 @pytest.mark.parametrize("scale", [float("nan"), float("inf"), -1.0])
 def test_scales_that_are_none_are_rejected_and_harm_nobody(
-    kind: str, model: Path, coding: Coding, scale: float
+    kind: str, model: Path, quant: ActivationQuant, scale: float
 ) -> None:
     engine = load(kind, model, 2, 4)
-    tensor = Tensor("f32", (2, 64), coding)
+    tensor = Tensor("f32", (2, 64), quant)
     body = np.array([1, scale], "<f4").tobytes() + bytes(128)
     error = rejected(engine, make_step([Row(1, 0, 2, False)], tensor, [1]), body)
     assert (error.code, error.requests) == ("bad-step", (1,))
@@ -130,12 +147,12 @@ def test_hidden_states_are_coded_as_was_said_last(kind: str, model: Path) -> Non
     engine = load(kind, model, 0, 2)
     tensor, body = tokens(2)
     sent: list[Tensor] = []
-    for position, coding in enumerate([None, "fp8", "int8", None]):
-        engine.send_as(coding)
+    for position, quant in enumerate([None, "fp8", "int8", None]):
+        engine.send_as(quant)
         opened = [] if position else [1]
         step = make_step([Row(1, 2 * position, 2, False)], tensor, opened)
         sent.append(engine.step(step, body)[0])
-    assert sent == [Tensor("f32", (2, 64), coding) for coding in (None, "fp8", "int8", None)]
+    assert sent == [Tensor("f32", (2, 64), quant) for quant in (None, "fp8", "int8", None)]
 
 
 def test_a_step_beyond_the_kv_budget_is_rejected(kind: str, model: Path) -> None:
@@ -150,7 +167,7 @@ def test_a_step_beyond_the_kv_budget_is_rejected(kind: str, model: Path) -> None
     step = make_step([Row(1, 0, 100, 0)], tensor, [1])
     assert rejected(engine, step, body).code == "bad-step"
     assert engine.memory().requests == 1
-    same_blocks = msgspec.structs.replace(step, grants=(Grant(1, (0, 1)),), releases=(0,))
+    same_blocks = msgspec.structs.replace(step, new_blocks=(NewBlocks(1, (0, 1)),), releases=(0,))
     assert engine.step(same_blocks, body) == ()
 
 
@@ -182,7 +199,7 @@ def test_it_tells_what_it_holds_and_what_it_keeps(kind: str, model: Path) -> Non
     assert (engine.memory().held, engine.memory().kept) == (0, 2)
     # Its blocks are given to another one, so nothing of it can be asked for.
     step = make_step([Row(2, 0, BLOCK_TOKENS + 1, 0)], tensor, [2])
-    engine.step(msgspec.structs.replace(step, grants=(Grant(2, (0, 1)),)), body)
+    engine.step(msgspec.structs.replace(step, new_blocks=(NewBlocks(2, (0, 1)),)), body)
     assert (engine.memory().held, engine.memory().kept) == (2, 0)
 
 
@@ -204,9 +221,9 @@ def test_one_step_may_fill_and_decode_and_mix_requests(kind: str, model: Path) -
 
 def test_sampling_is_the_same_alone_in_a_batch_and_in_any_split(kind: str, model: Path) -> None:
     samplings = {
-        1: Sampling(temperature=0.9, seed=5),
-        2: Sampling(temperature=1.2, top_p=0.9, seed=6),
-        3: Sampling(temperature=0.7, top_k=20, seed=7),
+        1: SamplingParams(temperature=0.9, seed=5),
+        2: SamplingParams(temperature=1.2, top_p=0.9, seed=6),
+        3: SamplingParams(temperature=0.7, top_k=20, seed=7),
         4: GREEDY,
     }
 
@@ -228,10 +245,12 @@ def test_sampling_is_the_same_alone_in_a_batch_and_in_any_split(kind: str, model
 
 
 PENALTIES = {
-    1: Sampling(temperature=0, repetition_penalty=0.4),
-    2: Sampling(temperature=0.9, presence_penalty=-2, frequency_penalty=-1, seed=8),
-    3: Sampling(temperature=1.1, min_p=0.1, repetition_penalty=0.5, logit_bias=((3, 2.0),), seed=9),
-    4: Sampling(temperature=0, frequency_penalty=-2, logprobs=2),
+    1: SamplingParams(temperature=0, repetition_penalty=0.4),
+    2: SamplingParams(temperature=0.9, presence_penalty=-2, frequency_penalty=-1, seed=8),
+    3: SamplingParams(
+        temperature=1.1, min_p=0.1, repetition_penalty=0.5, logit_bias=((3, 2.0),), seed=9
+    ),
+    4: SamplingParams(temperature=0, frequency_penalty=-2, logprobs=2),
 }
 
 
@@ -273,11 +292,11 @@ def test_tokens_that_do_not_exist_are_of_no_consequence(kind: str, model: Path) 
     """They may come from any head; the vocabulary is this stage's."""
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
     wanted = pipeline.generate(PROMPT, 2)
-    odd = Sampling(
+    odd = SamplingParams(
         temperature=0,
         repetition_penalty=1.000001,
         logit_bias=(((1 << 31) - 1, 5.0),),
-        barred=((1 << 31) - 1,),
+        suppressed=((1 << 31) - 1,),
         min_length=1000,
     )
     history = History(prompt=((1 << 31) - 1,) * 3, answer=((1 << 31) - 1,))

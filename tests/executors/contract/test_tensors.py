@@ -12,7 +12,7 @@ from hypothesis.extra import numpy as hnp
 
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.mlx import tensors as mlx_tensors
-from pxd.wire import Buffer, Coding, Tensor
+from pxd.wire import ActivationQuant, Buffer, Tensor
 
 DTYPES = {"bf16": mx.bfloat16, "f16": mx.float16, "f32": mx.float32}
 # Half a unit in the last place of each type, relative, and that of its least numbers.
@@ -45,13 +45,13 @@ kinds = st.sampled_from(installed_kinds())
 
 
 def to_wire(
-    array: mx.array, coding: Coding | None = None, kind: str = "mlx"
+    array: mx.array, quant: ActivationQuant | None = None, kind: str = "mlx"
 ) -> tuple[Tensor, memoryview]:
     if kind == "mlx":
-        return mlx_tensors.to_wire(array, coding)
+        return mlx_tensors.to_wire(array, quant)
     from pxd.executors.torch import tensors
 
-    return tensors.to_wire(in_torch(array), coding)
+    return tensors.to_wire(in_torch(array), quant)
 
 
 def from_wire(tensor: Tensor, body: Buffer, kind: str = "mlx") -> mx.array:
@@ -76,9 +76,9 @@ def in_torch(array: mx.array) -> Any:
 
 
 def round_trip(
-    array: mx.array, coding: Coding | None, kind: str = "mlx"
+    array: mx.array, quant: ActivationQuant | None, kind: str = "mlx"
 ) -> tuple[Tensor, mx.array]:
-    tensor, body = to_wire(array, coding, kind)
+    tensor, body = to_wire(array, quant, kind)
     assert body.nbytes == tensor.nbytes
     back = from_wire(tensor, bytes(body), kind)
     assert (back.dtype, back.shape) == (array.dtype, array.shape)
@@ -98,19 +98,19 @@ def e4m3(byte: int) -> float:
 @example(np.array([[0, 1e-44, -1e-44], [0, 1e-39, 1e-41]], np.float32), "bf16", "fp8", "mlx")
 @given(everything | alike, st.sampled_from(sorted(DTYPES)), codings, kinds)
 def test_what_a_coding_changes_is_bounded(
-    array: np.ndarray, dtype: str, coding: Coding, kind: str
+    array: np.ndarray, dtype: str, quant: ActivationQuant, kind: str
 ) -> None:
     sent = mx.array(array).astype(DTYPES[dtype])
     numbers = as_f32(sent).astype(np.float64)
-    tensor, back = round_trip(sent, coding, kind)
+    tensor, back = round_trip(sent, quant, kind)
     if not np.isfinite(numbers).all():
-        assert tensor.coding is None
+        assert tensor.quant is None
         assert bits(back) == bits(sent)
         return
-    assert tensor.coding == coding
+    assert tensor.quant == quant
     greatest = np.abs(numbers).max(axis=-1, keepdims=True)
     # Half a step: an int8's is the same everywhere, an fp8's goes with the number down to 2**-9.
-    if coding == "int8":
+    if quant == "int8":
         step = greatest / 127 / 2 * np.ones_like(numbers)
     else:
         step = np.maximum(np.abs(numbers) / 16, greatest / 448 * 2.0**-10)
@@ -129,52 +129,52 @@ def test_uncoded_is_bit_by_bit(array: np.ndarray, dtype: str, kind: str) -> None
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("coding", ["fp8", "int8"])
+@pytest.mark.parametrize("quant", ["fp8", "int8"])
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("columns", [1, 7, 64, 1027])
 def test_what_is_not_finite_is_still_so_at_the_other_end(
-    kind: str, dtype: str, coding: Coding, bad: float, columns: int
+    kind: str, dtype: str, quant: ActivationQuant, bad: float, columns: int
 ) -> None:
     array = np.ones((3, columns), np.float32)
     array[1, columns // 2] = bad
     sent = mx.array(array).astype(DTYPES[dtype])
-    tensor, back = round_trip(sent, coding, kind)
-    assert tensor.coding is None
+    tensor, back = round_trip(sent, quant, kind)
+    assert tensor.quant is None
     assert bits(back) == bits(sent)
 
 
-@pytest.mark.parametrize("coding", ["fp8", "int8"])
-def test_a_row_does_not_depend_on_those_beside_it(kind: str, coding: Coding) -> None:
+@pytest.mark.parametrize("quant", ["fp8", "int8"])
+def test_a_row_does_not_depend_on_those_beside_it(kind: str, quant: ActivationQuant) -> None:
     """Or a request's answer would depend on who shares its batch."""
     rows = mx.random.normal((4, 33), key=mx.random.key(1)) * mx.array([[1e-6], [1], [1e6], [0]])
-    _, together = round_trip(rows, coding, kind)
+    _, together = round_trip(rows, quant, kind)
     for i in range(4):
-        _, alone = round_trip(rows[i : i + 1], coding, kind)
+        _, alone = round_trip(rows[i : i + 1], quant, kind)
         assert bits(alone) == bits(together[i : i + 1])
 
 
-@pytest.mark.parametrize("coding", ["fp8", "int8"])
-def test_the_greatest_number_of_all_stays_finite(kind: str, coding: Coding) -> None:
+@pytest.mark.parametrize("quant", ["fp8", "int8"])
+def test_the_greatest_number_of_all_stays_finite(kind: str, quant: ActivationQuant) -> None:
     for dtype in DTYPES.values():
         greatest = mx.finfo(dtype).max
-        _, back = round_trip(mx.array([[greatest, -greatest, 1.0]]).astype(dtype), coding, kind)
+        _, back = round_trip(mx.array([[greatest, -greatest, 1.0]]).astype(dtype), quant, kind)
         assert np.isfinite(as_f32(back)).all()
 
 
-@pytest.mark.parametrize("coding", ["fp8", "int8"])
-def test_the_body_is_scales_and_then_bytes(kind: str, coding: Coding) -> None:
+@pytest.mark.parametrize("quant", ["fp8", "int8"])
+def test_the_body_is_scales_and_then_bytes(kind: str, quant: ActivationQuant) -> None:
     """Every kind of executor reads what any other has sent."""
     array = np.random.default_rng(3).normal(size=(3, 50)).astype(np.float32)
-    tensor, body = to_wire(mx.array(array), coding, kind)
+    tensor, body = to_wire(mx.array(array), quant, kind)
     data = bytes(body)
     scales = np.frombuffer(data, "<f4", 3)
     raw = np.frombuffer(data, np.uint8, offset=12).reshape(3, 50)
     table = np.array([e4m3(byte) for byte in range(256)])
-    values = table[raw] if coding == "fp8" else raw.view(np.int8).astype(float)
+    values = table[raw] if quant == "fp8" else raw.view(np.int8).astype(float)
     read = (values * scales[:, None]).astype(np.float32)
     for reader in installed_kinds():
         np.testing.assert_array_equal(read, as_f32(from_wire(tensor, data, reader)))
-    assert np.abs(values).max() == (448 if coding == "fp8" else 127)
+    assert np.abs(values).max() == (448 if quant == "fp8" else 127)
     assert np.abs(read - array).max() < np.abs(array).max() / 16
 
 

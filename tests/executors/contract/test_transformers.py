@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pxd.wire import Pooling, Sampling
+from pxd.wire import Pooling, SamplingParams
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import VOCABULARY
 
@@ -76,7 +76,7 @@ def test_prompts_are_scored_and_embedded_as_by_transformers(
     }
     pipeline = Pipeline.load(path, LAYERS, cuts, kinds=[kind])
     begins = range(0, len(PROMPT), 100)
-    scored = {1: Sampling(temperature=0, logprobs=1, given=tuple(PROMPT[1:]))}
+    scored = {1: SamplingParams(temperature=0, logprobs=1, given=tuple(PROMPT[1:]))}
     drawn = [
         each
         for begin in begins
@@ -86,7 +86,7 @@ def test_prompts_are_scored_and_embedded_as_by_transformers(
     found = [each.logprobs.token for each in drawn[:-1]]
     assert found == pytest.approx(wanted.tolist(), abs=0.02)
     for number, (pooling, vector) in enumerate(vectors.items(), 2):
-        pooled = {number: Sampling(temperature=0, pooling=pooling)}
+        pooled = {number: SamplingParams(temperature=0, pooling=pooling)}
         for begin in begins:
             chunk = PROMPT[begin : begin + 100]
             last = begin == begins[-1]

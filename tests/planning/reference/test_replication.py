@@ -130,7 +130,7 @@ def small_model(layers: int, head: int = 0) -> ModelCost:
     return ModelCost(
         layer_bytes=(10,) * layers,
         embedding_bytes=10,
-        head_bytes=head,
+        lm_head_bytes=head,
         tied=False,
         kv_bytes_per_token=(0,) * layers,
         splits=tuple(range(1, layers)),

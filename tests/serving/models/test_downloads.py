@@ -19,8 +19,8 @@ from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles
 from pxd.models.library import Library
-from pxd.serving.models.downloads import MAX_ADDED, QUANTIZE_AGAIN_S, RETRY_S, Added
-from pxd.serving.models.inventory import Held
+from pxd.serving.models.downloads import MAX_ADDED, QUANTIZE_AGAIN_S, RETRY_S, Downloads
+from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.quantized_copies import Quantize
 from pxd.serving.operations.served_models import with_given_names
 from tests.models.files import write_random
@@ -75,8 +75,8 @@ class Node:
         self.described = Described("a")
         self.view = view("a", gossip=self.described, saved=self.disk)
         self.library = Library(root, self.view.sources_of)
-        self.held = Held(self.view, self.library)
-        self.added = Added(
+        self.held = Inventory(self.view, self.library)
+        self.added = Downloads(
             self.view,
             self.models,  # type: ignore[arg-type]
             self.library,
@@ -246,7 +246,7 @@ async def test_after_a_restart_a_copy_is_still_made(
     await trio.sleep(3)
     assert node.states() == {COPY: "here"}
     assert len(node.left()) == 1
-    again = Added(node.view, node.models, node.library, node.held, None)  # type: ignore[arg-type]
+    again = Downloads(node.view, node.models, node.library, node.held, None)  # type: ignore[arg-type]
     await nursery.start(again.run)
     await trio.testing.wait_all_tasks_blocked()
     await trio.sleep(1)

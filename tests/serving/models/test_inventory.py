@@ -13,7 +13,7 @@ from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
 from pxd.models.fingerprint import fingerprint
 from pxd.models.library import Library
-from pxd.serving.models.inventory import LOOK_AGAIN_S, Held, are_replaced
+from pxd.serving.models.inventory import LOOK_AGAIN_S, Inventory, are_replaced
 from tests.models.files import flip, keep_part, write_model
 from tests.serving.views import Member, view
 
@@ -24,7 +24,7 @@ class Record:
     def __init__(self, root: Path, nursery: trio.Nursery) -> None:
         self.root = root
         self.view = view("a")
-        self.held = Held(self.view, Library(root / "cache", self.view.sources_of))
+        self.held = Inventory(self.view, Library(root / "cache", self.view.sources_of))
         nursery.start_soon(self.held.run)
 
     @property

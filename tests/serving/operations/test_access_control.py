@@ -18,9 +18,9 @@ from pxd.p2p.network import CallFailed
 from pxd.serving.operations.access_control import (
     PULL,
     PUSH,
-    Door,
-    DoorError,
-    DoorState,
+    AccessControl,
+    AccessError,
+    AccessState,
     read_api_keys,
     read_bans,
     write_bans,
@@ -53,14 +53,14 @@ class House:
         self.nursery = nursery
         self.directory = directory
         self.hub = MemoryHub()
-        self.doors: dict[str, Door] = {}
+        self.doors: dict[str, AccessControl] = {}
         self.api_keys: dict[str, ApiKeys] = {}
         self.states: dict[str, str] = {}
         self.in_force: dict[str, list[tuple[Keyring, frozenset[str]]]] = {}
         self.extra: dict[str, str] = {}
         self.now = 1000.0
 
-    async def add(self, node: str, ring: Keyring = FIRST) -> Door:
+    async def add(self, node: str, ring: Keyring = FIRST) -> AccessControl:
         files = self.files(node)
         files.root.mkdir()
         identity.write_keyring(files.cluster_key, ring)
@@ -81,7 +81,7 @@ class House:
             record = NodeRecord(id=node, name=NAMES.get(node, node))
 
         cluster = view(node, gossip=Seen(), clock=lambda: self.now)
-        door = Door(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
+        door = AccessControl(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
         self.doors[node] = door
         self.api_keys[node] = ApiKeys(network, cluster, door)
         await self.nursery.start(network.run)
@@ -198,7 +198,7 @@ async def test_a_key_that_cannot_be_stored_is_not_used(
 
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_keyring", full)
-        with pytest.raises(DoorError, match="No space left on device; the old one stays"):
+        with pytest.raises(AccessError, match="No space left on device; the old one stays"):
             await house.doors["a"].rotate(100.0)
     assert house.agreed()
     assert house.doors["a"].ring == FIRST
@@ -310,7 +310,7 @@ async def test_calls_of_the_banned_that_are_on_their_way_are_refused(
     assert house.doors["a"].ring.generation == 1
 
 
-def state(door: Door, **changes: object) -> DoorState:
+def state(door: AccessControl, **changes: object) -> AccessState:
     fields = {
         "key": door.ring.key,
         "generation": door.ring.generation,
@@ -319,7 +319,7 @@ def state(door: Door, **changes: object) -> DoorState:
         "grace": 0.0,
         "bans": (),
     }
-    return DoorState(**(fields | changes))  # type: ignore[arg-type]
+    return AccessState(**(fields | changes))  # type: ignore[arg-type]
 
 
 async def test_numbers_cannot_be_used_up(house: House, clock: MockClock) -> None:
@@ -401,7 +401,7 @@ async def test_the_log_of_one_change_is_short(
 async def test_who_cannot_be_kicked(
     house: House, clock: MockClock, wanted: str, code: str, message: str
 ) -> None:
-    with pytest.raises(DoorError, match=message) as failure:
+    with pytest.raises(AccessError, match=message) as failure:
         await house.doors["a"].kick(wanted)
     assert failure.value.code == code
     assert house.agreed()
@@ -410,7 +410,7 @@ async def test_who_cannot_be_kicked(
 async def test_a_full_list_is_not_made_to_forget(house: House, clock: MockClock) -> None:
     bans = (Ban(f"x{number}", 1, True, "b") for number in range(MAX_BANS))
     house.doors["a"].bans = BanTable(bans)
-    with pytest.raises(DoorError, match="full"):
+    with pytest.raises(AccessError, match="full"):
         await house.doors["a"].kick("ben")
     # One that is banned already takes no room.
     assert (await house.doors["a"].kick("x7")).node.id == "x7"
@@ -420,7 +420,7 @@ async def test_a_full_list_is_not_made_to_forget(house: House, clock: MockClock)
 async def test_grace_periods_that_make_no_sense(
     house: House, clock: MockClock, grace: float
 ) -> None:
-    with pytest.raises(DoorError, match="30 days"):
+    with pytest.raises(AccessError, match="30 days"):
         await house.doors["a"].rotate(grace)
     assert house.doors["a"].ring == FIRST
 
@@ -440,13 +440,13 @@ async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
         patch.setattr(identity, "write_private", full_at_a)
         # The house checks that bans are stored before they count.
         patch.setattr(f"{__name__}.read_bans", lambda path: house.doors[path.parent.name].bans)
-        with pytest.raises(DoorError, match=r"guest is revoked, but .*No space"):
+        with pytest.raises(AccessError, match=r"guest is revoked, but .*No space"):
             await keys.revoke("guest")
-        with pytest.raises(DoorError, match=r"ben is banned, but .*No space"):
+        with pytest.raises(AccessError, match=r"ben is banned, but .*No space"):
             await door.kick("ben")
-        with pytest.raises(DoorError, match="nothing has changed"):
+        with pytest.raises(AccessError, match="nothing has changed"):
             await keys.create("other", None, (), 0)
-        with pytest.raises(DoorError, match="nothing has changed"):
+        with pytest.raises(AccessError, match="nothing has changed"):
             await door.pardon("ben")
         assert (keys.find(secret), await keys.views(), door.bans.banned) == (None, [], {"b"})
         assert (await house.api_keys["c"].create("new", None, (), 0)).told.unconfirmed == refs("a")
@@ -479,7 +479,9 @@ def test_digests_tell_apart_what_differs() -> None:
         itertools.product(rings, tables, [ApiKeyTable(), *api_keys])
     ):
         network = hub.network(str(number))
-        door = Door(network, view("a"), DataFiles(Path("/nonexistent")), ring, table, keys, ignore)
+        door = AccessControl(
+            network, view("a"), DataFiles(Path("/nonexistent")), ring, table, keys, ignore
+        )
         digests.add(door.digest)
         assert len(door.digest) == 32
         assert ring.key.hex()[:8] not in door.digest
@@ -529,7 +531,7 @@ async def test_only_a_node_that_was_always_alone_moves_to_another_cluster(
     own = Keyring.first(b"d" * 32)
     door = await house.add("d", own)
     ticket = identity.Ticket(FIRST.key, (), FIRST.cluster)
-    with pytest.raises(DoorError, match="already belongs to another cluster"):
+    with pytest.raises(AccessError, match="already belongs to another cluster"):
         await door.move(ticket, alone=False)
     assert door.ring == own
     await door.move(ticket, alone=True)

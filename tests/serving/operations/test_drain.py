@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.records import NodeRecord, Unfit
+from pxd.cluster.records import NodeRecord, Quarantine
 from pxd.p2p.network import CallFailed
 from pxd.serving.operations.drain import CHANGES_AT_ONCE, DRAIN, Drain, DrainError, Drains
 from tests.memory_network import MemoryHub
@@ -59,7 +59,7 @@ async def test_a_node_that_left_a_model_by_itself_is_resumed_the_same_way(
     clock: MockClock,
 ) -> None:
     async with two_nodes() as (a, b):
-        b.records.update(unfit=(Unfit("m", "it keeps dying"),))
+        b.records.update(unfit=(Quarantine("m", "it keeps dying"),))
         done = await a.drains.set("b", drained=True)
         assert (done.changed, b.forgiven) == (True, 0)
         assert (await a.drains.set("b", drained=False)).changed

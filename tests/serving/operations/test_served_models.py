@@ -125,7 +125,7 @@ def test_an_older_release_called_models_by_their_sources() -> None:
 
 
 class Models:
-    """In place of a `Shelf` and its `ModelSource`."""
+    """In place of a `ModelManager` and its `ModelSource`."""
 
     def __init__(self) -> None:
         self.broken = {"nonsense"}

@@ -9,7 +9,7 @@ from pxd.cluster.records import PeerLink
 from pxd.serving.pipeline import head
 from pxd.serving.pipeline.data_plane import REPORT_EVERY_S
 from pxd.settings import WireDtype
-from pxd.wire import Coding
+from pxd.wire import ActivationQuant
 from tests.serving.harness import ServingCluster
 from tests.serving.test_serving import NAMES, ask, expected
 
@@ -73,7 +73,7 @@ async def test_auto_is_fp8_where_the_link_is_slower_than_the_computing(
     async with sending_as("auto", "a").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
 
-        async def sent_with(*links: PeerLink) -> set[Coding | None]:
+        async def sent_with(*links: PeerLink) -> set[ActivationQuant | None]:
             [executor] = cluster.nodes["a"].executors
             executor.sent_as.clear()
             cluster.update("a", links=links)

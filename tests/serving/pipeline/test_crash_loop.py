@@ -9,23 +9,23 @@ from pxd.serving.pipeline.crash_loop import (
     PAUSES_S,
     SOUND_AFTER_S,
     WITHIN_S,
-    Fitness,
+    CrashLoopBackoff,
 )
 
 
-def fail(fitness: Fitness, times: int, start: float, every: float = 1.0) -> float:
+def fail(fitness: CrashLoopBackoff, times: int, start: float, every: float = 1.0) -> float:
     """Returns when it failed last."""
     for number in range(times):
         fitness.failed("m", start + number * every, "killed")
     return start + (times - 1) * every
 
 
-def models(fitness: Fitness, now: float) -> list[str]:
+def models(fitness: CrashLoopBackoff, now: float) -> list[str]:
     return [unfit.model for unfit in fitness.unfit(now)]
 
 
 def test_failures_that_are_close_together_count() -> None:
-    fitness = Fitness()
+    fitness = CrashLoopBackoff()
     now = fail(fitness, FAILURES - 1, 0.0)
     fitness.failed("other", now, "killed")
     assert models(fitness, now) == []
@@ -36,12 +36,12 @@ def test_failures_that_are_close_together_count() -> None:
 
 
 def test_failures_that_are_far_apart_do_not() -> None:
-    fitness = Fitness()
+    fitness = CrashLoopBackoff()
     assert models(fitness, fail(fitness, 50, 0.0, every=WITHIN_S / (FAILURES - 1) + 1)) == []
 
 
 def test_fewer_loads_are_enough_since_each_may_take_minutes_to_fail() -> None:
-    fitness = Fitness()
+    fitness = CrashLoopBackoff()
     for number in range(FAILED_LOADS):
         now = number * 0.4 * WITHIN_S
         assert models(fitness, now) == []
@@ -50,7 +50,7 @@ def test_fewer_loads_are_enough_since_each_may_take_minutes_to_fail() -> None:
 
 
 def test_the_pause_grows_and_begins_anew_after_a_good_time() -> None:
-    fitness, now, pauses = Fitness(), 0.0, []
+    fitness, now, pauses = CrashLoopBackoff(), 0.0, []
     for _ in range(6):
         began = fail(fitness, FAILURES, now)
         now = began
@@ -64,14 +64,14 @@ def test_the_pause_grows_and_begins_anew_after_a_good_time() -> None:
 
 
 def test_failures_during_the_pause_do_not_make_it_longer() -> None:
-    fitness = Fitness()
+    fitness = CrashLoopBackoff()
     now = fail(fitness, FAILURES, 0.0)
     fail(fitness, 20, now)
     assert models(fitness, now + PAUSES_S[0]) == []
 
 
 def test_a_person_may_end_the_pause() -> None:
-    fitness = Fitness()
+    fitness = CrashLoopBackoff()
     now = fail(fitness, FAILURES, 0.0)
     fitness.forgive()
     assert models(fitness, now) == []
@@ -81,7 +81,7 @@ def test_a_person_may_end_the_pause() -> None:
 
 @given(st.lists(st.floats(0, 2000), min_size=1, max_size=400))
 def test_however_it_fails_the_plan_changes_seldom(gaps: list[float]) -> None:
-    fitness, now, changes, before = Fitness(), 0.0, 0, False
+    fitness, now, changes, before = CrashLoopBackoff(), 0.0, 0, False
     for gap in gaps:
         now += gap
         if not fitness.unfit(now):

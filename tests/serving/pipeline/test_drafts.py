@@ -37,7 +37,7 @@ class Models:
             context=100,
             layer_bytes=cost.layer_bytes,
             embedding_bytes=0,
-            head_bytes=0,
+            lm_head_bytes=0,
             tied=False,
             kv_bytes_per_token=cost.kv_bytes_per_token,
             splits=(1,),
@@ -50,7 +50,7 @@ class Models:
         return ModelCost(
             layer_bytes=(half, half),
             embedding_bytes=0,
-            head_bytes=0,
+            lm_head_bytes=0,
             tied=False,
             kv_bytes_per_token=(10, 10),
             splits=(1,),

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.member_list import Member
-from pxd.cluster.records import NodeRecord, StageReport, Unfit
+from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied
 from pxd.serving.pipeline import head
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, PAUSES_S
@@ -42,7 +42,7 @@ class Frail(ArithmeticExecutor):
 
     async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
         await self.release(step.releases)
-        known = {*self.caches, *(opening.request for opening in step.openings)}
+        known = {*self.caches, *(new_request.request for new_request in step.new_requests)}
         if any(row.request not in known for row in step.rows):
             return nack(step, "unknown-request", "never heard of it")
         code = self.code_for(step)
@@ -261,7 +261,10 @@ async def test_a_node_is_known_to_be_slow_when_its_stage_was_taken_away(
 
 def test_status_says_what_keeps_a_node_from_its_part_and_what_to_do() -> None:
     record = NodeRecord(
-        id="b", name="ben", unfit=(Unfit("sums", "it dies; it tries again in 1 min"),), slow=4.0
+        id="b",
+        name="ben",
+        unfit=(Quarantine("sums", "it dies; it tries again in 1 min"),),
+        slow=4.0,
     )
     slow_now = StageReport(model="m", pipeline="p", start=0, end=1, state="ready", slow=4.0)
     views = [

@@ -17,12 +17,12 @@ from pxd.cluster.plans import PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Admission
-from pxd.executors.step_checks import draws_of
+from pxd.executors.step_checks import sample_positions
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline import head as head_module
 from pxd.serving.pipeline.head import Head, Submission
 from pxd.settings import Settings
-from pxd.wire import Buffer, Nack, Output, Sampled, SampledToken, Sampling, Step
+from pxd.wire import Buffer, Nack, Output, Sampled, SampledToken, SamplingParams, Step
 from tests.serving.views import Member
 
 EOS = 96
@@ -93,7 +93,7 @@ class Watched:
             tokens=(self.asked,) * length,
             generated=generated,
             max_new=new,
-            sampling=Sampling(),
+            sampling=SamplingParams(),
             eos=(EOS,),
             priority=priority,
             timeout=float(timeout),
@@ -115,7 +115,7 @@ class Watched:
                 tokens=(1,),
                 generated=0,
                 max_new=1,
-                sampling=Sampling(),
+                sampling=SamplingParams(),
                 eos=(),
             )
             with pytest.raises(CallFailed, match="duplicate"):
@@ -140,7 +140,7 @@ class Watched:
             step = self.flying.popleft()
             tokens = tuple(
                 SampledToken(request, position, EOS if last else 5)
-                for request, position in draws_of(step.rows)
+                for request, position in sample_positions(step.rows)
             )
             frame = Sampled(pipeline="p", session=step.session, step=step.step, tokens=tokens)
             for each in (frame, frame, replace(frame, session=frame.session + 1)):
@@ -234,7 +234,7 @@ def test_every_request_ends_once_with_a_named_cause(
         await watched.run(events)
 
     clock = MockClock()
-    before, head_module.MAX_TOKENS = head_module.MAX_TOKENS, limit * head_module.LEAST_TOKENS
+    before, head_module.MAX_TOKENS = head_module.MAX_TOKENS, limit * head_module.MIN_TOKENS
     try:
         trio.run(main, clock=clock)
     finally:

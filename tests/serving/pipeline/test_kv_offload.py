@@ -40,7 +40,7 @@ class TierExecutor(ArithmeticExecutor):
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
         info = await super().load(spec, progress)
         return msgspec.structs.replace(
-            info, prefix_cache=True, tier_slots=SLOTS, kv_tokens=BLOCKS * BLOCK_TOKENS
+            info, prefix_cache=True, offload_slots=SLOTS, kv_tokens=BLOCKS * BLOCK_TOKENS
         )
 
     async def release(self, requests: tuple[int, ...]) -> None:
@@ -56,15 +56,15 @@ class TierExecutor(ArithmeticExecutor):
             self.send_tier.send_nowait(
                 Stored(pipeline=step.pipeline, session=step.session, blocks=self.names)
             )
-        for opening in step.openings:
-            runs = self.mirror.open(opening)
+        for new_request in step.new_requests:
+            runs = self.mirror.open(new_request)
             piece: list[float] = []
             for run in runs:
                 end = (run.first + run.count) * BLOCK_TOKENS
                 piece += self.pieces[run.piece][run.first * BLOCK_TOKENS : end]
-            self.caches[opening.request] = piece
-            self.pieces[self.mirror.piece_of(opening.request)] = piece
-        for piece_number in self.mirror.grant(step.grants):
+            self.caches[new_request.request] = piece
+            self.pieces[self.mirror.piece_of(new_request.request)] = piece
+        for piece_number in self.mirror.allocation(step.new_blocks):
             del self.pieces[piece_number]
         for copy, work in ((step.store, self._store), (step.load, self._load)):
             if copy is not None:
@@ -125,8 +125,8 @@ async def test_a_hit_is_loaded_on_all_stages(size: int, clock: MockClock) -> Non
             assert (await ask(cluster.nodes["c"], text, 5))[0] == expected(text, 5, size)
         assert [executor.loaded for executor in executors(cluster, size)] == [3] * size
         policy = tier_of(cluster)
-        await cluster.until(lambda: not policy.tier.copying)
-        assert policy.pool.used == policy.tier.slots.used == 0
+        await cluster.until(lambda: not policy.offload.copying)
+        assert policy.pool.used == policy.offload.slots.used == 0
         nursery.cancel_scope.cancel()
 
 
@@ -149,7 +149,7 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
                     background.start_soon(copy_all_the_time, cluster, size)
                     await one(LONG)
                     await one(OTHER)
-                    await cluster.until(lambda: not tier_of(cluster).tier.copying)
+                    await cluster.until(lambda: not tier_of(cluster).offload.copying)
                     copying.cancel()
             nursery.start_soon(one, LONG)
         else:
@@ -157,7 +157,7 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         stages = executors(cluster, size)
         await cluster.until(lambda: all(stage.jobs for stage in stages))
         before = tier_of(cluster)
-        assert before.tier.copying
+        assert before.offload.copying
         assert before.pool.used >= 3
         victim = cluster.nodes[NAMES[size - 1]]
         victim.executors[-1].die("killed by signal 9")
@@ -171,8 +171,8 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         assert set(answers) == wanted
         after = tier_of(cluster)
         assert after is not before
-        await cluster.until(lambda: not after.tier.copying)
-        assert after.pool.used == after.tier.slots.used == 0
+        await cluster.until(lambda: not after.offload.copying)
+        assert after.pool.used == after.offload.slots.used == 0
         assert victim.executors[-1].loaded > 0  # type: ignore[attr-defined]
         nursery.cancel_scope.cancel()
 
@@ -198,8 +198,10 @@ async def test_a_restart_finds_caches_made_with_the_same_wire_dtype(
             await cluster.ready(cluster.publish("a", "b"))
             nursery.start_soon(copy_all_the_time, cluster, 2)
             assert (await ask(cluster.nodes["c"], LONG, 5))[0] == expected(LONG, 5, 2)
-            tier = tier_of(cluster).tier
-            await cluster.until(lambda tier=tier: tier.slots.idle >= 3 and not tier.copying)  # type: ignore[misc]
+            offload = tier_of(cluster).offload
+            await cluster.until(
+                lambda offload=offload: offload.slots.idle >= 3 and not offload.copying
+            )  # type: ignore[misc]
             loaded.append(disks["b"].loaded)
             nursery.cancel_scope.cancel()
     assert loaded == [0, 3, 0, 3, 0, 3]
@@ -210,7 +212,7 @@ async def test_a_copy_that_never_ends_is_not_waited_for(clock: MockClock) -> Non
         await cluster.ready(cluster.publish("a", "b"))
         await ask(cluster.nodes["c"], LONG, 5)
         before = tier_of(cluster)
-        await cluster.until(lambda: before.tier.copying)
+        await cluster.until(lambda: before.offload.copying)
         await cluster.until(lambda: not is_ready(cluster, 2))
         cluster.follow()
         assert tier_of(cluster) is not before

@@ -142,7 +142,7 @@ async def test_it_tries_again_until_the_ingress_is_gone(
 async def test_log_probabilities_come_in_frames_that_hold_them(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outbox_module, "MOST_SCORES", 2)
+    monkeypatch.setattr(outbox_module, "MAX_SCORES", 2)
     ingress = Ingress()
     outbox = outbox_to(ingress, nursery)
     outbox.put("x", output("a", 0, 1, cached=64))

@@ -76,7 +76,7 @@ async def test_without_leave_nothing_is_guessed(clock: MockClock) -> None:
 
 async def test_one_stage_that_cannot_take_back_is_enough(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
-        cluster.nodes["b"].trims = False
+        cluster.nodes["b"].can_rollback = False
         passes = await passes_of_an_answer(cluster, "ab", speculate="on", delay=0.05)
     assert passes >= LENGTH
 
@@ -102,7 +102,7 @@ async def test_wrong_guesses_change_no_answer(clock: MockClock) -> None:
         said = FakeTokenizer().add(known[5:])
         assert await ask(cluster.nodes["b"], "hello", 300) == (said, "length")
         steps = [frame for _, to, frame in cluster.frames if _is_step(frame, to)]
-        assert sum(frame.rows[0].draws > 1 for frame in steps if frame.rows) > 20
+        assert sum(frame.rows[0].num_samples > 1 for frame in steps if frame.rows) > 20
         # Of which many were right.
         assert sum(bool(frame.rows) for frame in steps) < 200
 

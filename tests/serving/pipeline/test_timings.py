@@ -10,7 +10,7 @@ from pxd.cluster.records import MAX_LINKS, NodeRecord, StageReport
 from pxd.engine.batch import DOUBLING_CONTEXT
 from pxd.engine.requests import Generated
 from pxd.serving.pipeline.timings import (
-    MOST_STALLED_S,
+    MAX_STALLED_S,
     STALLED_FACTOR,
     STALLED_S,
     Figure,
@@ -58,13 +58,13 @@ def test_guesses_are_counted_until_a_pass_without_and_have_their_price() -> None
         run(decode(1), 1.0)
     for _ in range(3):
         run(Row(1, 7, 5, 5), 1.4)
-    assert timings.guessed == 3
+    assert timings.num_draft_tokens == 3
     assert (timings.token.value, round(timings.lone.guess, 3)) == (1.0, 0.1)
     assert round(timings.lone.plain, 3) == 1.0
     run(prefill(3), 1.0)
-    assert timings.guessed == 3
+    assert timings.num_draft_tokens == 3
     run(decode(1), 1.0)
-    assert timings.guessed == 0
+    assert timings.num_draft_tokens == 0
 
 
 def test_a_figure_forgets() -> None:
@@ -215,8 +215,8 @@ def test_the_first_step_may_take_long() -> None:
     timings = PipelineTimings()
     assert not timings.is_stalled(1000.0)
     timings.sent(0, DECODE, 0.0)
-    assert not timings.is_stalled(MOST_STALLED_S)
-    assert timings.is_stalled(MOST_STALLED_S + 1)
+    assert not timings.is_stalled(MAX_STALLED_S)
+    assert timings.is_stalled(MAX_STALLED_S + 1)
 
 
 def test_a_step_may_take_longer_than_others_but_not_far_longer() -> None:

@@ -27,7 +27,7 @@ def description(layers: int = 6, layer_bytes: int = GIB) -> ModelDescription:
         context=512,
         layer_bytes=(layer_bytes,) * layers,
         embedding_bytes=1000,
-        head_bytes=1000,
+        lm_head_bytes=1000,
         tied=False,
         kv_bytes_per_token=(4,) * layers,
         splits=tuple(range(1, layers)),

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from pxd.cluster.records import StageReport, Unfit
+from pxd.cluster.records import Quarantine, StageReport
 from pxd.serving.plan.inputs import inputs_of, left_out
 from pxd.serving.plan.rollout import DISUSE_S
 from tests.planning.clusters import model_of
@@ -15,7 +15,7 @@ from tests.serving.conftest import inline_clock
 from tests.serving.plan.leader import Leader, Models, description, nodes
 from tests.serving.plan.test_inputs import member
 
-DYING = Unfit("sums", "its executor keeps dying")
+DYING = Quarantine("sums", "its executor keeps dying")
 
 
 def serving(leader: Leader) -> list[list[str]]:
@@ -39,7 +39,7 @@ async def test_others_serve_what_a_node_keeps_failing_at(clock: MockClock) -> No
 
 async def test_a_node_may_serve_another_model_than_that(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8, b=8, c=8)
-    leader.record("b", unfit=(Unfit("other", "no such file"),))
+    leader.record("b", unfit=(Quarantine("other", "no such file"),))
     await leader.run_for(60)
     assert serving(leader) == [["a", "b"]]
 
@@ -90,7 +90,7 @@ def test_who_is_away_anyway_is_not_named() -> None:
     members = {
         "a": member("a", unfit=(DYING,)),
         "b": member("b", "dead", unfit=(DYING,)),
-        "c": member("c", unfit=(Unfit("other", "no such file"),)),
+        "c": member("c", unfit=(Quarantine("other", "no such file"),)),
         "d": member("d", drained=True),
         "e": member("e", "dead", drained=True),
     }

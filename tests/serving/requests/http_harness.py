@@ -27,7 +27,7 @@ from pxd.engine.sampling import Sampler
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.executors.structured_output import GrammarMask, mask_server
 from pxd.process.fork_server import ForkServer
-from pxd.wire import Buffer, Logprobs, Nack, Opening, Sampled, Step
+from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
 from tests.api.fakes import FakeDaemon
 from tests.serving.harness import (
     ArithmeticExecutor,
@@ -65,7 +65,7 @@ class Script:
     dies_at: int = -1
     hangs_at: int = -1
     prompt: int = 0
-    openings: list[Opening] = field(default_factory=list)
+    new_requests: list[NewRequest] = field(default_factory=list)
     computed: int = 0
 
 
@@ -82,7 +82,9 @@ class ScriptedExecutor(ArithmeticExecutor):
     def open(self, step: Step) -> None:
         super().open(step)
         # What the model draws does not depend on it.
-        self.caches.update((opening.request, [0.0] * opening.cached) for opening in step.openings)
+        self.caches.update(
+            (new_request.request, [0.0] * new_request.cached) for new_request in step.new_requests
+        )
 
     def choose(self, request: int, place: int) -> int:
         """The answer's token at a place."""
@@ -93,7 +95,7 @@ class ScriptedExecutor(ArithmeticExecutor):
         result = await super().step(step, body)
         assert isinstance(result, Sampled)
         script = self.script
-        script.openings += step.openings
+        script.new_requests += step.new_requests
         script.computed += sum(row.count for row in step.rows)
         tokens = []
         for item in result.tokens:
@@ -132,9 +134,9 @@ class Babbler(ScriptedExecutor):
 
     def open(self, step: Step) -> None:
         super().open(step)
-        for opening in step.openings:
-            mask = GrammarMask(opening, demo_masks(), SIZE)
-            self.samplers[opening.request] = Sampler(opening.sampling, SIZE, None, mask)
+        for new_request in step.new_requests:
+            mask = GrammarMask(new_request, demo_masks(), SIZE)
+            self.samplers[new_request.request] = Sampler(new_request.sampling, SIZE, None, mask)
 
     def choose(self, request: int, place: int) -> int:
         logits = np.random.default_rng(place).normal(size=SIZE)

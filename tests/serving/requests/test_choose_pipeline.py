@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from pxd.engine.blocks import BlockHashes
 from pxd.serving.requests.choose_pipeline import (
     BLOCKS_PER_PLACE,
+    DRAFT_SLACK,
     FAILURES_TO_OPEN,
-    GUESS_SLACK,
     LONGEST_PREFIX,
     PAUSES_S,
     SESSION_SLACK,
@@ -23,8 +23,8 @@ from pxd.serving.requests.choose_pipeline import (
     NoPipeline,
     PrefixMemory,
     Router,
-    Wish,
-    pressure_tier,
+    RoutingHints,
+    pressure_level,
     rendezvous,
 )
 
@@ -45,7 +45,7 @@ def prefix(text: Iterable[int], blocks: int) -> list[bytes]:
 
 def choose(router: Router, candidates: list[Candidate], now: float = 0.0, **wish: object) -> str:
     """And the request has ended at once."""
-    chosen = router.choose(candidates, Wish(**wish), now)  # type: ignore[arg-type]
+    chosen = router.choose(candidates, RoutingHints(**wish), now)  # type: ignore[arg-type]
     router.ended(chosen)
     return chosen
 
@@ -107,16 +107,16 @@ def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
         router.remember(known, "q")
     assert choose(router, pool(q=4), prefix=long) == "q"
     assert choose(router, pool(q=5), prefix=long) != "q"
-    assert choose(router, pool(q=GUESS_SLACK + 1), prefix=short) != "q"
+    assert choose(router, pool(q=DRAFT_SLACK + 1), prefix=short) != "q"
 
 
 def test_ingresses_that_know_nothing_guess_the_same() -> None:
-    guesses = Counter()
+    draft_tokens = Counter()
     for number in range(60):
         names = prefix([number] * 9, 9)
         assert choose(Router(), pool(), prefix=names) == choose(Router(), pool(), prefix=names)
-        guesses[choose(Router(), pool(), prefix=names)] += 1
-    assert set(guesses) == set(NAMES)
+        draft_tokens[choose(Router(), pool(), prefix=names)] += 1
+    assert set(draft_tokens) == set(NAMES)
 
 
 def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
@@ -213,9 +213,9 @@ def test_no_pipeline_starves(pipelines: int, requests: int, alike: bool) -> None
     counts: Counter[str] = Counter()
     for number in range(requests):
         names = prefix([0 if alike else number] * 3, 3)
-        counts[router.choose(candidates, Wish(prefix=names), 0.0)] += 1
+        counts[router.choose(candidates, RoutingHints(prefix=names), 0.0)] += 1
     least, most = min(counts[each.id] for each in candidates), max(counts.values())
-    assert most - least - least // 4 <= GUESS_SLACK + 1
+    assert most - least - least // 4 <= DRAFT_SLACK + 1
 
 
 class RouterMachine(RuleBasedStateMachine):
@@ -255,7 +255,7 @@ class RouterMachine(RuleBasedStateMachine):
     def somebody_asks(self, session: str, tokens: list[int], failures: dict[str, int]) -> None:
         candidates = list(self.listed.values())
         names = prefix(tokens, len(tokens))
-        wish = Wish(session=session, prefix=names, failures=failures)
+        wish = RoutingHints(session=session, prefix=names, failures=failures)
         healthy = {each.id for each in candidates if each.healthy}
         closed = {name for name in healthy if not self.router.is_open(name, self.now)}
         if not healthy:
@@ -316,7 +316,7 @@ def test_a_session_is_sticky_while_its_pipeline_is_well(
     [(0, 9, 0), (699, 1000, 0), (700, 1000, 1), (850, 1000, 2), (950, 1000, 3), (2100, 3001, 0)],
 )
 def test_pressure_tiers(used: int, total: int, tier: int) -> None:
-    assert pressure_tier(used, total) == tier
+    assert pressure_level(used, total) == tier
 
 
 members = st.lists(st.text(max_size=3), min_size=1, max_size=8, unique=True)

@@ -138,7 +138,7 @@ async def test_short_requests_are_shared_out_evenly(clock: MockClock) -> None:
 async def test_where_one_has_no_room_another_is_tried_before_anybody_waits(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.LEAST_TOKENS)
+    monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.MIN_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         plan = await replicas(cluster, "a", "b")
         homes = {pipeline.id: pipeline.head for pipeline in plan.models[0].pipelines}

@@ -95,8 +95,8 @@ async def test_a_stop_string_ends_the_answer_also_before_min_tokens() -> None:
     async with serving("one two three") as client:
         answer = await client.answer(stream=False, stop="two", min_tokens=100)
     assert (answer.text, answer.finish) == ("one ", "stop")
-    assert client.script.openings[0].sampling.min_length > 100
-    assert client.script.openings[0].sampling.barred == demo().vocabulary.eos
+    assert client.script.new_requests[0].sampling.min_length > 100
+    assert client.script.new_requests[0].sampling.suppressed == demo().vocabulary.eos
 
 
 @BOTH
@@ -141,7 +141,7 @@ async def test_an_answer_that_goes_on_elsewhere_says_what_it_has_already(stream:
     assert (answer.text, answer.finish) == (text, "stop")
     assert answer.logprobs is not None
     assert bytes(b for e in answer.logprobs["content"] for b in e["bytes"]) == text.encode()
-    first, again = client.script.openings
+    first, again = client.script.new_requests
     assert first.history is not None
     assert again.history is not None
     assert (first.history.answer, again.history.prompt) == ((), first.history.prompt)
@@ -168,22 +168,22 @@ async def test_every_parameter_reaches_the_last_stage() -> None:
             min_tokens=2,
             stop_token_ids=[7],
         )
-    [opening] = client.script.openings
+    [new_request] = client.script.new_requests
     prompt = response.json()["usage"]["prompt_tokens"]
-    assert msgspec.structs.asdict(opening.sampling) == {
+    assert msgspec.structs.asdict(new_request.sampling) == {
         **fields,
         "logit_bias": ((5, -100.0),),
         "logprobs": 2,
         "min_length": prompt + 2,
-        "barred": (*demo().vocabulary.eos, 7),
+        "suppressed": (*demo().vocabulary.eos, 7),
         "grammar": b"",
         "penalty_window": 0,
         "given": (),
         "pooling": None,
     }
-    assert opening.history is not None
-    assert opening.history.answer == ()
-    assert opening.history.prompt
+    assert new_request.history is not None
+    assert new_request.history.answer == ()
+    assert new_request.history.prompt
 
 
 @pytest.mark.parametrize(("wish", "expected"), [(None, 0.7), (0.6, 0.6)])
@@ -194,7 +194,7 @@ async def test_a_default_temperature_is_for_models_without_a_wish(
     monkeypatch.setattr(demo(), "vocabulary", vocabulary)
     async with serving("abc") as client:
         await client.ask(default_temperature=0.7, temperature=None)
-    assert client.script.openings[0].sampling.temperature == expected
+    assert client.script.new_requests[0].sampling.temperature == expected
 
 
 @pytest.mark.parametrize(
@@ -218,7 +218,8 @@ async def test_penalties_are_the_requests_or_else_the_models(
         await client.ask(**fields)
         await client.post("/api/generate", model="sums", prompt="go", options=fields)
     found = [
-        (o.sampling.repetition_penalty, o.sampling.penalty_window) for o in client.script.openings
+        (o.sampling.repetition_penalty, o.sampling.penalty_window)
+        for o in client.script.new_requests
     ]
     assert found[0] == expected
     assert found[1] == expected or "repetition_penalty" in fields
@@ -241,7 +242,7 @@ async def test_what_cannot_be_is_refused(fields: dict[str, Any], param: str, mes
     error = response.json()["error"]
     assert error["param"] == param
     assert message in error["message"]
-    assert client.script.openings == []
+    assert client.script.new_requests == []
 
 
 @pytest.mark.parametrize("name", ["chat_template", "add_generation_prompt"])

@@ -45,7 +45,7 @@ FORM = {"type": "json_schema", "json_schema": {"name": "place", "schema": PLACE}
 async def test_an_answer_has_the_form_asked_for(fields: dict[str, Any], stream: bool) -> None:
     async with serving("", executor=Babbler, dies_at=2) as client:
         answer = await client.answer(stream=stream, temperature=1, **fields)
-        assert len(client.script.openings) == 2
+        assert len(client.script.new_requests) == 2
     assert answer.finish == "stop"
     if "json" in str(fields):
         jsonschema.validate(json.loads(answer.text), PLACE)

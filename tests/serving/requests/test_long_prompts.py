@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
-from pxd.executors.step_checks import draws_of
+from pxd.executors.step_checks import sample_positions
 from pxd.serving.requests.generation import Message
 from pxd.wire import Buffer, Sampled, SampledToken, Step
 from tests.executors.pipeline import Pipeline
@@ -73,7 +73,7 @@ class EngineExecutor(ArithmeticExecutor):
         drawn = self.engine.step(step, body)
         tokens = tuple(
             SampledToken(request, position, token)  # type: ignore[arg-type]
-            for (request, position), token in zip(draws_of(step.rows), drawn, strict=True)
+            for (request, position), token in zip(sample_positions(step.rows), drawn, strict=True)
         )
         return Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.serving.requests.generation import Tool
-from pxd.serving.requests.output_text import AnswerText, StopMatcher
+from pxd.serving.requests.output_text import OutputText, StopMatcher
 from pxd.wire import Logprobs
 from tests.chat.test_detokenizer import BYTE_LEVEL, vocabulary_of
 
@@ -79,7 +79,7 @@ def test_pieces_and_log_probabilities_are_those_of_the_text_that_counts(
     text: str, stops: list[str], places: list[int]
 ) -> None:
     tokens = [NAMES[bytes([byte])] for byte in text.encode()]
-    answer = AnswerText(VOCABULARY, stops, ())
+    answer = OutputText(VOCABULARY, stops, ())
     cuts = sorted({0, len(tokens), *(place % (len(tokens) + 1) for place in places)})
     deltas = []
     for begin, end in pairwise([0, *cuts] if len(cuts) == 1 else cuts):
@@ -103,14 +103,14 @@ def test_pieces_and_log_probabilities_are_those_of_the_text_that_counts(
 
 def test_tokens_behind_a_stop_string_are_not_counted() -> None:
     tokens = [NAMES[bytes([byte])] for byte in b"abaaa"]
-    delta = AnswerText(VOCABULARY, ["b"], ()).add(tokens, (), None)
+    delta = OutputText(VOCABULARY, ["b"], ()).add(tokens, (), None)
     assert (delta.text, delta.tokens) == ("a", 2)
 
 
 def test_calls_come_apart_from_the_text() -> None:
     text = 'So.\n<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>'
     tokens = [NAMES[bytes([byte])] for byte in text.encode()]
-    answer = AnswerText(VOCABULARY, (), (), [Tool("f")])
+    answer = OutputText(VOCABULARY, (), (), [Tool("f")])
     deltas = [answer.add([token], (), None) for token in tokens] + [answer.add((), (), "stop")]
     assert "".join(delta.text for delta in deltas) == "So."
     [call] = [call for delta in deltas for call in delta.calls]

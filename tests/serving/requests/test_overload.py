@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from pxd.api.app import create_app
 from pxd.serving.pipeline import head as head_module
-from pxd.serving.pipeline.head import LEAST_TOKENS
+from pxd.serving.pipeline.head import MIN_TOKENS
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests import dispatch
 from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded
@@ -44,7 +44,7 @@ async def test_thousands_of_requests_at_once(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the JSON body to the last event. One node may fill half of what a head can hold."""
-    monkeypatch.setattr(head_module, "MAX_TOKENS", ROOM * LEAST_TOKENS)
+    monkeypatch.setattr(head_module, "MAX_TOKENS", ROOM * MIN_TOKENS)
     monkeypatch.setattr("pxd.api.callers.connections_allowed", lambda _: 1 << 16)
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
@@ -84,7 +84,7 @@ async def test_one_node_cannot_shut_out_another(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither by the number of its requests nor by calling them urgent."""
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 2000 * LEAST_TOKENS)
+    monkeypatch.setattr(head_module, "MAX_TOKENS", 2000 * MIN_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         head = cluster.nodes["b"]
@@ -119,7 +119,7 @@ async def test_prompts_are_bounded_together(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head_module, "MAX_TOKENS", 1000)
-    monkeypatch.setattr(head_module, "LEAST_TOKENS", 1)
+    monkeypatch.setattr(head_module, "MIN_TOKENS", 1)
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
@@ -138,7 +138,7 @@ async def test_prompts_are_bounded_together(
 async def test_another_pipeline_takes_what_one_has_no_room_for(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.LEAST_TOKENS)
+    monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.MIN_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         plans = [cluster.make_plan(name).models[0].pipelines[0] for name in ("a", "b")]
         plan = cluster.make_plan("a")

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
-from pxd.serving.requests.choose_pipeline import Router, Wish
+from pxd.serving.requests.choose_pipeline import Router, RoutingHints
 from pxd.serving.requests.dispatch import pick_pipeline
 from pxd.serving.requests.generation import NotReady
 
@@ -27,7 +27,7 @@ class FakeMember(NamedTuple):
 def members(
     *,
     running: dict[str, int] | None = None,
-    kv_tier: dict[str, int] | None = None,
+    kv_pressure: dict[str, int] | None = None,
     kv_tokens: dict[str, int] | None = None,
     **states: str,
 ) -> dict[str, FakeMember]:
@@ -44,7 +44,7 @@ def members(
             id=node,
             name=node,
             running=(running or {}).get(node, 0),
-            kv_tier=(kv_tier or {}).get(node, 0),
+            kv_pressure=(kv_pressure or {}).get(node, 0),
             stages=(stage,),
         )
 
@@ -59,7 +59,7 @@ def pick(
     failures: dict[str, int] | None = None,
     router: Router | None = None,
 ) -> str:
-    wish = Wish(failures=failures or {})
+    wish = RoutingHints(failures=failures or {})
     return pick_pipeline(router or Router(), model, seen, wish, tokens=tokens, now=0.0).head
 
 
@@ -84,7 +84,7 @@ def test_what_was_sent_since_the_last_word_counts_too() -> None:
 
 
 def test_a_replica_short_of_kv_blocks_comes_after_a_busier_one() -> None:
-    assert pick(members(running={"a": 0, "b": 3, "c": 2}, kv_tier={"a": 1})) == "c"
+    assert pick(members(running={"a": 0, "b": 3, "c": 2}, kv_pressure={"a": 1})) == "c"
 
 
 def test_a_replica_too_small_for_the_request_comes_last() -> None:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.engine.sampling import GrammarFailed, Stuck
+from pxd.engine.sampling import ConstraintError, GrammarFailed
 from pxd.executors.protocol import ExecutorError
 from pxd.serving.pipeline import outbox
 from pxd.serving.pipeline.head import SUBMIT, Submission
@@ -18,7 +18,7 @@ from pxd.serving.requests.generation import (
     RequestError,
 )
 from pxd.serving.requests.recovery import HOPELESS_S, PATIENCE_S
-from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Sampling, Step
+from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
 from tests.serving.test_serving import NAMES, ask, expected, prompt
@@ -93,10 +93,11 @@ async def test_a_prompt_has_the_same_log_probabilities_though_a_stage_dies(
 
 
 @pytest.mark.parametrize(
-    ("stuck", "error"), [(Stuck("why"), GenerationFailed), (GrammarFailed("why"), InvalidRequest)]
+    ("stuck", "error"),
+    [(ConstraintError("why"), GenerationFailed), (GrammarFailed("why"), InvalidRequest)],
 )
 async def test_an_answer_that_is_stuck_is_not_tried_again(
-    clock: MockClock, stuck: Stuck, error: type[Exception]
+    clock: MockClock, stuck: ConstraintError, error: type[Exception]
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
@@ -183,7 +184,7 @@ async def test_a_cancellation_that_overtakes_its_submission(clock: MockClock) ->
             tokens=(1, 2),
             generated=0,
             max_new=400,
-            sampling=Sampling(temperature=0),
+            sampling=SamplingParams(temperature=0),
             eos=(),
         )
         await network.call("a", SUBMIT, submission, timeout=5)

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import MAX_LINKS, NodeRecord, PeerLink
 from pxd.p2p.network import PeerUnreachable
-from pxd.serving.status.link_probe import FAILED_FOR_S, LOOK_EVERY_S, MEASURED_FOR_S, Survey
+from pxd.serving.status.link_probe import FAILED_FOR_S, LOOK_EVERY_S, MEASURED_FOR_S, LinkProber
 from tests.serving.views import Member, view
 
 LONGEST_S = LOOK_EVERY_S[1]
@@ -29,7 +29,7 @@ class Surroundings:
         self.members = members
         self.view = view("a", members)
         self.sharing = False
-        self.survey = Survey(self, self.view, self)  # type: ignore[arg-type]
+        self.survey = LinkProber(self, self.view, self)  # type: ignore[arg-type]
         self.survey.meter = self  # type: ignore[assignment]
 
     def serve(self, *_: object) -> None: ...

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.linear import linear
 from pxd.executors.torch.packed import OnCpu, PackedWeight
 
@@ -29,7 +29,7 @@ def fuse(model: nn.Module) -> None:
         if type(layer).__name__ == f"{kind}DecoderLayer" and _is_packed(layer):
             from pxd.executors.torch.cpu.packed_layer import PackedLayer  # which starts Numba
 
-            layer.forward = PackedLayer(layer, manner_of(layer.self_attn))
+            layer.forward = PackedLayer(layer, attention_params(layer.self_attn))
             packed.update(layer.modules())
     if isinstance(getattr(model.lm_head, "weight", None), OnCpu):
         model.model.norm.float()  # Logits in bfloat16 would have steps of up to an eighth.
@@ -54,11 +54,11 @@ def _is_packed(layer: Any) -> bool:
     )
 
 
-def manner_of(attention: Any) -> Manner:
+def attention_params(attention: Any) -> AttentionParams:
     """How a layer of these families attends."""
     # Mistral's layers ask the configuration.
     has_window = attention.config if type(attention).__name__ == "MistralAttention" else attention
-    return Manner(attention.scaling, getattr(has_window, "sliding_window", None) or None)
+    return AttentionParams(attention.scaling, getattr(has_window, "sliding_window", None) or None)
 
 
 class Norm(nn.Module):
@@ -129,7 +129,7 @@ class Attention(nn.Module):
         self.o_proj = own.o_proj
         self.q_norm: nn.Module | None = getattr(own, "q_norm", None)
         self.k_norm: nn.Module | None = getattr(own, "k_norm", None)
-        self._manner = manner_of(own)
+        self._manner = attention_params(own)
 
     def forward(
         self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Any, **_: Any

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated, normed, rotate
 from pxd.executors.torch.cpu.kernels.matmul import Matrix
 from pxd.executors.torch.kv import Rows
@@ -19,7 +19,7 @@ positions of a request that is longer than `SHORT`."""
 class PackedLayer:
     """Takes the place of the `forward` of a layer of the families in `fused`."""
 
-    def __init__(self, layer: Any, manner: Manner) -> None:
+    def __init__(self, layer: Any, manner: AttentionParams) -> None:
         own, mlp = layer.self_attn, layer.mlp
         self._layer, self._numbers, self._manner = own.layer_idx, own.head_dim, manner
         self._first_norm = _norm(layer.input_layernorm)

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import torch
 
-MOST_WAITING = 0.25
+MAX_WAITING = 0.25
 """How long threads may wait for a core, per second of processor time, on a calm machine."""
 WINDOW_S = 0.1
 """The processor time per thread after which to judge."""
-MOST_PATIENCE = 256
+MAX_PATIENCE = 256
 
 
 class ThreadCount:
@@ -35,12 +35,12 @@ class ThreadCount:
 
     def learn(self, waited: float, seconds: float) -> None:
         """Judge by the seconds that threads have waited for a core, and have run, so far."""
-        disturbed = waited - self._waited > MOST_WAITING * (seconds - self.seconds)
+        disturbed = waited - self._waited > MAX_WAITING * (seconds - self.seconds)
         self._waited, self.seconds = waited, seconds
         self._calm = 0 if disturbed else self._calm + 1
         if disturbed and self.now > 1:
             # The more often more threads were too many, the later they are tried again.
-            self._patience = min(2 * self._patience, MOST_PATIENCE)
+            self._patience = min(2 * self._patience, MAX_PATIENCE)
             self.now //= 2
         elif self._calm >= self._patience:
             self._calm = 0

@@ -23,7 +23,7 @@ from pxd.executors.torch.weights.unread_tensors import (
 
 _STATES = tuple(f".quant_state.bitsandbytes__{kind}" for kind in ("nf4", "fp4"))
 _PARTS = (".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map", *_STATES)
-_MOST_STATE = 4096
+_MAX_STATE = 4096
 _GREATEST = 127
 
 _Size = Annotated[int, msgspec.Meta(ge=1, le=1 << 40)]
@@ -130,7 +130,7 @@ def _of_4bit(name: str, tensors: Tensors, said: Stored, dtype: torch.dtype) -> C
 
 
 def _read_state(name: str, said: Stored) -> State:
-    check(said.get_dtype() == "U8" and said.get_shape()[0] <= _MOST_STATE, name)
+    check(said.get_dtype() == "U8" and said.get_shape()[0] <= _MAX_STATE, name)
     try:
         return msgspec.json.decode(bytes(said[...].tolist()), type=State)
     except msgspec.DecodeError as error:

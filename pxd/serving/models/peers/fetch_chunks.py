@@ -34,7 +34,7 @@ DIGESTS_TIMEOUT_S = 120.0
 ASKS_IN_FLIGHT = 4
 """Requests in flight to each source."""
 
-MOST_IN_A_ROW = 64
+MAX_IN_A_ROW = 64
 """The most chunks in one request: small tensors have small chunks."""
 
 RESTS_S = (1.0, 2.0, 5.0, 10.0, 20.0)
@@ -314,7 +314,7 @@ class Transfer:
         """Take waiting chunks in a row from a source: one, or more within `limit` bytes."""
         for place, chunk in enumerate(self._waiting):
             if self._has(peer, chunk):
-                row = self._row(peer, self._waiting[place : place + MOST_IN_A_ROW])
+                row = self._row(peer, self._waiting[place : place + MAX_IN_A_ROW])
                 while len(row) > 1 and self._span(row)[1] > limit:
                     row.pop()
                 del self._waiting[place : place + len(row)]

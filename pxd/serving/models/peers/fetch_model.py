@@ -26,7 +26,7 @@ from pxd.models.manifest import (
 )
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.inventory import Held
+from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.peers.fetch_chunks import Arrivals, Progress, Transfer
 from pxd.serving.models.peers.protocol import OPEN, Open, Which
 from pxd.wire import MAX_WEIGHTS_BYTES
@@ -43,7 +43,7 @@ class WeightsFetch:
     of change, the leader's count. Requests on this node take priority."""
 
     def __init__(
-        self, network: Network, cluster: Cluster, store: model_store.Store, held: Held
+        self, network: Network, cluster: Cluster, store: model_store.Store, held: Inventory
     ) -> None:
         self._network = network
         self._cluster = cluster

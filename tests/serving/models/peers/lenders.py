@@ -19,7 +19,7 @@ MODEL = "/models/tiny"
 
 
 class _Announcing:
-    """In place of `Held`: a node that gets files says so at once."""
+    """In place of `Inventory`: a node that gets files says so at once."""
 
     def __init__(self, announce: Callable[[], None]) -> None:
         self.forget = announce

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.torch.attention import Manner
+from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import (
     inlined,
     kernel,
@@ -109,7 +109,7 @@ def _gate(both: Any, out: Any) -> None:
     on_all_threads(_gate_share, (both, out))
 
 
-def attend(new: np.ndarray, rows: Rows, layer: int, manner: Manner) -> np.ndarray:
+def attend(new: np.ndarray, rows: Rows, layer: int, manner: AttentionParams) -> np.ndarray:
     """Store new keys and values in their blocks, and attend. `new` has the heads of queries, keys
     and values; it and the result are ``(positions, heads, numbers)``.
 
