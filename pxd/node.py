@@ -236,7 +236,7 @@ class Node:
         if asked := self.settings.model or self.cluster.state.asked:
             serves = (asked,)
         if serves == (DEFAULT_MODEL,):
-            best = (await self.proposals())[0]
+            best = (await self.recommendations())[0]
             better = "" if best.missing else best.name
         return Started(self._http_url, serves, better)
 
@@ -281,7 +281,7 @@ class Node:
                 now=time.time(),
             ),
             added=self.added.views(),
-            looking=self.models.looking,
+            inspecting=self.models.looking,
             waits_for=self._departure.waits_for,
         )
 
@@ -299,7 +299,7 @@ class Node:
     def planning(self) -> Planning | None:
         return planning(self.cluster.plan, self.cluster.members)
 
-    async def proposals(self) -> list[Recommendation]:
+    async def recommendations(self) -> list[Recommendation]:
         return await trio.to_thread.run_sync(propose, dict(self.cluster.members))
 
     def _on_event(self, _event: GossipEvent) -> None:

@@ -41,8 +41,8 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> None
     with identity.lock_data_dir(settings.files.lock):
         # Executors leave files behind if their daemon was killed.
         scratch.remove(settings.files.scratch)
-        if not settings.kv_tier:
-            scratch.remove(settings.files.kv_tier)
+        if not settings.kv_offload:
+            scratch.remove(settings.files.kv_offload)
         starting = trio.CancelScope()
         node: Node | None = None
 
@@ -83,7 +83,7 @@ def _prepare(device: Device, settings: Settings, nursery: trio.Nursery) -> Ready
     both = settings.executor == "auto" and device.kind == "cpu" and kind == "torch"
     other = "mlx" if both else None
     open_new = partial(open_executor, kind, other=other, scratch_root=files.scratch)
-    offload_directory = str(files.kv_tier) if settings.kv_tier else ""
+    offload_directory = str(files.kv_offload) if settings.kv_offload else ""
     executors = ReadyExecutors(kind, open_new, files.descriptions, nursery, offload_directory)
     nursery.start_soon(executors.prepare)
     return executors

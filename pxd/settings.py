@@ -92,8 +92,8 @@ class Option(msgspec.Struct, frozen=True):
 
     help: str
     metavar: str | None = None
-    least: float | None = None
-    most: float | None = None
+    min: float | None = None
+    max: float | None = None
     flag: str = ""
     default: str = ""
     env: str | None = None
@@ -160,19 +160,19 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     name: Annotated[str, Option("Give this node a name.", "NAME", default="the host's name")]
     memory: Annotated[
         float | None,
-        Option("Offer at most this much memory, in GiB.", "GIB", least=0.001, most=1e6),
+        Option("Offer at most this much memory, in GiB.", "GIB", min=0.001, max=1e6),
     ] = None
     max_layers: Annotated[
-        int | None, Option("Hold at most this many layers of a model.", "N", least=1, most=4096)
+        int | None, Option("Hold at most this many layers of a model.", "N", min=1, max=4096)
     ] = None
-    kv_tier: Annotated[
+    kv_offload: Annotated[
         float | None,
         Option(
             "Keep up to this many GiB of a stage's KV cache on disk, also for the next start; or "
             "in the host's memory if a GPU has its own.",
             "GIB",
-            least=0.001,
-            most=1e6,
+            min=0.001,
+            max=1e6,
         ),
     ] = None
     request_timeout: Annotated[
@@ -180,8 +180,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Option(
             "Give up requests to this node's API that take longer.",
             "SECONDS",
-            least=0.001,
-            most=MAX_TIMEOUT_S,
+            min=0.001,
+            max=MAX_TIMEOUT_S,
         ),
     ] = MAX_TIMEOUT_S
     leave_timeout: Annotated[
@@ -189,8 +189,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Option(
             "Wait this long for others to take over when told to stop; 0 does not wait.",
             "SECONDS",
-            least=0,
-            most=3600,
+            min=0,
+            max=3600,
         ),
     ] = DEFAULT_LEAVE_TIMEOUT_S
     admission: Annotated[
@@ -228,8 +228,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Option(
             "Spread each stage over N GPUs of this machine; with --executor sglang only.",
             "N",
-            least=1,
-            most=64,
+            min=1,
+            max=64,
             flag="--tp",
         ),
     ] = 1
@@ -239,8 +239,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "Lead the cluster rather than nodes with a smaller number: for a machine that is "
             "always on.",
             "N",
-            least=-1000,
-            most=1000,
+            min=-1000,
+            max=1000,
         ),
     ] = 0
     mdns: Annotated[
@@ -269,7 +269,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kv_offload_bytes(self) -> int:
-        return int((self.kv_tier or 0) * (1 << 30))
+        return int((self.kv_offload or 0) * (1 << 30))
 
     @property
     def files(self) -> "DataFiles":
@@ -300,7 +300,7 @@ class DataFiles:
         self.cache = root / "cache"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"
-        self.kv_tier = root / "kv-tier"
+        self.kv_offload = root / "kv-tier"
 
 
 def is_loopback(host: str) -> bool:

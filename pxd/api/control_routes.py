@@ -158,7 +158,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         read("doctor", lambda: daemon.doctor()),
         read("ticket", ticket),
         read("started", lambda: daemon.started()),
-        read("proposals", lambda: daemon.proposals()),
+        read("recommendations", lambda: daemon.recommendations()),
         read("invited", invited),
         change("invite", EmptyBody, invite),
         change("join", JoinBody, join),

@@ -51,7 +51,7 @@ class Daemon(Protocol):
     def planning(self) -> Planning | None:
         """The inputs that a plan made now would have; None while no model is planned for."""
 
-    async def proposals(self) -> list[Recommendation]:
+    async def recommendations(self) -> list[Recommendation]:
         """Well-known models, and what to expect of them on these machines."""
 
     def ticket(self) -> str:

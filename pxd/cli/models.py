@@ -198,8 +198,10 @@ def use(
         # Until they end, they answer the requests that name no model.
         progress.wait(client, partial(_until_ended, names=result.outgoing), quiet=as_json)
     if not as_json:
-        doubt = "".join(clean(each.doubt) for each in status.models if each.name == result.model)
-        tell(f"{clean(result.model)} is served" + (f", but {doubt}." if doubt else "."))
+        warning = "".join(
+            clean(each.warning) for each in status.models if each.name == result.model
+        )
+        tell(f"{clean(result.model)} is served" + (f", but {warning}." if warning else "."))
 
 
 @app.command("stop", help=STOP_HELP, short_help="Stop serving a model.")
@@ -293,7 +295,7 @@ def _ask_patiently(
 
     def words(status: ClusterStatus) -> str:
         coming = (_until_here(status, e.name) for e in status.added if e.state == "fetching")
-        return clean(status.looking) or next(coming, "waiting for the daemon")
+        return clean(status.inspecting) or next(coming, "waiting for the daemon")
 
     with progress.meanwhile(client, words, quiet=quiet):
         return client.control(f"models/{verb}", answer, body, patient=True)

@@ -17,7 +17,7 @@ def propose(
         if node or data_dir or as_json:
             raise BadUse(f"write options after `pxd models {context.invoked_subcommand}`")
         return
-    found = Client(node, data_dir).control("proposals", list[Recommendation])
+    found = Client(node, data_dir).control("recommendations", list[Recommendation])
     if as_json:
         print_json(found)
         return
@@ -37,7 +37,7 @@ def propose(
     print("Others go by their ids on Hugging Face. `pxd models list` shows what is served.")
 
 
-def _speed(proposal: Recommendation) -> str:
-    if proposal.missing:
-        return f"needs {gib(proposal.missing)} more"
-    return f"{rate(proposal.tokens_per_s)} tokens/s"
+def _speed(recommendation: Recommendation) -> str:
+    if recommendation.missing:
+        return f"needs {gib(recommendation.missing)} more"
+    return f"{rate(recommendation.tokens_per_s)} tokens/s"

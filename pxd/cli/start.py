@@ -151,10 +151,10 @@ def _checked(flag: str, read: Callable[[Any], Any], value: Any) -> Any:
 
 
 def _check_range(option: Option, value: float) -> None:
-    if option.least is None or option.most is None:
+    if option.min is None or option.max is None:
         return
-    if not option.least <= value <= option.most:
-        raise ValueError(f"{value:g} is not between {option.least:g} and {option.most:g}")
+    if not option.min <= value <= option.max:
+        raise ValueError(f"{value:g} is not between {option.min:g} and {option.max:g}")
 
 
 def _node_name(value: str) -> str:

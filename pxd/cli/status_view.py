@@ -30,7 +30,7 @@ from pxd.serving.status_types import (
     KvView,
     ModelView,
     NodeView,
-    PipelineFigures,
+    PipelineMetrics,
     PipelineStageView,
 )
 
@@ -134,10 +134,10 @@ class Overview:
         if (parts := split_adapter(model.source))[1]:
             head.append(f"  {clean(with_adapter(*parts))}", GREY)
         below: list[RenderableType] = []
-        for chain, figures, kv in zip_longest(model.pipelines, model.figures, model.kv):
+        for chain, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv):
             if chain:
                 below.append(self._pipeline(model, chain))
-                if words := "; ".join(filter(None, (self._speed(figures, chain), _blocks(kv)))):
+                if words := "; ".join(filter(None, (self._speed(metrics, chain), _blocks(kv)))):
                     below.append(Padding.indent(Text(words, GREY), 2))
         for chain in model.retiring:
             below.append(Text("retiring: ", GREY).append(self._pipeline(model, chain)))
@@ -150,8 +150,8 @@ class Overview:
             below.append(Text(f"draft: {clean(model.draft)}", GREY))
         if model.reason:
             below.append(Text(clean(model.reason), _colour(model.state)))
-        if model.doubt:
-            below.append(Text(clean(model.doubt), AMBER))
+        if model.warning:
+            below.append(Text(clean(model.warning), AMBER))
         return [head, *(Padding.indent(each, 2) for each in below)]
 
     def _pipeline(self, model: ModelView, chain: list[PipelineStageView]) -> Text:
@@ -167,13 +167,13 @@ class Overview:
                 text.append(f" {clean(stage.state)}", _colour(stage.state))
         return text
 
-    def _speed(self, figures: PipelineFigures | None, chain: list[PipelineStageView]) -> str:
+    def _speed(self, metrics: PipelineMetrics | None, chain: list[PipelineStageView]) -> str:
         """Words such as "about 260 tokens/s; first word after 2 s for a long prompt"."""
-        if figures is None or not (known := figures.measured or figures.predicted):
+        if metrics is None or not (known := metrics.measured or metrics.predicted):
             return ""
-        expected, alone = figures.predicted, 1000 / max(known.token_ms, 1e-3)
+        expected, alone = metrics.predicted, 1000 / max(known.token_ms, 1e-3)
         words = [f"{rate(alone)} tokens/s"]
-        if expected and figures.measured:
+        if expected and metrics.measured:
             words[0] += f" (expected: {rate(1000 / max(expected.token_ms, 1e-3))})"
         elif expected:
             words[0] = f"about {words[0]}"

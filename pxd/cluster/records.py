@@ -14,7 +14,7 @@ MAX_LINKS = 16
 MAX_MODELS = 16
 MAX_CHOSEN = 8
 MAX_SOURCES = 2 * MAX_CHOSEN
-MAX_UNFIT = 8
+MAX_QUARANTINED = 8
 
 StageState = Literal["loading", "ready", "restarting", "failed"]
 
@@ -117,7 +117,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """How many times longer than usual its steps take now; 0 if they are normal."""
     untested: bool = False
     """Stage 0: the pipeline has not passed its self-test yet, and takes no requests until then."""
-    doubt: Reason = ""
+    warning: Reason = ""
     """What looks damaged about the stage's weights. Stage 0: also what the self-test found."""
 
 
@@ -254,7 +254,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """It stops once others serve in its place. It cannot lead, and takes no part in new plans."""
     drained: bool = False
     """It takes no part in new plans, but stays a member and answers clients."""
-    unfit: Annotated[tuple[Quarantine, ...], msgspec.Meta(max_length=MAX_UNFIT)] = ()
+    quarantined: Annotated[tuple[Quarantine, ...], msgspec.Meta(max_length=MAX_QUARANTINED)] = ()
     """Models that it cannot run for now, so that their plans leave it out."""
     faults: Annotated[tuple[Fault, ...], msgspec.Meta(max_length=MAX_FAULTS)] = ()
     """They remain for a while after they are repaired: the hardware may be failing."""
@@ -287,7 +287,7 @@ class RecordChanges(TypedDict, total=False):
     models: tuple[HeldModel, ...]
     leaving: bool
     drained: bool
-    unfit: tuple[Quarantine, ...]
+    quarantined: tuple[Quarantine, ...]
     faults: tuple[Fault, ...]
     slow: float
     door: str

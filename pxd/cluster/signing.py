@@ -97,11 +97,11 @@ def _fitted(record: NodeRecord) -> bytes:
     stages = tuple(
         msgspec.structs.replace(stage, reason=stage.reason[:_SHORT]) for stage in record.stages
     )
-    unfit = tuple(
-        msgspec.structs.replace(each, reason=each.reason[:_SHORT]) for each in record.unfit
+    quarantined = tuple(
+        msgspec.structs.replace(each, reason=each.reason[:_SHORT]) for each in record.quarantined
     )
     record = msgspec.structs.replace(
-        record, stages=stages, unfit=unfit, problem=record.problem[:_SHORT]
+        record, stages=stages, quarantined=quarantined, problem=record.problem[:_SHORT]
     )
     while len(content := _encoder.encode(record)) > MAX_RECORD:
         if not record.stages:

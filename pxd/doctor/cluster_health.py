@@ -70,9 +70,9 @@ def models(facts: Facts) -> list[Finding]:
 def _model(view: ModelView) -> Finding:
     why = f": {view.reason}" if view.reason else ""
     match view.state:
-        case "serving" if view.doubt:
+        case "serving" if view.warning:
             remedy = "compare its files with those of the model that it was made from"
-            return findings.warning("model", f"{view.name} is served, but {view.doubt}", remedy)
+            return findings.warning("model", f"{view.name} is served, but {view.warning}", remedy)
         case "serving":
             return findings.ok("model", f"{view.name} is served")
         case "loading" | "stopping":

@@ -79,7 +79,7 @@ class Backend:
         only)."""
         self._load("quantize:quantize")(source, target, bits, progress)
 
-    def doubt(self, spec: LoadSpec) -> str:
+    def warning(self, spec: LoadSpec) -> str:
         """What looks damaged about weights that are loaded, whose files are still in memory."""
         from pxd.models.describe import describe_checkpoint
         from pxd.weights.odd_weights import find_odd_weights

@@ -71,7 +71,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     offload_slots: int = 0  # blocks that the second tier can keep
     can_rollback: bool = False  # positions can be taken back
     shares_blocks: bool = False  # several requests can have the same block in their tables
-    doubt: Reason = ""  # what looks damaged about its weights
+    warning: Reason = ""  # what looks damaged about its weights
     baseline: Baseline = Baseline()
 
 

@@ -198,7 +198,7 @@ class Worker:
                 info = self._load(spec)
                 self._self_check = SelfCheck(self._engine_or_new(), spec.start)
                 info = msgspec.structs.replace(info, baseline=self._self_check.baseline)
-                return Loaded(msgspec.structs.replace(info, doubt=self._doubt(spec)))
+                return Loaded(msgspec.structs.replace(info, warning=self._warning(spec)))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())
             case Describe(path, offload_directory):
@@ -244,9 +244,9 @@ class Worker:
             return False
         return True
 
-    def _doubt(self, spec: LoadSpec) -> str:
+    def _warning(self, spec: LoadSpec) -> str:
         try:
-            return self._backend.doubt(spec)
+            return self._backend.warning(spec)
         except Exception:
             # The stage is loaded and can serve.
             log.exception("cannot look for damaged weights")

@@ -16,12 +16,12 @@ from pxd.models.hugging_face import DEMO
 from pxd.serving.status_types import (
     AddedView,
     ClusterStatus,
-    Figures,
     KvView,
     ModelView,
     NodeView,
-    PipelineFigures,
+    PipelineMetrics,
     PipelineStageView,
+    SpeedMetrics,
 )
 
 HUES = 8
@@ -122,7 +122,7 @@ class Picture(msgspec.Struct, frozen=True):
     models: list[Model]
     problems: list[tuple[str, str]]
     shelf: list[Shelved]
-    looking: str
+    inspecting: str
     """The model that this node is examining."""
     me: str
     served: list[str]
@@ -164,7 +164,7 @@ class _Drawing:
             models=models,
             problems=self._overview.problems(),
             shelf=self._shelf(),
-            looking=clean(status.looking),
+            inspecting=clean(status.inspecting),
             me=self._name(status.self_id),
             served=[clean(model.name) for model in status.models if model.state != "stopping"],
         )
@@ -204,11 +204,11 @@ class _Drawing:
             if model.state == "loading" and (loaded := self._loaded(model.name)) is not None:
                 return f"{loaded}% of {_short(model.name)} is loaded"
         for model in self._status.models:
-            chains = zip(model.pipelines, model.figures, strict=False)
+            chains = zip(model.pipelines, model.metrics, strict=False)
             slowest = {
-                figures.predicted.bottleneck: None
-                for chain, figures in chains
-                if len(chain) > 1 and figures.predicted and figures.predicted.bottleneck
+                metrics.predicted.bottleneck: None
+                for chain, metrics in chains
+                if len(chain) > 1 and metrics.predicted and metrics.predicted.bottleneck
             }
             if slowest:
                 verb = "limits" if len(slowest) == 1 else "limit"
@@ -220,8 +220,8 @@ class _Drawing:
 
     def _model(self, model: ModelView) -> Model:
         lanes = [
-            self._lane(model, chain, figures, kv)
-            for chain, figures, kv in zip_longest(model.pipelines, model.figures, model.kv)
+            self._lane(model, chain, metrics, kv)
+            for chain, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv)
             if chain
         ]
         lanes += [self._lane(model, chain, None, None, "retiring") for chain in model.retiring]
@@ -230,18 +230,18 @@ class _Drawing:
         on = f" on {listed(map(self._name, nodes))}" if nodes else ""
         words = {"serving": "answers", "loading": "is being loaded", "failed": "has failed"}
         speeds = [lane.speed for lane in lanes if lane.speed]
-        notes = [clean(note) for note in (self._reason(model), model.doubt) if note]
+        notes = [clean(note) for note in (self._reason(model), model.warning) if note]
         if spares := [self._name(each.node) for each in model.spares]:
             notes.append(f"In reserve, should a machine fail: {listed(dict.fromkeys(spares))}")
         if len(model.pipelines) > MAX_DETAILS:
-            peaks = [each.predicted.tokens_per_s or 0 for each in model.figures if each.predicted]
+            peaks = [each.predicted.tokens_per_s or 0 for each in model.metrics if each.predicted]
             together = f", together up to {rate(sum(peaks))} tokens/s" if any(peaks) else ""
             notes.append(f"{len(model.pipelines)} copies answer side by side{together}")
         return Model(
             name=name,
             state=model.state,
             speed=max(speeds, key=float, default=""),
-            is_measured=any(figures.measured for figures in model.figures),
+            is_measured=any(metrics.measured for metrics in model.metrics),
             lanes=lanes,
             notes=notes,
             fact=f"{_short(name)} {words.get(model.state, f'is {model.state}')}{on}",
@@ -251,12 +251,12 @@ class _Drawing:
         self,
         model: ModelView,
         chain: Sequence[PipelineStageView],
-        figures: PipelineFigures | None,
+        metrics: PipelineMetrics | None,
         kv: KvView | None,
         kind: str = "",
     ) -> Lane:
-        predicted = figures.predicted if figures else None
-        known = (figures.measured or predicted) if figures else None
+        predicted = metrics.predicted if metrics else None
+        known = (metrics.measured or predicted) if metrics else None
         parts = [
             Part(
                 size=stage.end - stage.start,
@@ -289,7 +289,7 @@ class _Drawing:
             for node in self._status.nodes
         )
         token_ms = known.token_ms if known else 0.0
-        measured = figures.measured if figures else None
+        measured = metrics.measured if metrics else None
         few = len(model.pipelines) <= MAX_DETAILS
         spent = self._spent(model.name, chain, measured, predicted) if measured and few else []
         takes = short_time(token_ms / 1000)
@@ -299,8 +299,8 @@ class _Drawing:
         self,
         model: str,
         chain: Sequence[PipelineStageView],
-        measured: Figures,
-        predicted: Figures | None,
+        measured: SpeedMetrics,
+        predicted: SpeedMetrics | None,
     ) -> list[Part]:
         """Where the time of a token goes: to the machines' computing, the network, and waiting."""
         reports = [

@@ -95,7 +95,7 @@ class Page:
             self._private("doctor", self._daemon.doctor),
             self._private("advice", self._advice),
             self._private("invite", self._invitation),
-            self._private("proposals", self._daemon.proposals),
+            self._private("recommendations", self._daemon.recommendations),
             self._private("keys", self._daemon.api_keys.views),
             *(RuledRoute(f"/page/{file.name}", _file(file), READ) for file in files),
         ]

@@ -15,7 +15,7 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     and `offload_slots` the size of the smallest second tier in blocks. `prefix_cache` says whether
     all stages can reuse the KV blocks of earlier requests, and `can_rollback` whether all can take
     positions back. Caches made under other `wire_settings` are of no use. `decode_s` is the time of
-    all stages together for one token, 0 if not known. `doubt` is what looks wrong with the model,
+    all stages together for one token, 0 if not known. `warning` is what looks wrong with the model,
     though it answers."""
 
     ready: bool
@@ -30,7 +30,7 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     """Whether several requests can share a KV block on all stages."""
     wire_settings: tuple[str, ...]
     decode_s: float
-    doubt: str
+    warning: str
 
 
 def stage_report(record: NodeRecord, pipeline: str) -> StageReport | None:
@@ -57,8 +57,8 @@ def _stage_state(
     if report.state != "ready":
         return report.state, f"{name}, {layers}: {report.reason}", None
     if tested and report.untested:
-        if report.doubt:
-            return "failed", f"the pipeline that begins at {name} {report.doubt}", None
+        if report.warning:
+            return "failed", f"the pipeline that begins at {name} {report.warning}", None
         return "testing", f"the pipeline that begins at {name} is being tested", None
     return "ready", "", report
 
@@ -82,7 +82,7 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
         shares_blocks=ready and all(report.shares_blocks for report in reports),
         wire_settings=tuple(report.wire_setting for report in reports),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
-        doubt="; ".join(report.doubt for report in reports if report.doubt) if ready else "",
+        warning="; ".join(report.warning for report in reports if report.warning) if ready else "",
     )
 
 

@@ -19,7 +19,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     `path` is how this node is connected with it, empty if it is not: "punched" goes through the NAT
     of both, "relayed" through the node `through` (peer id). `relay` nodes pass on traffic for
     others. `drained` nodes take no part in plans. Neither do `leaving` ones, which stop once others
-    serve in their place. `unfit` lists the models that it keeps failing to run and leaves to
+    serve in their place. `quarantined` lists the models that it keeps failing to run and leaves to
     others. `slow` is how many times slower than usual plans assume it to be, 0 if it is normal.
     `files` lists the models of which it has files, perhaps not all. `faults` says what it has
     found damaged in its memory or on its disk within the last hour; `problem` includes that.
@@ -46,7 +46,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     link_gbs: float | None = None
     drained: bool = False
     leaving: bool = False
-    unfit: list[str] = []
+    quarantined: list[str] = []
     slow: float = 0.0
     files: list[str] = []
     faults: list[str] = []
@@ -61,7 +61,7 @@ class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
     state: str
 
 
-class Figures(msgspec.Struct, frozen=True, kw_only=True):
+class SpeedMetrics(msgspec.Struct, frozen=True, kw_only=True):
     """The speed of a pipeline for a single request with a prompt of `prompt_tokens`.
 
     `tokens_per_s` is the peak if predicted, and the average while it worked if measured.
@@ -77,9 +77,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     network_ms: float | None = None
 
 
-class PipelineFigures(msgspec.Struct, frozen=True, kw_only=True):
-    predicted: Figures | None = None
-    measured: Figures | None = None
+class PipelineMetrics(msgspec.Struct, frozen=True, kw_only=True):
+    predicted: SpeedMetrics | None = None
+    measured: SpeedMetrics | None = None
 
 
 class KvView(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,20 +102,20 @@ class SpareView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelView(msgspec.Struct, frozen=True, kw_only=True):
-    """`figures` and `kv` have one entry for each of `pipelines`. `retiring` pipelines serve until
-    others replace them. A model that is stopping takes no new requests. `doubt` is what looks wrong
-    with the answers of a served model."""
+    """`metrics` and `kv` have one entry for each of `pipelines`. `retiring` pipelines serve until
+    others replace them. A model that is stopping takes no new requests. `warning` is what looks
+    wrong with the answers of a served model."""
 
     name: str
     state: ModelState
     reason: str
     layers: int
     pipelines: list[list[PipelineStageView]]
-    figures: list[PipelineFigures] = []
+    metrics: list[PipelineMetrics] = []
     kv: list[KvView] = []
     spares: list[SpareView] = []
     retiring: list[list[PipelineStageView]] = []
-    doubt: str = ""
+    warning: str = ""
     draft: str = ""
     """The model that guesses tokens for it; empty while there is none."""
     context: int = 0
@@ -148,7 +148,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as `self` (peer id) sees it. `leader` is None until one is known.
 
     `hints` are sentences on why it sees no other node, and `added` the models added to it.
-    `looking` names the model that it is examining, and the current step. `waits_for` is what it
+    `inspecting` names the model that it is examining, and the current step. `waits_for` is what it
     waits for before it leaves.
     """
 
@@ -163,7 +163,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     uptime: float = 0.0
     hints: list[str] = []
     added: list[AddedView] = []
-    looking: str = ""
+    inspecting: str = ""
     waits_for: str = ""
 
 

@@ -17,7 +17,7 @@ from scripts.benchmarks.nodes import Cluster, cluster
 MODEL = "100m"
 TORCH = ("--executor", "torch")
 """MLX has no fast way to read prompts on a Linux CPU."""
-TIER = ("--kv-tier", "2")
+TIER = ("--kv-offload", "2")
 NODES, LENGTHS = (1, 2, 3), (2000, 8000, 16000)
 AGENT, TURN, TURNS = 8000, 200, 4
 ANSWER = 2

@@ -88,7 +88,7 @@ async def flip_bits(root: Path, executor: str) -> list[Flip]:
     spots = [on_loopback(root / name) for name in NAMES[:2]]
     for spot in spots:
         spot.data_dir.mkdir()
-    cluster = Cluster(root, spots, (4, 4), ("--kv-tier", "0.01"), Served(executor=executor))
+    cluster = Cluster(root, spots, (4, 4), ("--kv-offload", "0.01"), Served(executor=executor))
     try:
         say("==> flipped bits, on two nodes")
         await cluster.start()

@@ -394,7 +394,7 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b")
 
-    async def proposals(self) -> list[Recommendation]:
+    async def recommendations(self) -> list[Recommendation]:
         await trio.lowlevel.checkpoint()
         return [
             Recommendation(

@@ -154,7 +154,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/pardon"),
     ("GET", "/cluster/bans"),
     ("POST", "/cluster/sign-in"),
-    ("GET", "/cluster/proposals"),
+    ("GET", "/cluster/recommendations"),
     ("GET", "/cluster/started"),
     ("GET", "/cluster/invited"),
     ("POST", "/cluster/invite"),

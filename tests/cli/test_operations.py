@@ -196,13 +196,13 @@ def test_what_takes_long_is_waited_for_and_explained(
         polls += 1
         if polls == 3:
             answered.set()
-        return msgspec.structs.replace(serving_status(), looking="other: taking its time")
+        return msgspec.structs.replace(serving_status(), inspecting="other: taking its time")
 
     monkeypatch.setattr(Client, "status", status)
     monkeypatch.setattr(progress, "QUIET_S", 0.0)
     monkeypatch.setattr(progress, "EVERY_S", 0.0)
 
-    with progress.meanwhile(Client(None), lambda status: status.looking, quiet=False):
+    with progress.meanwhile(Client(None), lambda status: status.inspecting, quiet=False):
         assert answered.wait(60)
     assert capsys.readouterr().err == "  other: taking its time\n"
 

@@ -15,12 +15,12 @@ from pxd.cli.status_view import Overview
 from pxd.doctor.words import GIB, figure, gib, seconds
 from pxd.serving.status_types import (
     ClusterStatus,
-    Figures,
     KvView,
     ModelView,
     NodeView,
-    PipelineFigures,
+    PipelineMetrics,
     SpareView,
+    SpeedMetrics,
 )
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
@@ -62,21 +62,21 @@ def troubled_status() -> ClusterStatus:
 
 def measured_status() -> ClusterStatus:
     """One pipeline with figures, and a node that stands by for its second stage."""
-    predicted = Figures(
+    predicted = SpeedMetrics(
         prompt_tokens=1024,
         ttft_ms=400.0,
         token_ms=12.345,
         tokens_per_s=650.0,
         bottleneck=PEERS["ben"],
     )
-    measured = Figures(prompt_tokens=900, ttft_ms=None, token_ms=13.0, tokens_per_s=None)
+    measured = SpeedMetrics(prompt_tokens=900, ttft_ms=None, token_ms=13.0, tokens_per_s=None)
     model = ModelView(
         name="demo",
         state="serving",
         reason="",
         layers=8,
         pipelines=[[*pipeline(("anna", 0, 3)), *pipeline(("ben", 3, 8))]],
-        figures=[PipelineFigures(predicted=predicted, measured=measured)],
+        metrics=[PipelineMetrics(predicted=predicted, measured=measured)],
         kv=[KvView(total=1200, free=1150, cached=300, block_tokens=64)],
         spares=[SpareView(node=PEERS["carl"], start=3, end=8)],
     )
@@ -98,9 +98,9 @@ def test_how_fast_a_pipeline_is() -> None:
 def test_what_is_expected_of_a_pipeline_that_has_served_nobody() -> None:
     status = measured_status()
     [model] = status.models
-    figures = [PipelineFigures(predicted=model.figures[0].predicted)]
+    metrics = [PipelineMetrics(predicted=model.metrics[0].predicted)]
     status = msgspec.structs.replace(
-        status, models=[msgspec.structs.replace(model, figures=figures)]
+        status, models=[msgspec.structs.replace(model, metrics=metrics)]
     )
     assert "about 81 tokens/s; first word after 0.4 s" in draw(status)
 

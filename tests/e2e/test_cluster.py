@@ -83,10 +83,10 @@ def check_plan(daemon: Daemon) -> None:
     status = json.loads(shown.stdout)
     assert [node["problem"] for node in status["nodes"]] == [""] * len(status["nodes"])
     [model] = status["models"]
-    assert len(model["figures"]) == len(model["pipelines"])
-    for figures in model["figures"]:
-        for figure in ("ttft_ms", "token_ms", "tokens_per_s"):
-            assert figures["predicted"][figure] > 0
+    assert len(model["metrics"]) == len(model["pipelines"])
+    for metrics in model["metrics"]:
+        for metric in ("ttft_ms", "token_ms", "tokens_per_s"):
+            assert metrics["predicted"][metric] > 0
 
 
 def test_the_same_answer_at_every_node(three: list[Daemon]) -> None:

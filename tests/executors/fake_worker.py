@@ -110,7 +110,7 @@ class FakeBackend(Backend):
             fingerprint="",
         )
 
-    def doubt(self, spec: LoadSpec) -> str:
+    def warning(self, spec: LoadSpec) -> str:
         return ""
 
     def measure(self) -> Device:

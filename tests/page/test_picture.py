@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.page.picture import HUES, draw
-from pxd.serving.status_types import AddedView, Figures, KvView, PipelineFigures
+from pxd.serving.status_types import AddedView, KvView, PipelineMetrics, SpeedMetrics
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
 
@@ -22,7 +22,7 @@ def model(**more: Any):
     return replace(status, models=[replace(status.models[0], **more)])
 
 
-SLOW_BEN = Figures(
+SLOW_BEN = SpeedMetrics(
     prompt_tokens=9, ttft_ms=9, token_ms=50, tokens_per_s=99, bottleneck=PEERS["ben"]
 )
 
@@ -53,7 +53,7 @@ def test_whether_it_is_well(status, mood: str, verdict: str) -> None:
             model(kv=[KvView(total=100, free=5, cached=0, block_tokens=64)]),
             "demo has hardly any memory left for conversations",
         ),
-        (model(figures=[PipelineFigures(predicted=SLOW_BEN)]), "ben limits the speed of demo"),
+        (model(metrics=[PipelineMetrics(predicted=SLOW_BEN)]), "ben limits the speed of demo"),
         (
             replace(model(state="loading"), nodes=[node("anna", stage(0, 8, progress=0.25))]),
             "25% of demo is loaded",
@@ -65,7 +65,7 @@ def test_what_limits_it(status, limit: str) -> None:
 
 
 def test_a_model_lies_across_its_machines() -> None:
-    [demo] = draw(model(figures=[PipelineFigures(predicted=SLOW_BEN)])).models
+    [demo] = draw(model(metrics=[PipelineMetrics(predicted=SLOW_BEN)])).models
     [lane] = demo.lanes
     assert [(part.name, part.size, part.layers) for part in lane.parts] == [
         ("anna", 3, "1–3"),  # noqa: RUF001
@@ -92,8 +92,8 @@ def test_where_the_time_of_a_token_goes() -> None:
     stages = {"anna": stage(0, 3, decode_s=0.01), "ben": stage(3, 6, decode_s=0.02)}
     status = model(
         pipelines=[pipeline(("anna", 0, 3), ("ben", 3, 6))],
-        figures=[
-            PipelineFigures(
+        metrics=[
+            PipelineMetrics(
                 predicted=replace(SLOW_BEN, network_ms=4.0), measured=replace(SLOW_BEN, token_ms=40)
             )
         ],

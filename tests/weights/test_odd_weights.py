@@ -48,11 +48,11 @@ def test_a_damaged_matrix_is_named_by_the_stage_that_has_it(
 ) -> None:
     for place, name in enumerate((MIDDLE, FIRST)):
         directory = write(tmp_path / str(place), change, name)
-        doubt = find(directory)
-        assert f"{name} " in doubt
-        assert words in doubt
-        assert " and " not in doubt.replace("rows and columns", "")
-    assert find(directory, 0, 2) == doubt
+        warning = find(directory)
+        assert f"{name} " in warning
+        assert words in warning
+        assert " and " not in warning.replace("rows and columns", "")
+    assert find(directory, 0, 2) == warning
     assert find(directory, 2, LAYERS) == ""
 
 

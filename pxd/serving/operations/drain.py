@@ -69,7 +69,7 @@ class Drains:
     async def _serve(self, peer: str, request: Drain) -> Drain:
         record = self._cluster.record
         # Resuming also applies to a node that gave up a model by itself.
-        before = Drain(record.drained or (not request.drained and record.unfit != ()))
+        before = Drain(record.drained or (not request.drained and record.quarantined != ()))
         if request != before:
             if not self._allowance.take(trio.current_time()):
                 raise CallFailed("too-often", "it was drained and resumed too often just now")

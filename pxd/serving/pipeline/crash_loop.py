@@ -3,7 +3,7 @@
 import math
 from collections import deque
 
-from pxd.cluster.records import MAX_UNFIT, Quarantine
+from pxd.cluster.records import MAX_QUARANTINED, Quarantine
 
 FAILURES, FAILED_LOADS = 5, 3
 WITHIN_S = 600.0
@@ -58,9 +58,9 @@ class CrashLoopBackoff:
         """Forget all failures, because a person asked for another try."""
         self._cases.clear()
 
-    def unfit(self, now: float) -> tuple[Quarantine, ...]:
+    def quarantined(self, now: float) -> tuple[Quarantine, ...]:
         """The models that this node must not run now."""
         found = [
             Quarantine(name, case.reason) for name, case in self._cases.items() if now < case.until
         ]
-        return tuple(sorted(found)[:MAX_UNFIT])
+        return tuple(sorted(found)[:MAX_QUARANTINED])

@@ -10,7 +10,7 @@ from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import StageReport
 from pxd.engine.draft import Draft, Pace
 from pxd.serving.pipeline.stage import StageHost
-from pxd.serving.pipeline.timings import Figure, LonePasses
+from pxd.serving.pipeline.timings import LonePasses, RunningMedian
 from pxd.wire import Nack, Sampled, ToHead
 
 log = logging.getLogger("pxd.serving.draft")
@@ -30,7 +30,7 @@ class Drafter:
         self._stages = stages
         self._session = 0
         self._sent = math.inf
-        self._token = Figure(warm_up=1, needed=1, window=32)
+        self._token = RunningMedian(warm_up=1, needed=1, window=32)
         self._draws = False
 
     def follow(self, report: StageReport | None) -> None:

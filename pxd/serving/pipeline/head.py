@@ -477,7 +477,7 @@ class Head:
             waiting=scheduler.waiting,
             stalled=timings.is_stalled(trio.current_time()),
             kv=KvBlocks(pool.capacity, pool.free, pool.idle),
-            figures=timings.figures,
+            metrics=timings.metrics,
         )
 
 

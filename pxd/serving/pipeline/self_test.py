@@ -48,7 +48,7 @@ Likeliest = tuple[tuple[int, float], ...]
 Ask = Callable[[Sequence[Tokens]], Awaitable[list[Likeliest]]]
 
 
-async def find_doubt(likeliest: Ask, probes: Probes) -> str:
+async def find_warning(likeliest: Ask, probes: Probes) -> str:
     """Say what looks wrong with a model; empty if nothing does. `likeliest` returns the likeliest
     tokens after each prompt."""
     for group in (probes.sentences, probes.answers):
@@ -94,21 +94,21 @@ class SelfTest:
             try:
                 tokenizer = await self._models.tokenizer(model.name)
                 ask = partial(self._likeliest, model.name, pipeline)
-                doubt = await find_doubt(ask, await tokenizer.probes())
+                warning = await find_warning(ask, await tokenizer.probes())
             except CodeRefused as error:
-                doubt = f"this node could not test it: {error}"
+                warning = f"this node could not test it: {error}"
             except (NetworkError, ModelError) as error:
                 failures += 1
                 # A first failure may only mean that a node was lost for a moment.
                 if failures > 1:
                     log.error("pipeline %s cannot serve %s: %s", key, model.name, error)
                     reason = f"did not pass its test: {error}"
-                    self._stages.tell_test(key, passed=False, doubt=reason)
+                    self._stages.tell_test(key, passed=False, warning=reason)
                     await trio.sleep(AGAIN_S)
                 continue
-            if doubt:
-                log.warning("%s is served, but %s", model.name, doubt)
-            self._stages.tell_test(key, passed=True, doubt=doubt)
+            if warning:
+                log.warning("%s is served, but %s", model.name, warning)
+            self._stages.tell_test(key, passed=True, warning=warning)
             return
 
     async def _likeliest(

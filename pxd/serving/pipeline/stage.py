@@ -29,7 +29,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.check_schedule import CheckSchedule
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, CrashLoopBackoff
-from pxd.serving.pipeline.timings import HeadFigures, StageTimings
+from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
 from pxd.settings import Settings
 from pxd.wire import ActivationQuant, Buffer, Frame, Nack, NackCode, Sampled, Step, Tensor, ToHead
 
@@ -56,7 +56,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     stalled: bool = False
     kv: KvBlocks | None = None
     """None while the pipeline takes no requests."""
-    figures: HeadFigures = HeadFigures()
+    metrics: HeadMetrics = HeadMetrics()
 
 
 _Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
@@ -94,7 +94,7 @@ class StageRunner:
         self._hangs = self._out_of_memory = self._not_finite = 0
         self._submitted = self._hidden_bytes = 0
         self._sent_quant: ActivationQuant | None = None
-        self._doubt = ""  # about the weights that are loaded
+        self._warning = ""  # about the weights that are loaded
         self._measured_at = -math.inf
         self._checks = CheckSchedule(math.inf)
         self._check_done = trio.Event()
@@ -134,10 +134,10 @@ class StageRunner:
             wire_dtype=self._quant or "native",
             wire_setting=self._host.settings.wire_dtype if self._next else "native",
             untested=untested,
-            doubt="" if untested else self._doubt,
+            warning="" if untested else self._warning,
             stalled=False,
             kv=None,
-            **msgspec.structs.asdict(HeadFigures()),
+            **msgspec.structs.asdict(HeadMetrics()),
         )
         if self._executor is not None:
             # A new session makes the executor free what requests of the old pipeline left behind. A
@@ -201,15 +201,15 @@ class StageRunner:
         measured = {
             "decode_s": self.timings.decode_s,
             "prefill_s": self.timings.prefill_s,
-            **msgspec.structs.asdict(head.figures),
+            **msgspec.structs.asdict(head.metrics),
         }
         # A figure not measured (again) yet keeps its last reported value.
         self.set(kv=head.kv, **{name: value for name, value in measured.items() if value})
 
-    def tell_test(self, *, passed: bool, doubt: str) -> None:
+    def tell_test(self, *, passed: bool, warning: str) -> None:
         """Report the result of the pipeline's test; see `StageReport`."""
-        found = "; ".join(filter(None, (doubt, self._doubt if passed else "")))
-        self.set(untested=not passed, doubt=found[:2000])
+        found = "; ".join(filter(None, (warning, self._warning if passed else "")))
+        self.set(untested=not passed, warning=found[:2000])
 
     async def feed(self, step: Step, body: Buffer) -> None:
         """Have the executor run a step; waits while `MAX_UNDER_WAY` steps are already in flight."""
@@ -331,12 +331,12 @@ class StageRunner:
                 self.set(state="loading", progress=0.0, reason="")
 
     def _count_failure(self, what: str, *, died: bool) -> None:
-        name, now, fitness = self.model.name, trio.current_time(), self._host.fitness
+        name, now, backoff = self.model.name, trio.current_time(), self._host.backoff
         if self._fault:
             self._host.cluster.faults.add(name, "self-check", what)
-            fitness.failed_check(name, now, what)
+            backoff.failed_check(name, now, what)
         else:
-            fitness.failed(name, now, what, FAILURES if died else FAILED_LOADS)
+            backoff.failed(name, now, what, FAILURES if died else FAILED_LOADS)
 
     async def _load_and_serve(self) -> None:
         def progress(done: float, words: str = "") -> None:
@@ -360,7 +360,7 @@ class StageRunner:
             fingerprint=self.model.fingerprint,
             kv_bytes=self.stage.kv_bytes,
             offload_bytes=0 if self.drafts else settings.kv_offload_bytes,
-            offload_directory=str(settings.files.kv_tier),
+            offload_directory=str(settings.files.kv_offload),
             tensor_parallel=settings.tensor_parallel,
         )
         info = await executor.load(
@@ -379,14 +379,14 @@ class StageRunner:
         if self.report.skipped:
             executor.skip_to(self.stage.start + self.report.skipped)
         log.info("stage %s is ready (executor pid %d)", self._label(), executor.pid)
-        self._doubt = info.doubt
-        if info.doubt:
-            log.warning("%s is served, but %s", self.model.name, info.doubt)
+        self._warning = info.warning
+        if info.warning:
+            log.warning("%s is served, but %s", self.model.name, info.warning)
         self.set(
             state="ready",
             # Until its test is over, a doubt of the first stage would mean that it failed. What the
             # test has found is true after a restart, too.
-            doubt="" if self.report.untested else self.report.doubt or info.doubt,
+            warning="" if self.report.untested else self.report.warning or info.warning,
             progress=1.0,
             kv_tokens=info.kv_tokens,
             prefix_cache=info.prefix_cache,
@@ -507,7 +507,7 @@ class StageHost:
         self.settings = settings
         self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
         """The drafts that this node runs beside its stages of a plan, where memory is left."""
-        self.fitness = CrashLoopBackoff()
+        self.backoff = CrashLoopBackoff()
         self.baselines: dict[Weights, Baseline] = {}
         """Of stages that have failed a self-check. A new process on a device that is still faulty
         would agree with itself."""
@@ -526,10 +526,10 @@ class StageHost:
         """Follow the same plan with other drafts."""
         self._plan_changed.set()
 
-    def tell_test(self, pipeline: str, *, passed: bool, doubt: str) -> None:
+    def tell_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
         """Report the test result of a pipeline that begins here."""
         if (runner := self._runners.get(pipeline)) is not None:
-            runner.tell_test(passed=passed, doubt=doubt)
+            runner.tell_test(passed=passed, warning=warning)
 
     def tell(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
@@ -540,7 +540,9 @@ class StageHost:
             runner.tell(heads.get(key, HeadReport()), retires=key in retiring)
         now = trio.current_time()
         faults = self.cluster.faults.recent(now)
-        self.cluster.update(unfit=self.fitness.unfit(now), faults=faults, slow=self._slowness())
+        self.cluster.update(
+            quarantined=self.backoff.quarantined(now), faults=faults, slow=self._slowness()
+        )
 
     def _slowness(self) -> float:
         """How many times slower than usual this node works; 0 if it is normal."""
@@ -568,7 +570,7 @@ class StageHost:
 
     def forgive(self) -> None:
         """Forget past failures and slowness, because a person has dealt with them."""
-        self.fitness.forgive()
+        self.backoff.forgive()
         self.baselines.clear()
         self.cluster.faults.clear()
         self._slow, self._slow_until = 0.0, -math.inf

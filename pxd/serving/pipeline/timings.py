@@ -37,7 +37,7 @@ limits. Confirming that an executor is frozen takes half a minute or more; until
 better off elsewhere."""
 
 
-class Figure:
+class RunningMedian:
     """The median of the latest `window` samples, so that an occasional pause does not count.
 
     It skips the first `warm_up` samples and then needs at least `needed` more.
@@ -61,13 +61,13 @@ class Figure:
         return median_low(self._samples) if len(self._samples) >= self._needed else 0.0
 
 
-def _decode_figure() -> Figure:
+def _decode_median() -> RunningMedian:
     # More tokens than one answer has, since decoding slows down as the context grows.
-    return Figure(warm_up=4, needed=16, window=128)
+    return RunningMedian(warm_up=4, needed=16, window=128)
 
 
-def _prompt_figure() -> Figure:
-    return Figure(warm_up=1, needed=2, window=16)
+def _prompt_median() -> RunningMedian:
+    return RunningMedian(warm_up=1, needed=2, window=16)
 
 
 def _is_lone_decode(rows: Sequence[Row]) -> bool:
@@ -86,10 +86,10 @@ class StageTimings:
     def __init__(self) -> None:
         self.slow = 0.0
         """How many times longer than usual steps take; 0 if they are about normal."""
-        self._decode = _decode_figure()
-        self._prefill = _prompt_figure()
+        self._decode = _decode_median()
+        self._prefill = _prompt_median()
         # The keys are powers of two: a step's positions, and the positions that they attend to.
-        self._usual: dict[tuple[int, int], Figure] = {}
+        self._usual: dict[tuple[int, int], RunningMedian] = {}
         self._ratios: list[float] = []
         self._worked = 0.0
 
@@ -109,15 +109,15 @@ class StageTimings:
         if not total:
             return
         size = total.bit_length(), sum(row.count * row.position for row in rows).bit_length()
-        figure = self._usual.setdefault(size, Figure(warm_up=1, needed=8, window=64))
-        usual = figure.value
+        median = self._usual.setdefault(size, RunningMedian(warm_up=1, needed=8, window=64))
+        usual = median.value
         ratio = seconds / usual if usual else 0.0
         if ratio:
             self._compare(ratio, seconds)
         if self.slow or ratio >= SLOW:
             # Keep the figures of normal operation.
             return
-        figure.add(seconds)
+        median.add(seconds)
         longest = max(row.count for row in rows)
         if _is_lone_decode(rows):
             self._decode.add(seconds)
@@ -161,7 +161,7 @@ class LonePasses:
         return max(median(took - draft_tokens * each for draft_tokens, took in self._latest), 0.0)
 
 
-class HeadFigures(msgspec.Struct, frozen=True):
+class HeadMetrics(msgspec.Struct, frozen=True):
     """The speed of a pipeline as measured by its head. See `StageReport` for the fields."""
 
     token_s: float = 0.0
@@ -186,12 +186,12 @@ class PipelineTimings:
         self.num_draft_tokens = 0
         """Steps with guesses since the last draw without, which shows how long that takes now."""
         self._lone_prompt: tuple[int, int, float] | None = None
-        self.token = _decode_figure()
+        self.token = _decode_median()
         """Seconds per token for a single request."""
         self.lone = LonePasses()
-        self._ttft = _prompt_figure()
-        self._prompt = _prompt_figure()
-        self._pace = Figure(warm_up=1, needed=3, window=5)
+        self._ttft = _prompt_median()
+        self._prompt = _prompt_median()
+        self._pace = RunningMedian(warm_up=1, needed=3, window=5)
         self._work: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
 
     @property
@@ -255,10 +255,10 @@ class PipelineTimings:
         return seconds / self._pace.value if self._pace.value else None
 
     @property
-    def figures(self) -> HeadFigures:
+    def metrics(self) -> HeadMetrics:
         seconds = sum(seconds for seconds, _ in self._work)
         tokens = sum(tokens for _, tokens in self._work)
-        return HeadFigures(
+        return HeadMetrics(
             token_s=self.token.value,
             ttft_s=self._ttft.value,
             ttft_tokens=int(self._prompt.value),

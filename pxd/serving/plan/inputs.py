@@ -115,7 +115,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
             record.memory,
             record.max_layers,
             record.slow > 0,
-            tuple(unfit.model for unfit in record.unfit),
+            tuple(each.model for each in record.quarantined),
         )
         for record in _present(members)
     )
@@ -123,7 +123,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
 
 def quarantined_for(record: NodeRecord) -> dict[str, str]:
     """The models that a node keeps failing to run, each with the reason."""
-    return {unfit.model: unfit.reason for unfit in record.unfit}
+    return {each.model: each.reason for each in record.quarantined}
 
 
 def left_out(name: str, members: Members) -> str:

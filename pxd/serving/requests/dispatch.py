@@ -208,11 +208,11 @@ def _candidates(
     model: ModelPlan, states: list[Readiness], members: Members, tokens: int
 ) -> list[Candidate]:
     """Describe the model's pipelines from their nodes' records."""
-    sound = any(state.ready and not state.doubt for state in states)
+    sound = any(state.ready and not state.warning for state in states)
     candidates = []
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
         # Avoid a pipeline with a doubtful self-test if another one is sound.
-        ready = state.ready and not (sound and state.doubt)
+        ready = state.ready and not (sound and state.warning)
         head = members[pipeline.head].record if ready else None
         told = (head.running, head.waiting) if head else (0, 0)
         shaky = ready and (

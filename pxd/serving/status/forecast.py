@@ -14,18 +14,18 @@ from pxd.planning.replan import is_served
 from pxd.planning.result import PlanInputs, Workload
 from pxd.serving.plan.inputs import inputs_of
 from pxd.serving.readiness import Members, stage_report
-from pxd.serving.status_types import Figures, PipelineFigures
+from pxd.serving.status_types import PipelineMetrics, SpeedMetrics
 
 log = logging.getLogger("pxd.serving.forecast")
 
 
-def forecast(model: ModelPlan, members: Members) -> list[PipelineFigures]:
+def forecast(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
     """Predict the speed of each pipeline from the current records.
 
     If a TTFT was measured, predict it for a prompt of the same length.
     """
     if model.basis is None:
-        return [PipelineFigures() for _ in model.pipelines]
+        return [PipelineMetrics() for _ in model.pipelines]
     inputs = inputs_of(model.name, model.basis.inputs.model, members)
     links = Links(inputs.links)
     return [_pipeline(pipeline, inputs, links, members) for pipeline in model.pipelines]
@@ -33,7 +33,7 @@ def forecast(model: ModelPlan, members: Members) -> list[PipelineFigures]:
 
 def _pipeline(
     pipeline: PipelinePlan, inputs: PlanInputs, links: Links, members: Members
-) -> PipelineFigures:
+) -> PipelineMetrics:
     head = members.get(pipeline.head)
     report = stage_report(head.record, pipeline.id) if head is not None else None
     prompt = report.ttft_tokens if report and report.ttft_tokens else inputs.workload.prompt
@@ -45,15 +45,15 @@ def _pipeline(
         # The model's cost came from another node with the plan, so it may be anything.
         log.info("cannot predict the speed of pipeline %s", pipeline.id, exc_info=True)
         predicted = None
-    return PipelineFigures(predicted=predicted, measured=_measured(report))
+    return PipelineMetrics(predicted=predicted, measured=_measured(report))
 
 
-def _predicted(pipeline: PipelinePlan, problem: Problem) -> Figures | None:
+def _predicted(pipeline: PipelinePlan, problem: Problem) -> SpeedMetrics | None:
     chain = pipeline.chain
     if not is_served(problem, chain):
         return None
     expected = estimate(problem, as_cut(problem, chain))
-    return Figures(
+    return SpeedMetrics(
         prompt_tokens=problem.prompt,
         ttft_ms=round(expected.ttft_s * 1000, 3),
         token_ms=round(expected.token_s * 1000, 3),
@@ -63,10 +63,10 @@ def _predicted(pipeline: PipelinePlan, problem: Problem) -> Figures | None:
     )
 
 
-def _measured(report: StageReport | None) -> Figures | None:
+def _measured(report: StageReport | None) -> SpeedMetrics | None:
     if report is None or not report.token_s:
         return None
-    return Figures(
+    return SpeedMetrics(
         prompt_tokens=report.ttft_tokens,
         ttft_ms=round(report.ttft_s * 1000, 3) or None,
         token_ms=round(report.token_s * 1000, 3),

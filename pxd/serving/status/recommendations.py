@@ -15,16 +15,16 @@ READABLE = 8.0
 
 def propose(members: Members) -> list[Recommendation]:
     """Takes a moment: run it in a thread."""
-    return sorted((_proposal(known, members) for known in catalogue()), key=_order)
+    return sorted((_recommendation(known, members) for known in catalogue()), key=_order)
 
 
-def _order(proposal: Recommendation) -> tuple[int, float]:
+def _order(recommendation: Recommendation) -> tuple[int, float]:
     # The sort is stable, and the catalogue has the most capable models first.
-    slow = proposal.tokens_per_s < READABLE
-    return proposal.missing, -proposal.tokens_per_s if slow else -math.inf
+    slow = recommendation.tokens_per_s < READABLE
+    return recommendation.missing, -recommendation.tokens_per_s if slow else -math.inf
 
 
-def _proposal(known: Known, members: Members) -> Recommendation:
+def _recommendation(known: Known, members: Members) -> Recommendation:
     cost = cost_from_config(known.config)
     inputs = inputs_of(known.repository, cost, members)
     plan = plan_cluster(inputs)

@@ -68,7 +68,7 @@ def node_views(
             link_gbs=round(speeds.get(peer, 0.0), 6) or None,
             drained=record.drained,
             leaving=record.leaving and not gone,
-            unfit=[unfit.model for unfit in record.unfit],
+            quarantined=[each.model for each in record.quarantined],
             slow=record.slow,
             files=[] if gone else [held.name for held in record.models],
             faults=_faults(record),
@@ -82,7 +82,7 @@ def _troubles(record: NodeRecord) -> list[str]:
     found = [
         f"it does not serve {each.model} for a while: {each.reason}. `pxd resume {record.name}` "
         "tries again at once; the node's log says more"
-        for each in record.unfit
+        for each in record.quarantined
     ]
     if record.slow and not any(report.slow for report in record.stages):
         found.append(
@@ -118,7 +118,7 @@ def with_forecasts(views: list[ModelView], plan: Plan | None, members: Members) 
     it runs the planner's model of every pipeline."""
     models = plan.models if plan else ()
     return [
-        msgspec.structs.replace(view, figures=forecast(model, members))
+        msgspec.structs.replace(view, metrics=forecast(model, members))
         for view, model in zip(views, models, strict=True)
     ]
 
@@ -148,7 +148,7 @@ def model_views(
                     for spare in model.spares
                 ],
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
-                doubt=_doubt(model, members),
+                warning=_warning(model, members),
                 draft=_draft(model, members),
             )
         )
@@ -162,8 +162,8 @@ def _size(model: ModelPlan) -> int:
     return sum(cost.layer_bytes) + cost.embedding_bytes + (0 if cost.tied else cost.lm_head_bytes)
 
 
-def _doubt(model: ModelPlan, members: Members) -> str:
-    found = (readiness(pipeline, members).doubt for pipeline in model.all_pipelines)
+def _warning(model: ModelPlan, members: Members) -> str:
+    found = (readiness(pipeline, members).warning for pipeline in model.all_pipelines)
     return " | ".join(dict.fromkeys(filter(None, found)))
 
 

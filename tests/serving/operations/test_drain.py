@@ -59,12 +59,12 @@ async def test_a_node_that_left_a_model_by_itself_is_resumed_the_same_way(
     clock: MockClock,
 ) -> None:
     async with two_nodes() as (a, b):
-        b.records.update(unfit=(Quarantine("m", "it keeps dying"),))
+        b.records.update(quarantined=(Quarantine("m", "it keeps dying"),))
         done = await a.drains.set("b", drained=True)
         assert (done.changed, b.forgiven) == (True, 0)
         assert (await a.drains.set("b", drained=False)).changed
         assert (b.forgiven, b.disk.state.drained) == (1, False)
-        b.records.update(unfit=())
+        b.records.update(quarantined=())
         assert not (await a.drains.set("b", drained=False)).changed
 
 

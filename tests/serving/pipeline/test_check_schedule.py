@@ -78,7 +78,7 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
         node, member = cluster.nodes["b"], cluster.members["b"]
         await cluster.ready(cluster.publish(*NAMES))
         for count in (1, 2):
-            assert not member.record.unfit
+            assert not member.record.quarantined
             await ask(cluster.nodes["a"], "hello")
             session = cluster.nodes["c"].executors[0]._session
             node.executors[-1].fault = "a weight changed in memory"
@@ -87,7 +87,7 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
             assert cluster.nodes["c"].executors[0]._session != session
             metrics = cluster.nodes["a"].plane.metrics().decode()
             assert f'pxd_faults{{kind="self-check",model_name="sums",node="b"}} {count}' in metrics
-        assert member.record.unfit
+        assert member.record.quarantined
         await trio.sleep(SHOWN_S / 2)
         members = {"b": Member(member.record, "alive", 0.0, 1)}
         [view] = node_views(members, 0, own_id="a", routes={}, refused="")
@@ -105,7 +105,7 @@ async def test_a_new_process_must_compute_what_the_first_one_did(clock: MockCloc
         await ask(node, "hello")
         node.baseline = Baseline(0, ProbeResult(struct.pack("<2f", 1, 2)))
         node.executors[0].fault = "another result"
-        await cluster.until(lambda: member.record.unfit)
+        await cluster.until(lambda: member.record.quarantined)
         assert "than before its restart" in member.record.stages[0].reason
         node.stages.forgive()
         await cluster.ready(plan)

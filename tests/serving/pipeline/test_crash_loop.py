@@ -13,81 +13,81 @@ from pxd.serving.pipeline.crash_loop import (
 )
 
 
-def fail(fitness: CrashLoopBackoff, times: int, start: float, every: float = 1.0) -> float:
+def fail(backoff: CrashLoopBackoff, times: int, start: float, every: float = 1.0) -> float:
     """Returns when it failed last."""
     for number in range(times):
-        fitness.failed("m", start + number * every, "killed")
+        backoff.failed("m", start + number * every, "killed")
     return start + (times - 1) * every
 
 
-def models(fitness: CrashLoopBackoff, now: float) -> list[str]:
-    return [unfit.model for unfit in fitness.unfit(now)]
+def models(backoff: CrashLoopBackoff, now: float) -> list[str]:
+    return [each.model for each in backoff.quarantined(now)]
 
 
 def test_failures_that_are_close_together_count() -> None:
-    fitness = CrashLoopBackoff()
-    now = fail(fitness, FAILURES - 1, 0.0)
-    fitness.failed("other", now, "killed")
-    assert models(fitness, now) == []
-    fitness.failed("m", now, "killed")
-    assert models(fitness, now) == ["m"]
-    [unfit] = fitness.unfit(now)
-    assert unfit.reason == "it keeps failing: killed; it tries again in 1 min"
+    backoff = CrashLoopBackoff()
+    now = fail(backoff, FAILURES - 1, 0.0)
+    backoff.failed("other", now, "killed")
+    assert models(backoff, now) == []
+    backoff.failed("m", now, "killed")
+    assert models(backoff, now) == ["m"]
+    [quarantined] = backoff.quarantined(now)
+    assert quarantined.reason == "it keeps failing: killed; it tries again in 1 min"
 
 
 def test_failures_that_are_far_apart_do_not() -> None:
-    fitness = CrashLoopBackoff()
-    assert models(fitness, fail(fitness, 50, 0.0, every=WITHIN_S / (FAILURES - 1) + 1)) == []
+    backoff = CrashLoopBackoff()
+    assert models(backoff, fail(backoff, 50, 0.0, every=WITHIN_S / (FAILURES - 1) + 1)) == []
 
 
 def test_fewer_loads_are_enough_since_each_may_take_minutes_to_fail() -> None:
-    fitness = CrashLoopBackoff()
+    backoff = CrashLoopBackoff()
     for number in range(FAILED_LOADS):
         now = number * 0.4 * WITHIN_S
-        assert models(fitness, now) == []
-        fitness.failed("m", now, "no such file", FAILED_LOADS)
-    assert models(fitness, now) == ["m"]
+        assert models(backoff, now) == []
+        backoff.failed("m", now, "no such file", FAILED_LOADS)
+    assert models(backoff, now) == ["m"]
 
 
 def test_the_pause_grows_and_begins_anew_after_a_good_time() -> None:
-    fitness, now, pauses = CrashLoopBackoff(), 0.0, []
+    backoff, now, pauses = CrashLoopBackoff(), 0.0, []
     for _ in range(6):
-        began = fail(fitness, FAILURES, now)
+        began = fail(backoff, FAILURES, now)
         now = began
-        while models(fitness, now):
+        while models(backoff, now):
             now += 1.0
         pauses.append(now - began)
     assert pauses == [*PAUSES_S, PAUSES_S[-1], PAUSES_S[-1]]
-    now = fail(fitness, FAILURES, now + SOUND_AFTER_S + 1)
-    assert models(fitness, now + PAUSES_S[0] - 1) == ["m"]
-    assert models(fitness, now + PAUSES_S[0]) == []
+    now = fail(backoff, FAILURES, now + SOUND_AFTER_S + 1)
+    assert models(backoff, now + PAUSES_S[0] - 1) == ["m"]
+    assert models(backoff, now + PAUSES_S[0]) == []
 
 
 def test_failures_during_the_pause_do_not_make_it_longer() -> None:
-    fitness = CrashLoopBackoff()
-    now = fail(fitness, FAILURES, 0.0)
-    fail(fitness, 20, now)
-    assert models(fitness, now + PAUSES_S[0]) == []
+    backoff = CrashLoopBackoff()
+    now = fail(backoff, FAILURES, 0.0)
+    fail(backoff, 20, now)
+    assert models(backoff, now + PAUSES_S[0]) == []
 
 
 def test_a_person_may_end_the_pause() -> None:
-    fitness = CrashLoopBackoff()
-    now = fail(fitness, FAILURES, 0.0)
-    fitness.forgive()
-    assert models(fitness, now) == []
-    fail(fitness, FAILURES - 1, now)
-    assert models(fitness, now + FAILURES) == []
+    backoff = CrashLoopBackoff()
+    now = fail(backoff, FAILURES, 0.0)
+    backoff.forgive()
+    assert models(backoff, now) == []
+    fail(backoff, FAILURES - 1, now)
+    assert models(backoff, now + FAILURES) == []
 
 
 @given(st.lists(st.floats(0, 2000), min_size=1, max_size=400))
 def test_however_it_fails_the_plan_changes_seldom(gaps: list[float]) -> None:
-    fitness, now, changes, before = CrashLoopBackoff(), 0.0, 0, False
+    backoff, now, changes, before = CrashLoopBackoff(), 0.0, 0, False
     for gap in gaps:
         now += gap
-        if not fitness.unfit(now):
-            fitness.failed("m", now, "x" * 5000)
-        unfit = bool(fitness.unfit(now))
-        changes += unfit and not before
-        before = unfit
-        assert all(len(each.reason) <= 300 for each in fitness.unfit(now))
+        if not backoff.quarantined(now):
+            backoff.failed("m", now, "x" * 5000)
+        quarantined = bool(backoff.quarantined(now))
+        changes += quarantined and not before
+        before = quarantined
+        assert all(len(each.reason) <= 300 for each in backoff.quarantined(now))
     assert changes <= len(PAUSES_S) + now / PAUSES_S[1]

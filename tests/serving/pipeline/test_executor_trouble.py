@@ -180,14 +180,14 @@ async def test_an_executor_that_keeps_dying_makes_its_node_unfit_for_a_while(
         node = cluster.nodes["a"]
         node.executor_type = DiesAtOnce
         cluster.publish("a")
-        await cluster.until(lambda: node.view.record.unfit)
+        await cluster.until(lambda: node.view.record.quarantined)
         assert len(node.executors) == FAILURES
-        [unfit] = node.view.record.unfit
-        assert unfit.model == "sums"
-        assert "killed by signal 9" in unfit.reason
+        [quarantined] = node.view.record.quarantined
+        assert quarantined.model == "sums"
+        assert "killed by signal 9" in quarantined.reason
         began = trio.current_time()
         node.executor_type = ArithmeticExecutor
-        await cluster.until(lambda: not node.view.record.unfit)
+        await cluster.until(lambda: not node.view.record.quarantined)
         assert trio.current_time() - began == pytest.approx(PAUSES_S[0], abs=1)
 
 
@@ -198,13 +198,13 @@ async def test_loads_that_keep_failing_make_it_unfit_until_somebody_has_seen_to_
         node = cluster.nodes["a"]
         node.refuse_load = "no such file"
         plan = cluster.publish("a")
-        await cluster.until(lambda: node.view.record.unfit)
+        await cluster.until(lambda: node.view.record.quarantined)
         assert len(node.executors) == FAILED_LOADS
-        assert "no such file" in node.view.record.unfit[0].reason
+        assert "no such file" in node.view.record.quarantined[0].reason
         node.refuse_load = ""
         node.stages.forgive()
         node.plane.report()
-        assert node.view.record.unfit == ()
+        assert node.view.record.quarantined == ()
         await cluster.ready(plan)
 
 
@@ -263,7 +263,7 @@ def test_status_says_what_keeps_a_node_from_its_part_and_what_to_do() -> None:
     record = NodeRecord(
         id="b",
         name="ben",
-        unfit=(Quarantine("sums", "it dies; it tries again in 1 min"),),
+        quarantined=(Quarantine("sums", "it dies; it tries again in 1 min"),),
         slow=4.0,
     )
     slow_now = StageReport(model="m", pipeline="p", start=0, end=1, state="ready", slow=4.0)
@@ -275,9 +275,9 @@ def test_status_says_what_keeps_a_node_from_its_part_and_what_to_do() -> None:
             routes={},
             refused="",
         )[0]
-        for each in (record, replace(record, stages=(slow_now,), unfit=()))
+        for each in (record, replace(record, stages=(slow_now,), quarantined=()))
     ]
-    assert views[0].unfit == ["sums"]
+    assert views[0].quarantined == ["sums"]
     assert "it does not serve sums for a while" in views[0].problem
     assert "`pxd resume ben`" in views[0].problem
     assert "4 times slower than usual" in views[0].problem

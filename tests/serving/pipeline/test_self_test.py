@@ -15,7 +15,7 @@ from pxd.serving.pipeline.self_test import (
     TOO_SURE,
     Likeliest,
     SelfTest,
-    find_doubt,
+    find_warning,
 )
 from pxd.serving.readiness import readiness
 from pxd.serving.requests.generation import NotReady
@@ -64,7 +64,7 @@ class Damaged(Counter):
     """Answers well, though some of its weights look odd."""
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        return replace(await super().load(spec, progress), doubt="one weight is too large")
+        return replace(await super().load(spec, progress), warning="one weight is too large")
 
 
 class Infinite(Frail):
@@ -85,7 +85,7 @@ async def with_selftest(executor: type[ArithmeticExecutor]) -> AsyncIterator[Ser
 
 def told(cluster: ServingCluster) -> tuple[str, str]:
     [view] = model_views(cluster.nodes["a"].view.plan, cluster.members)  # type: ignore[arg-type]
-    return view.state, view.reason or view.doubt
+    return view.state, view.reason or view.warning
 
 
 async def test_requests_come_after_the_test(clock: MockClock) -> None:
@@ -142,15 +142,15 @@ async def test_one_kind_of_text_is_enough() -> None:
     async def likeliest(prompts: Sequence[tuple[int, ...]]) -> list[Likeliest]:
         return [((before[-1] + 1 if before[0] >= 20 else 90, 0.0),) for before in prompts]
 
-    assert await find_doubt(likeliest, PROBES) == ""
-    assert await find_doubt(likeliest, Probes(PROBES.sentences, PROBES.sentences)) == LIKE_NOISE
+    assert await find_warning(likeliest, PROBES) == ""
+    assert await find_warning(likeliest, Probes(PROBES.sentences, PROBES.sentences)) == LIKE_NOISE
 
 
-@pytest.mark.parametrize(("times", "doubt"), [(1, ""), (8, TOO_SURE)])
-async def test_scores_that_are_scaled_are_noticed(times: int, doubt: str) -> None:
+@pytest.mark.parametrize(("times", "warning"), [(1, ""), (8, TOO_SURE)])
+async def test_scores_that_are_scaled_are_noticed(times: int, warning: str) -> None:
     """As by a norm behind the last layer. The order of the tokens stays."""
 
     async def likeliest(prompts: Sequence[tuple[int, ...]]) -> list[Likeliest]:
         return [((before[-1] + 1, -0.5 * times), (90, -4.0 * times)) for before in prompts]
 
-    assert await find_doubt(likeliest, PROBES) == doubt
+    assert await find_warning(likeliest, PROBES) == warning

@@ -13,8 +13,8 @@ from pxd.serving.pipeline.timings import (
     MAX_STALLED_S,
     STALLED_FACTOR,
     STALLED_S,
-    Figure,
     PipelineTimings,
+    RunningMedian,
     StageTimings,
 )
 from pxd.wire import Row
@@ -30,19 +30,19 @@ def decode(request: int) -> Row:
     return Row(request, 7, 1, 1)
 
 
-def figure(
+def median(
     samples: Sequence[float], *, warm_up: int = 0, needed: int = 1, window: int = 5
 ) -> float:
-    running = Figure(warm_up=warm_up, needed=needed, window=window)
+    running = RunningMedian(warm_up=warm_up, needed=needed, window=window)
     for sample in samples:
         running.add(sample)
     return running.value
 
 
 def test_a_figure_is_the_median() -> None:
-    assert figure([3, 1, 2]) == 2
-    assert figure([1, 1, 1, 900, 900]) == 1
-    assert figure([4, 2]) == 2
+    assert median([3, 1, 2]) == 2
+    assert median([1, 1, 1, 900, 900]) == 1
+    assert median([4, 2]) == 2
 
 
 def test_guesses_are_counted_until_a_pass_without_and_have_their_price() -> None:
@@ -68,12 +68,12 @@ def test_guesses_are_counted_until_a_pass_without_and_have_their_price() -> None
 
 
 def test_a_figure_forgets() -> None:
-    assert figure([1] * 5 + [8] * 3) == 8
+    assert median([1] * 5 + [8] * 3) == 8
 
 
 def test_a_figure_leaves_out_the_warm_up_and_waits_for_enough() -> None:
-    assert figure([9, 9, 1, 1], warm_up=2, needed=3) == 0
-    assert figure([9, 9, 1, 1, 1], warm_up=2, needed=3) == 1
+    assert median([9, 9, 1, 1], warm_up=2, needed=3) == 0
+    assert median([9, 9, 1, 1, 1], warm_up=2, needed=3) == 1
 
 
 @pytest.mark.parametrize(
@@ -173,8 +173,8 @@ def test_time_to_the_first_token_with_the_length_of_its_prompt() -> None:
         session.run((prefill(prompt),), prompt / 10)
         session.run(DECODE, 1.0, prompt)
         session.run(DECODE, 1.0, prompt)
-    figures = session.timings.figures
-    assert (figures.ttft_s, figures.ttft_tokens) == (pytest.approx(3.0), 20)
+    metrics = session.timings.metrics
+    assert (metrics.ttft_s, metrics.ttft_tokens) == (pytest.approx(3.0), 20)
 
 
 def test_a_prompt_that_had_company_tells_nothing() -> None:
@@ -183,7 +183,7 @@ def test_a_prompt_that_had_company_tells_nothing() -> None:
         session.timings.submitted(request, 10, session.now, alone=True)
         session.timings.submitted(request + 1, 10, session.now, alone=False)
         session.run((decode(request), decode(request + 1)), 1.0, request, request + 1)
-    assert session.timings.figures.ttft_s == 0
+    assert session.timings.metrics.ttft_s == 0
 
 
 def test_tokens_per_second_count_only_time_at_work() -> None:
@@ -191,7 +191,7 @@ def test_tokens_per_second_count_only_time_at_work() -> None:
     for _ in range(30):
         session.run(DECODE, 0.5, 1)
         session.now += 3600
-    assert session.timings.figures.tokens_per_s == pytest.approx(2.0)
+    assert session.timings.metrics.tokens_per_s == pytest.approx(2.0)
 
 
 def test_steps_in_flight_together_share_their_time() -> None:
@@ -200,7 +200,7 @@ def test_steps_in_flight_together_share_their_time() -> None:
     for step in range(40):
         timings.sent(step + 1, DECODE, step + 0.5)
         timings.returned(step, [Generated(step, (5, 6), None)], step + 1.0)
-    assert timings.figures.tokens_per_s == pytest.approx(2.0)
+    assert timings.metrics.tokens_per_s == pytest.approx(2.0)
 
 
 def learned() -> PipelineTimings:

@@ -26,20 +26,20 @@ async def test_others_serve_what_a_node_keeps_failing_at(clock: MockClock) -> No
     leader = Leader(Models(description), a=8, b=8, c=8)
     await leader.run_for(60)
     leader.obey()
-    leader.record("b", unfit=(DYING,))
+    leader.record("b", quarantined=(DYING,))
     await leader.run_for(60)
     assert serving(leader) == [["a", "c"]]
     leader.obey()
     await leader.run_for(60)
     assert leader.model().retiring == ()
-    leader.record("b", unfit=())
+    leader.record("b", quarantined=())
     await leader.run_for(60)
     assert serving(leader) == [["a", "c"]]
 
 
 async def test_a_node_may_serve_another_model_than_that(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8, b=8, c=8)
-    leader.record("b", unfit=(Quarantine("other", "no such file"),))
+    leader.record("b", quarantined=(Quarantine("other", "no such file"),))
     await leader.run_for(60)
     assert serving(leader) == [["a", "b"]]
 
@@ -49,13 +49,13 @@ async def test_where_nobody_else_can_it_goes_on_and_the_plan_says_why(clock: Moc
     await leader.run_for(60)
     before = serving(leader)
     leader.obey()
-    leader.record("b", unfit=(DYING,))
+    leader.record("b", quarantined=(DYING,))
     await leader.run_for(60)
     model = leader.model()
     assert (model.state, model.pipelines) == ("waiting", ())
     assert [sorted(chain) for chain in nodes(model.retiring)] == before
     assert "b is left out: its executor keeps dying" in model.reason
-    leader.record("b", unfit=())
+    leader.record("b", quarantined=())
     await leader.run_for(60)
     assert serving(leader) == before
     assert leader.model().retiring == ()
@@ -88,9 +88,9 @@ async def test_a_long_look_at_a_model_does_not_hold_up_what_a_death_calls_for(
 
 def test_who_is_away_anyway_is_not_named() -> None:
     members = {
-        "a": member("a", unfit=(DYING,)),
-        "b": member("b", "dead", unfit=(DYING,)),
-        "c": member("c", unfit=(Quarantine("other", "no such file"),)),
+        "a": member("a", quarantined=(DYING,)),
+        "b": member("b", "dead", quarantined=(DYING,)),
+        "c": member("c", quarantined=(Quarantine("other", "no such file"),)),
         "d": member("d", drained=True),
         "e": member("e", "dead", drained=True),
     }

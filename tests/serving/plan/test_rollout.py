@@ -294,7 +294,7 @@ async def test_a_new_model_that_fails_its_test_ends_nothing(clock: MockClock) ->
     leader.obey(a=3)
     passed = leader.cluster.members["a"].record.stages
     failed = [
-        msgspec.structs.replace(each, untested=each.model == "other", doubt="gives NaN")
+        msgspec.structs.replace(each, untested=each.model == "other", warning="gives NaN")
         for each in passed
     ]
     leader.record("a", stages=tuple(failed))
