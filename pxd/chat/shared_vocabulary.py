@@ -3,9 +3,9 @@
 import hashlib
 from pathlib import Path
 
-from pxd.chat.tokenizer import TOKENIZERS
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
+from pxd.models.manifest import TOKENIZERS
 
 MAX_TOKENIZER_BYTES = 256 << 20
 

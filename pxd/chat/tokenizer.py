@@ -10,10 +10,8 @@ from typing import Any
 
 from pxd.chat.conversation import Message, Tool
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.go_template import GoTemplate
 from pxd.chat.probes import Probes, probes_of
 from pxd.chat.reasoning import markers_of
-from pxd.chat.template_files import DEFAULT, read_templates
 from pxd.chat.templates import (
     PLAIN_STOPS,
     ChatTemplate,
@@ -26,13 +24,13 @@ from pxd.chat.tokenizer_settings import safe_options
 from pxd.chat.tool_calls import format_of
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
+from pxd.models.go_template import GoTemplate
+from pxd.models.manifest import TOKENIZERS
 from pxd.models.pooling import read_embedding
+from pxd.models.template_files import DEFAULT, read_templates
 from pxd.weights.safetensors import check_pointer
 
 log = logging.getLogger("pxd.models")
-
-TOKENIZERS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", "*.bpe")
-"""Every model directory with a tokenizer has at least one of these."""
 
 _BESIDE = ("*.json", "*.jinja", "merges.txt")
 
@@ -159,7 +157,7 @@ class ChatTokenizer:
         from jinja2 import TemplateError
 
         try:
-            text = self._template.write(self._modelfile.complete(messages), options, tools)
+            text = self._template.write(_with_modelfile(self._modelfile, messages), options, tools)
         except ModelError:
             raise
         except Exception as error:
@@ -262,3 +260,11 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
             f"the tokenizer in {path} cannot be loaded; fetch it again or copy the original "
             f"model's tokenizer there: {words}"
         ) from error
+
+
+def _with_modelfile(modelfile: Modelfile, chat: Sequence[Message]) -> list[Message]:
+    """Put a Modelfile's messages before a chat, and its system message unless the chat has one."""
+    preset = [Message(each.role, each.content) for each in modelfile.messages]
+    if chat[0].role in ("system", "developer"):
+        return [chat[0], *preset, *chat[1:]]
+    return [*([Message("system", modelfile.system)] if modelfile.system else []), *preset, *chat]

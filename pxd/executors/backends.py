@@ -82,7 +82,7 @@ class Backend:
     def warning(self, spec: LoadSpec) -> str:
         """What looks damaged about weights that are loaded, whose files are still in memory."""
         from pxd.models.describe import describe_checkpoint
-        from pxd.weights.odd_weights import find_odd_weights
+        from pxd.models.odd_weights import find_odd_weights
 
         directory = Path(spec.path)
         return find_odd_weights(directory, describe_checkpoint(directory), spec.start, spec.end)

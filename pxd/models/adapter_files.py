@@ -3,11 +3,11 @@
 import os
 from pathlib import Path
 
-from pxd.chat.template_files import NAMED
-from pxd.chat.tokenizer import TOKENIZERS
 from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import fetch_files, fetch_large, is_hub_id
+from pxd.models.manifest import TOKENIZERS
+from pxd.models.template_files import NAMED
 
 CONFIG, PEFT, MLX = "adapter_config.json", "adapter_model.safetensors", "adapters.safetensors"
 BESIDE = (*TOKENIZERS, "*token*.json", "merges.txt", "chat_template*", NAMED)

@@ -1,13 +1,11 @@
 """Reads the settings that pxd needs from a model's config.json and generation_config.json."""
 
 import json
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
-from pxd.chat.conversation import Message
 from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
 from pxd.weights.safetensors import check_pointer
@@ -45,22 +43,21 @@ _NOT_APPLIED: Config = {
 with the value that switches it off."""
 
 
+class ModelfileMessage(msgspec.Struct, frozen=True):
+    role: Literal["system", "developer", "user", "assistant", "tool"]
+    content: str
+
+
 class Modelfile(msgspec.Struct, frozen=True):
     """What an Ollama model has beside its sampling settings. `template` is in Go's notation, and
     `left_out` names the parts that could not be converted."""
 
     system: str = ""
-    messages: tuple[Message, ...] = ()
+    messages: tuple[ModelfileMessage, ...] = ()
     template: str = ""
     num_predict: int = -1
     seed: int = -1
     left_out: tuple[str, ...] = ()
-
-    def complete(self, chat: Sequence[Message]) -> list[Message]:
-        """Put the model's messages before a chat, and its system message unless that has one."""
-        if chat[0].role in ("system", "developer"):
-            return [chat[0], *self.messages, *chat[1:]]
-        return [*([Message("system", self.system)] if self.system else []), *self.messages, *chat]
 
 
 class Defaults(msgspec.Struct, frozen=True):

@@ -1,8 +1,6 @@
 """Defines the errors that `pxd.models` raises."""
 
-
-class ModelError(Exception):
-    """A model cannot be found, read or used; the message says what a person can do."""
+from pxd.weights.errors import ModelError as ModelError
 
 
 class CodeRefused(ModelError):

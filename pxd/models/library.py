@@ -4,14 +4,13 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from pxd.chat.tokenizer import TOKENIZERS
 from pxd.models import hugging_face
 from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint as mark_of
 from pxd.models.hub_download import discard_partial
 from pxd.models.integrity import damaged_metadata
-from pxd.models.manifest import read_label
+from pxd.models.manifest import TOKENIZERS, read_label
 from pxd.models.model_store import Store
 
 

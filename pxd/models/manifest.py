@@ -9,14 +9,17 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.chat.template_files import NAMED
 from pxd.models.chunks import DIGEST_BYTES, SIDE_DIRECTORY
 from pxd.models.errors import ModelError
+from pxd.models.template_files import NAMED
 from pxd.weights.safetensors import MAX_HEADER_BYTES
 from pxd.wire import DECODE_ERRORS, Count, Name
 
 METADATA = ("*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", "*_Pooling/config.json", NAMED)
 """Configuration and tokenizers, in all their forms. No *.py: other nodes' code never comes here."""
+
+TOKENIZERS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", "*.bpe")
+"""Every model directory with a tokenizer has at least one of these."""
 
 MAX_METADATA_BYTES = 256 << 20
 """The limit for all those files and all headers together."""

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.models.errors import ModelError
+from pxd.weights.errors import ModelError
 from pxd.wire import DECODE_ERRORS, Count
 
 MAX_HEADER_BYTES = 100 << 20

@@ -17,7 +17,13 @@ def run(bench: Bench) -> None:
         return
     place, converted = bench.place("llama"), bench.place("converted")
     # As `pxd models use FILE` does, but in advance: until then a node serves another model.
-    command = [sys.executable, "-m", "pxd.weights.gguf_file", str(bench.gguf), str(converted)]
+    command = [
+        sys.executable,
+        "-m",
+        "pxd.models.convert.gguf_file",
+        str(bench.gguf),
+        str(converted),
+    ]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     with (
         cluster(place, converted, 1, 1, options=["--executor", "torch"]) as pxd,

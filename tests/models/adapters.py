@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from pxd.weights.gguf_file import bfloat16
+from pxd.models.convert.gguf_file import bfloat16
 
 RANK = 4
 

@@ -8,8 +8,8 @@ from gguf import GGUFWriter
 from pxd.chat.conversation import Message
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.config import Defaults, ModelConfig
+from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
-from pxd.weights.gguf_file import convert
 from tests.models.gguf_files import write_gguf, write_ollama
 
 JINJA = "{% for each in messages %}{{ each.role[0] }}:{{ each.content }};{% endfor %}"

@@ -22,7 +22,6 @@ from mlx_lm.utils import (
     save_config,
 )
 
-from pxd.chat.template_files import read_templates, write_templates
 from pxd.chat.tokenizer_settings import safe_options
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
@@ -30,6 +29,7 @@ from pxd.executors.protocol import ExecutorError, Progress
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError, NoRoom
 from pxd.models.model_store import check_room, make_empty
+from pxd.models.template_files import read_templates, write_templates
 
 NICENESS = 10
 """Lets running requests go first."""

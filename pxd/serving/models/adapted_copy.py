@@ -28,7 +28,9 @@ async def adapted(
     async def make(place: Path) -> None:
         model, doing = await fetch(), "merging its adapter"
         look(doing)
-        await run_copier("pxd.weights.merge_adapter", model, adapter, place, doing=doing, look=look)
+        await run_copier(
+            "pxd.executors.merge_worker", model, adapter, place, doing=doing, look=look
+        )
         look(f"storing {name}")
         log.info("%s is made with %s", name, adapter)
 

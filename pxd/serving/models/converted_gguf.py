@@ -27,7 +27,7 @@ async def converted(store: Store, name: str, file: Path, look: Look) -> str:
         look(f"{doing}: checking it")
         await trio.to_thread.run_sync(_check, file, abandon_on_cancel=True)
         look(f"{doing}: reading its settings and its tokenizer")
-        await run_copier("pxd.weights.gguf_file", file, place, doing=doing, look=look)
+        await run_copier("pxd.models.convert.gguf_file", file, place, doing=doing, look=look)
         look("storing the copy of its GGUF file")
         log.info("%s is converted from %s", name, file)
 

@@ -70,8 +70,8 @@ async def have_copy(
 
 
 async def run_copier(module: str, *paths: Path, doing: str, look: Look) -> None:
-    """Run `module` with `paths`; it uses `pxd.process.copy_process`. Raises `ModelError` with its
-    reason."""
+    """Run `module` with `paths`; it uses `pxd.models.convert.copy_process`. Raises `ModelError`
+    with its reason."""
     # -P keeps the daemon's working directory out of the module search path.
     command = [sys.executable, "-P", "-m", module, *map(str, paths)]
     run = partial(

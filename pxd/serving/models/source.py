@@ -13,7 +13,6 @@ import msgspec
 import trio
 
 from pxd.chat.shared_vocabulary import shares_vocabulary
-from pxd.chat.template_files import read_templates
 from pxd.chat.tokenizer import check_tokenizer, has_code
 from pxd.chat.tokenizer_process import TokenizerProcess
 from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
@@ -30,6 +29,7 @@ from pxd.models.library import Library
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
+from pxd.models.template_files import read_templates
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted

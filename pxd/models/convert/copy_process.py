@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from pxd.executors.protocol import ExecutorError
 from pxd.lean_imports import without_torch
 from pxd.models.errors import ModelError
 from pxd.process.sandbox import confine
@@ -35,8 +34,7 @@ def make_copy(
         for done in work:
             print(f"{done:.3f}", flush=True)
     except Exception as error:  # noqa: BLE001 - a damaged file may lead to any error
-        known = isinstance(error, ModelError | ExecutorError)
-        reason = str(error) if known else f"it is damaged: {error!r}"
+        reason = str(error) if isinstance(error, ModelError) else f"it is damaged: {error!r}"
         print(" ".join(reason.split())[:1000], flush=True)
         return 1
     return 0

@@ -1,5 +1,4 @@
-"""Merges a LoRA adapter into a copy of a model: the process
-`python -m pxd.weights.merge_adapter MODEL ADAPTER DIRECTORY`.
+"""Merges a LoRA adapter into a copy of a model. `pxd.executors.merge_worker` runs it.
 
 It reads the adapters of mlx-lm and of PEFT. What would change answers is merged, or refused by
 name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
@@ -8,28 +7,25 @@ the adapter.
 
 import re
 import shutil
-import sys
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 
-from pxd.chat.template_files import read_templates, write_templates
-from pxd.chat.tokenizer import TOKENIZERS
 from pxd.models.adapter_files import BESIDE, CONFIG, MLX, PEFT, files_of
 from pxd.models.config import Config, ModelConfig, read_json
-from pxd.models.containment import check_directory, model_paths
+from pxd.models.containment import check_directory
+from pxd.models.convert.gguf_file import bfloat16
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
-from pxd.models.manifest import metadata_files
+from pxd.models.manifest import TOKENIZERS, metadata_files
 from pxd.models.model_store import check_room, make_empty
+from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
-from pxd.process.copy_process import make_copy
-from pxd.weights.gguf_file import bfloat16
 from pxd.weights.safetensors import TensorInfo, read_header
 
 PIECE = 1 << 24
@@ -60,6 +56,8 @@ _HARMLESS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nora")
 
 Numbers = np.ndarray[Any, Any]
 """Numbers as they are stored: bfloat16 is words of 16 bits."""
+MlxLoader = Callable[[Path, Checkpoint, Collection[str], int], Mapping[str, np.ndarray]]
+"""Returns the first values of some of a model's parameters, as mlx-lm loads them."""
 
 
 class Change(NamedTuple):
@@ -106,7 +104,7 @@ class _MlxConfig(msgspec.Struct):
     fine_tune_type: str = "lora"
 
 
-def merge(model: Path, adapter: Path, target: Path) -> Iterator[float]:
+def merge(model: Path, adapter: Path, target: Path, load: MlxLoader) -> Iterator[float]:
     """Write the model with the adapter to the new directory `target`. Yields the share that is
     done. Raises `ModelError`, and whatever a damaged adapter leads to."""
     check_directory(adapter)
@@ -125,7 +123,7 @@ def merge(model: Path, adapter: Path, target: Path) -> Iterator[float]:
     if peft:
         _check_tied(fitted, checkpoint)
     else:
-        _check_loaded(model, changes, fitted, checkpoint)
+        _check_loaded(model, changes, fitted, checkpoint, load)
     total = sum((model / file).stat().st_size for file in files)
     make_empty(target)
     check_room(target, total)
@@ -310,14 +308,14 @@ def _check_tied(fitted: Changes, checkpoint: Checkpoint) -> None:
         raise ModelError(f"the model also projects with {_listed(odd)}, which it changes")
 
 
-def _check_loaded(model: Path, changes: Changes, fitted: Changes, checkpoint: Checkpoint) -> None:
+def _check_loaded(
+    model: Path, changes: Changes, fitted: Changes, checkpoint: Checkpoint, load: MlxLoader
+) -> None:
     """Raises `ModelError` if mlx-lm computes with other weights than those in the files: for some
     architectures it scales or turns them."""
-    from pxd.executors.mlx.loader import first_numbers
-
     # Layers are alike.
     kinds = {re.sub(r"\d+", "", name): name for name in changes}
-    loaded = first_numbers(model, checkpoint, [*kinds.values()], SAMPLE)
+    loaded = load(model, checkpoint, [*kinds.values()], SAMPLE)
     places = {_short(name): name for name in fitted}
     for name in kinds.values():
         short, numbers = _short(name), loaded[name]
@@ -402,10 +400,3 @@ def _short(name: str) -> str:
 def _listed(names: Any) -> str:
     first = [re.sub(r"[^\w.<>|(), -]", "?", str(name))[:120] for name in sorted(names)[:LISTED]]
     return ", ".join(first) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")
-
-
-if __name__ == "__main__":
-    source, change, directory = map(Path, sys.argv[1:])
-    size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
-    paths = [*model_paths(source), *model_paths(change)]
-    sys.exit(make_copy(merge(source, change, directory), paths, directory, size))

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from pxd.chat.conversation import Message, Tool
-from pxd.chat.template_files import read_templates, write_templates
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.template_files import read_templates, write_templates
 
 SETTINGS = json.loads((DEMO_DIRECTORY / "tokenizer_config.json").read_text())
 TEMPLATE = SETTINGS.pop("chat_template")

@@ -12,10 +12,10 @@ from mlx_lm.utils import load_model
 from sentencepiece import SentencePieceProcessor, SentencePieceTrainer
 from tokenizers import Tokenizer
 
-from pxd.chat.template_files import read_templates
 from pxd.models.config import ModelConfig
+from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
-from pxd.weights.gguf_file import convert
+from pxd.models.template_files import read_templates
 from tests.models.gguf_files import TOKENS, write_gguf, write_random
 
 BITS = {

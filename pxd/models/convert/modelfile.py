@@ -7,10 +7,9 @@ from typing import Any
 
 import msgspec
 
-from pxd.chat.conversation import Message
-from pxd.chat.go_template import GoTemplate
-from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile
+from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile, ModelfileMessage
 from pxd.models.errors import ModelError
+from pxd.models.go_template import GoTemplate
 from pxd.models.local_models import layers_of
 
 _LLAMA_CPP = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05, "repeat_last_n": 64}
@@ -46,7 +45,9 @@ def generation_config(
     try:
         texts = {kind: _read(path) for kind, path in layers.items() if kind not in _NO_EFFECT}
         parameters = msgspec.json.decode(texts.pop("params", "{}"), type=dict[str, Any])
-        messages = msgspec.json.decode(texts.pop("messages", "[]"), type=tuple[Message, ...])
+        messages = msgspec.json.decode(
+            texts.pop("messages", "[]"), type=tuple[ModelfileMessage, ...]
+        )
         template = texts.pop("template", texts.pop("prompt", ""))
         template, left_out = _choose_template(template, templates)
         modelfile = {

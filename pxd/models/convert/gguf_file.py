@@ -1,5 +1,5 @@
 """Converts a GGUF file to a directory in Hugging Face's layout: the process
-`python -m pxd.weights.gguf_file FILE DIRECTORY`. FILE may be Ollama's manifest of one.
+`python -m pxd.models.convert.gguf_file FILE DIRECTORY`. FILE may be Ollama's manifest of one.
 
 Quantised weights become MLX's affine ones, which all executors read. Most of llama.cpp's formats
 have groups of 32 weights with a scale and a bias, too, so they keep their numbers and bits. Those
@@ -23,12 +23,12 @@ from gguf import GGMLQuantizationType as Type
 from gguf import GGUFReader, ReaderTensor, dequantize
 from gguf.quants import Q4_K
 
-from pxd.chat.template_files import DEFAULT, write_templates
+from pxd.models.convert.copy_process import make_copy
+from pxd.models.convert.modelfile import generation_config
 from pxd.models.errors import ModelError
 from pxd.models.local_models import gguf_of, layers_of, parts_of
 from pxd.models.model_store import check_room, make_empty
-from pxd.models.modelfile import generation_config
-from pxd.process.copy_process import make_copy
+from pxd.models.template_files import DEFAULT, write_templates
 
 GROUP = 32
 PIECE = 1 << 22

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pxd.chat.go_template import GoTemplate
 from pxd.models.errors import ModelError
+from pxd.models.go_template import GoTemplate
 
 ROLES = ("system", "user", "assistant", "user", "user")
 CHAT = [{"role": role, "content": text} for role, text in zip(ROLES, "sabcd", strict=True)]

@@ -8,7 +8,7 @@ from safetensors.numpy import save_file
 
 from pxd.models.describe import describe_checkpoint
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.weights.odd_weights import find_odd_weights
+from pxd.models.odd_weights import find_odd_weights
 
 LAYERS, SIDE = 6, 256
 MIDDLE, FIRST = "model.layers.3.self_attn.q_proj.weight", "model.layers.0.self_attn.q_proj.weight"

@@ -12,10 +12,11 @@ import numpy as np
 import pytest
 from mlx.utils import tree_flatten, tree_unflatten
 
-from pxd.chat.template_files import read_templates
+from pxd.executors.merge_worker import loaded_by_mlx
+from pxd.models.convert.merge_adapter import merge
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.weights.merge_adapter import merge
+from pxd.models.template_files import read_templates
 from tests.models.adapters import RANK, write_mlx, write_peft
 from tests.tiny_models import make_in_process
 
@@ -51,7 +52,7 @@ def is_same(one: mx.array, other: mx.array) -> bool:
 
 
 def copied(model: Path, adapter: Path, target: Path) -> Path:
-    shares = list(merge(model, adapter, target))
+    shares = list(merge(model, adapter, target, loaded_by_mlx))
     assert shares == sorted(shares)
     assert shares[-1] == 1
     return target
@@ -177,7 +178,7 @@ def test_what_cannot_be_merged_is_refused_by_name(
 ) -> None:
     write_peft(tmp_path / "a", shapes, **changes)
     with pytest.raises(ModelError, match=words):
-        list(merge(DEMO_DIRECTORY, tmp_path / "a", tmp_path / "b"))
+        list(merge(DEMO_DIRECTORY, tmp_path / "a", tmp_path / "b", loaded_by_mlx))
 
 
 def test_other_weights_than_those_that_were_trained_are_refused(tmp_path: Path) -> None:
@@ -186,8 +187,8 @@ def test_other_weights_than_those_that_were_trained_are_refused(tmp_path: Path) 
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"quantization": {"bits": 4}}))
     with pytest.raises(ModelError, match="use the original model"):
-        list(merge(model, adapter, tmp_path / "b"))
+        list(merge(model, adapter, tmp_path / "b", loaded_by_mlx))
     full = json.loads((adapter / "adapter_config.json").read_text()) | {"fine_tune_type": "full"}
     (adapter / "adapter_config.json").write_text(json.dumps(full))
     with pytest.raises(ModelError, match=r"mlx_lm\.fuse"):
-        list(merge(DEMO_DIRECTORY, adapter, tmp_path / "b"))
+        list(merge(DEMO_DIRECTORY, adapter, tmp_path / "b", loaded_by_mlx))
