@@ -56,7 +56,8 @@ Seed = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 TokenId = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 Identifier = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
-Reason = Annotated[str, msgspec.Meta(max_length=2000)]
+MAX_REASON = 2000
+Reason = Annotated[str, msgspec.Meta(max_length=MAX_REASON)]
 Priority = Annotated[int, msgspec.Meta(ge=-10, le=10)]
 """Lower values go first."""
 
@@ -105,13 +106,42 @@ MAX_ENDS = 256
 MAX_GRAMMAR = 1 << 17
 MAX_CONTEXT = 1 << 20
 """The max tokens of a request, so that its `History` fits in a header."""
-MAX_GIVEN = 1 << 16
+MAX_PROMPT_LOGPROBS = 1 << 16
 """The most tokens of a prompt with log probabilities, for the same reason."""
 MAX_VECTOR_BYTES = 1 << 16
 
 Pooling = Literal["mean", "weightedmean", "lasttoken"]
 """How the hidden states of a text's tokens become one: their mean, their mean weighted by position,
 or simply the last. The names are those of sentence-transformers."""
+
+
+class Generate(msgspec.Struct, frozen=True, tag="generate"):
+    """Sample tokens after the prompt."""
+
+
+class Score(msgspec.Struct, frozen=True, tag="score"):
+    """Compute prompt logprobs, and then generate.
+
+    The request starts with only the first token of its prompt. `tokens` are the rest, at positions
+    1, 2, …; the last stage returns each with its log probability, as if it had sampled it.
+    """
+
+    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_PROMPT_LOGPROBS)]
+
+
+class Embed(msgspec.Struct, frozen=True, tag="embed"):
+    """Pool the prompt's hidden states into a vector, which comes in place of the first token."""
+
+    pooling: Pooling
+
+
+Task = Generate | Score | Embed
+"""What a request asks of the model."""
+
+
+def scored_tokens(task: Task) -> tuple[int, ...]:
+    """The tokens at positions 1, 2, … that `task` scores; empty unless it is a `Score`."""
+    return task.tokens if isinstance(task, Score) else ()
 
 
 class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -127,9 +157,6 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     With a `penalty_window`, all penalties count that many last tokens of prompt and answer, as in
     llama.cpp. With 0, they count as in vLLM.
-
-    The tokens at positions 1, 2, … are `given`, not drawn, so that a prompt gets log probabilities
-    like an answer. With `pooling`, the request gets a vector in place of its first token.
     """
 
     temperature: Annotated[float, msgspec.Meta(ge=0, le=100)] = 1.0
@@ -146,8 +173,6 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     suppressed: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)] = ()
     logprobs: Annotated[int, msgspec.Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     grammar: Annotated[bytes, msgspec.Meta(max_length=MAX_GRAMMAR)] = b""
-    given: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_GIVEN)] = ()
-    pooling: Pooling | None = None
 
     @property
     def has_penalties(self) -> bool:
@@ -164,7 +189,7 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     later ones itself. `prompt` leaves out what no penalty counts."""
 
     prompt: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
-    answer: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
+    output: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
 
 
 MAX_DRAFT_TOKENS = 16
@@ -191,9 +216,9 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     count: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
     num_samples: Annotated[int, msgspec.Meta(ge=0, le=MAX_SCORED)]
 
-    def draft_tokens(self, given: int) -> int:
+    def num_draft_tokens(self, num_scored: int) -> int:
         """How many of the tokens are guesses if the request has so many that are given."""
-        return max(min(self.num_samples - 1, self.position + self.count - 1 - given), 0)
+        return max(min(self.num_samples - 1, self.position + self.count - 1 - num_scored), 0)
 
 
 MAX_SAMPLES = 4096
@@ -215,6 +240,7 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     hits: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     history: History | None = None
     drafts: bool = False
+    task: Task = Generate()
 
 
 class NewBlocks(msgspec.Struct, frozen=True, array_like=True):
@@ -241,7 +267,7 @@ class Copy(msgspec.Struct, frozen=True, array_like=True):
     event: Count
     blocks: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)]
     slots: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)]
-    names: Annotated[tuple[BlockHash, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)] = ()
+    hashes: Annotated[tuple[BlockHash, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)] = ()
 
 
 class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
@@ -285,6 +311,47 @@ Vector = Annotated[bytes, msgspec.Meta(max_length=MAX_VECTOR_BYTES)]
 """Numbers of type f32, little-endian."""
 
 
+NackCode = Literal[
+    "unknown-pipeline",
+    "not-ready",
+    "unknown-request",
+    "bad-step",
+    "executor-failed",
+    "out-of-memory",
+    "not-finite",
+    "executor-died",
+    "unreachable",
+    "frames-lost",
+]
+
+FailureCode = Literal[
+    NackCode,
+    # From the last stage: the request would fail on every pipeline.
+    "constraint",
+    "invalid-grammar",
+    # From the head.
+    "deadline",
+    "not-started",
+    "session-closed",
+    # Detected by the ingress.
+    "too-slow",
+    "silence",
+    "output-lost",
+]
+
+
+class Failure(msgspec.Struct, frozen=True, array_like=True):
+    """Why a request ended early. Programs decide by `code`; `message` is only for people."""
+
+    code: FailureCode
+    message: Reason
+
+    @classmethod
+    def of(cls, code: FailureCode, detail: str) -> "Failure":
+        """A failure whose message names its code, followed by as much of `detail` as fits."""
+        return cls(code, f"{code}: {detail}"[:MAX_REASON])
+
+
 class SampledToken(msgspec.Struct, frozen=True, array_like=True):
     """The token drawn for `request`; `position` is its place in the sequence.
 
@@ -296,7 +363,7 @@ class SampledToken(msgspec.Struct, frozen=True, array_like=True):
     position: Count
     token: TokenId
     logprobs: Logprobs | None = None
-    failure: Reason = ""
+    failure: Failure | None = None
     vector: Vector = b""
 
 
@@ -333,20 +400,6 @@ class Stored(msgspec.Struct, frozen=True, tag="stored", kw_only=True):
     pipeline: Identifier
     session: Count
     blocks: Annotated[dict[Count, BlockHash], msgspec.Meta(max_length=MAX_STORED)]
-
-
-NackCode = Literal[
-    "unknown-pipeline",
-    "not-ready",
-    "unknown-request",
-    "bad-step",
-    "executor-failed",
-    "out-of-memory",
-    "not-finite",
-    "executor-died",
-    "unreachable",
-    "frames-lost",
-]
 
 
 class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
@@ -387,7 +440,7 @@ class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defau
     tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=65536)] = ()
     logprobs: Annotated[tuple[Logprobs, ...], msgspec.Meta(max_length=65536)] = ()
     finish: Finish | None = None
-    failure: Reason | None = None
+    failure: Failure | None = None
     cached: Count = 0
     vector: Vector = b""
 

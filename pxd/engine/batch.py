@@ -6,7 +6,18 @@ from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
 from pxd.engine.requests import Sequence
-from pxd.wire import MAX_VECTORS, Copy, History, NewBlocks, NewRequest, Row, Step, Tensor
+from pxd.wire import (
+    MAX_VECTORS,
+    Copy,
+    Embed,
+    History,
+    NewBlocks,
+    NewRequest,
+    Row,
+    Step,
+    Tensor,
+    scored_tokens,
+)
 
 MAX_OPENING_COST = 1 << 17
 """Once a step's openings take this many bytes, no more are added. The largest opening on top of
@@ -45,7 +56,7 @@ class PlannedStep:
     def accepts(self, sequence: Sequence) -> bool:
         """Whether there is room in headers for the sequence's opening, if it still needs one, and
         for its vector, if it gets one."""
-        if sequence.request.sampling.pooling and self.vectors >= MAX_VECTORS:
+        if isinstance(sequence.request.task, Embed) and self.vectors >= MAX_VECTORS:
             return False
         return sequence.opened or self.opening_cost < MAX_OPENING_COST
 
@@ -60,7 +71,12 @@ class PlannedStep:
             sampling = sequence.request.sampling
             history = sequence.history()
             new_request = NewRequest(
-                sequence.number, sampling, sequence.sent, sequence.hits, history
+                sequence.number,
+                sampling,
+                sequence.sent,
+                sequence.hits,
+                history,
+                task=sequence.request.task,
             )
             self.new_requests.append(new_request)
             self.opening_cost += _opening_cost(new_request)
@@ -79,7 +95,7 @@ class PlannedStep:
         self.open(sequence)
         num_samples = 1 + len(draft_tokens) if sample else 0
         self.scored += num_samples if sequence.given else 0
-        self.vectors += num_samples if sequence.request.sampling.pooling else 0
+        self.vectors += num_samples if isinstance(sequence.request.task, Embed) else 0
         self.rows.append(
             Row(sequence.number, sequence.sent, count + len(draft_tokens), num_samples)
         )
@@ -109,5 +125,11 @@ class PlannedStep:
 def _opening_cost(new_request: NewRequest) -> int:
     """An opening's max bytes beyond its fixed part."""
     sampling, history = new_request.sampling, new_request.history or History()
-    lists = (new_request.hits, sampling.suppressed, sampling.given, history.prompt, history.answer)
+    lists = (
+        new_request.hits,
+        sampling.suppressed,
+        scored_tokens(new_request.task),
+        history.prompt,
+        history.output,
+    )
     return 5 * sum(map(len, lists)) + 15 * len(sampling.logit_bias) + len(sampling.grammar)

@@ -153,7 +153,7 @@ class OffloadManager:
 
     def loads_under_way(self) -> int:
         """The number of blocks being loaded."""
-        return sum(len(e.copy.blocks) for e in self._all() if not e.copy.names)
+        return sum(len(e.copy.blocks) for e in self._all() if not e.copy.hashes)
 
     def done(self, event: int, stage: int, failed: Iterable[int]) -> list[tuple[Part, bool]]:
         """Record a stage's report. Returns a finished load's parts, and whether each worked."""
@@ -165,7 +165,7 @@ class OffloadManager:
         if entry.waiting:
             return []
         del self._events[event]
-        if entry.copy.names:
+        if entry.copy.hashes:
             self._stored(entry)
             return []
         self._device.drop(entry.copy.blocks)
@@ -189,7 +189,7 @@ class OffloadManager:
 
     def again(self, kind: Literal["store", "load"]) -> Copy | None:
         """Send a lost copy again, with the next step."""
-        entry = next((e for e in self._lost if bool(e.copy.names) == (kind == "store")), None)
+        entry = next((e for e in self._lost if bool(e.copy.hashes) == (kind == "store")), None)
         if entry is None:
             return None
         self._lost.remove(entry)
@@ -224,7 +224,7 @@ class OffloadManager:
                 yield name, block
 
     def _stored(self, entry: _Event) -> None:
-        for slot, name in zip(entry.copy.slots, entry.copy.names, strict=True):
+        for slot, name in zip(entry.copy.slots, entry.copy.hashes, strict=True):
             self._storing.discard(name)
             if slot not in entry.failed:
                 self.slots.register(slot, name)

@@ -8,7 +8,16 @@ import msgspec
 
 from pxd.engine.blocks import BlockHashes
 from pxd.engine.prompt_lookup import PromptLookup
-from pxd.wire import Finish, History, Logprobs, SamplingParams
+from pxd.wire import (
+    Failure,
+    Finish,
+    Generate,
+    History,
+    Logprobs,
+    SamplingParams,
+    Task,
+    scored_tokens,
+)
 
 
 class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,6 +33,7 @@ class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
     tokens: Items[int]
     max_new: int
     sampling: SamplingParams
+    task: Task = Generate()
     generated: int = 0
     eos: frozenset[int] = frozenset()
     priority: int = 0
@@ -47,7 +57,7 @@ class Generated(msgspec.Struct, frozen=True):
     finish: Finish | None
     logprobs: tuple[Logprobs, ...] = ()
     cached: int = 0
-    failure: str = ""
+    failure: Failure | None = None
     vector: bytes = b""
 
 
@@ -101,14 +111,14 @@ class Sequence:
     @property
     def _prompt(self) -> int:
         """How many tokens come before the answer."""
-        if given := self.request.sampling.given:
+        if given := scored_tokens(self.request.task):
             return 1 + len(given)
         return max(len(self.request.tokens) - self.request.generated, 0)
 
     @property
     def given(self) -> tuple[int, ...]:
         """The tokens that must follow those so far."""
-        return self.request.sampling.given[len(self.tokens) - 1 :]
+        return scored_tokens(self.request.task)[len(self.tokens) - 1 :]
 
     @property
     def prefill_left(self) -> int:
@@ -134,4 +144,4 @@ def history_of(sampling: SamplingParams, tokens: list[int], prompt: int) -> Hist
         first = max(len(tokens) - sampling.penalty_window, 0)
     else:
         first = 0 if sampling.repetition_penalty != 1 else prompt
-    return History(prompt=tuple(tokens[first:prompt]), answer=tuple(tokens[prompt:]))
+    return History(prompt=tuple(tokens[first:prompt]), output=tuple(tokens[prompt:]))

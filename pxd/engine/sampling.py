@@ -22,7 +22,19 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.wire import MAX_VECTOR_BYTES, MIN_LOGPROB, History, Logprobs, Pooling, SamplingParams
+from pxd.wire import (
+    MAX_REASON,
+    MAX_VECTOR_BYTES,
+    MIN_LOGPROB,
+    Embed,
+    Failure,
+    History,
+    Logprobs,
+    Pooling,
+    SamplingParams,
+    Task,
+    scored_tokens,
+)
 
 Floats = NDArray[np.float64]
 Tokens = NDArray[np.int64]
@@ -30,9 +42,6 @@ Logits = NDArray[np.floating[Any]]
 
 _MARGIN = 1e-9
 """Larger than the rounding error of a logarithm."""
-
-STUCK = "constraint"
-GRAMMAR_FAILED = "the grammar cannot be followed"
 
 
 class TokenCounts:
@@ -45,8 +54,8 @@ class TokenCounts:
     __slots__ = ("_recent", "counts", "tokens")
 
     def __init__(self, history: History, vocabulary: int, window: int = 0) -> None:
-        self._recent = deque(history.prompt + history.answer, window) if window else None
-        seen = history.prompt + history.answer if self._recent is None else self._recent
+        self._recent = deque(history.prompt + history.output, window) if window else None
+        seen = history.prompt + history.output if self._recent is None else self._recent
         tokens, indices = np.unique(np.array(seen, np.int64), return_inverse=True)
         counts = np.bincount(indices[0 if window else len(history.prompt) :], minlength=tokens.size)
         known = tokens < vocabulary
@@ -75,14 +84,17 @@ class ConstraintError(Exception):
     """No token of a constrained answer can be drawn, wherever it is tried."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"{STUCK}: {reason}")
+        self.failure = Failure.of("constraint", reason)
+        super().__init__(self.failure.message)
 
 
 class GrammarFailed(ConstraintError):
     """The request's own grammar is at fault: it is too expensive, or leads nowhere."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"{GRAMMAR_FAILED}: {reason}")
+        message = f"the grammar cannot be followed: {reason}"[:MAX_REASON]
+        super().__init__(message)
+        self.failure = Failure("invalid-grammar", message)
 
 
 class Pool:
@@ -134,7 +146,7 @@ class Sampler:
     Token ids in `sampling` that are beyond the vocabulary are ignored.
     """
 
-    __slots__ = ("bias", "biased", "counts", "mask", "pool", "sampling", "suppressed")
+    __slots__ = ("bias", "biased", "counts", "mask", "pool", "sampling", "scored", "suppressed")
 
     def __init__(
         self,
@@ -142,6 +154,7 @@ class Sampler:
         vocabulary: int,
         history: History | None = None,
         mask: Mask | None = None,
+        task: Task | None = None,
     ) -> None:
         self.sampling = sampling
         known = [(token, bias) for token, bias in sampling.logit_bias if token < vocabulary]
@@ -153,7 +166,8 @@ class Sampler:
         if history is not None and sampling.has_penalties:
             self.counts = TokenCounts(history, vocabulary, sampling.penalty_window)
         self.mask = mask
-        self.pool = None if sampling.pooling is None else Pool(sampling.pooling)
+        self.pool = Pool(task.pooling) if isinstance(task, Embed) else None
+        self.scored = scored_tokens(task) if task else ()
 
     def takes_greatest(self, position: int) -> bool:
         """Whether the token at `position` is simply the one with the greatest logit."""
@@ -161,7 +175,7 @@ class Sampler:
 
     def given(self, position: int) -> int | None:
         """The token that must be at `position`, if that is given."""
-        given = self.sampling.given
+        given = self.scored
         return given[position - 1] if position <= len(given) else None
 
     def draw(self, logits: Logits, position: int) -> int:

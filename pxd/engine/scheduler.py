@@ -31,6 +31,7 @@ from pxd.wire import (
     MAX_DRAFT_TOKENS,
     MAX_SCORED,
     Copy,
+    Embed,
     Finish,
     Pooling,
     Row,
@@ -371,7 +372,8 @@ class Continuous:
 
     def _names(self, sequence: Sequence) -> list[BlockHash]:
         """Hashes of the blocks that need no computing if they are cached."""
-        if not self.config.prefix_cache or sequence.request.sampling.pooling in WHOLE:
+        task = sequence.request.task
+        if not self.config.prefix_cache or (isinstance(task, Embed) and task.pooling in WHOLE):
             return []
         # The last token must always be fed, because its logits are needed.
         full = (len(sequence.tokens) - 1) // BLOCK_TOKENS
@@ -741,7 +743,7 @@ class Scheduler:
         draft_tokens, sequence.draft_tokens = sequence.draft_tokens, []
         taken: list[SampledToken] = []
         finish: Finish | None = None
-        failure = ""
+        failure = None
         right, due = 0, len(sequence.tokens)
         for item in drawn:
             if item.position != due + right:

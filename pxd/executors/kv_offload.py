@@ -91,7 +91,7 @@ class KVOffloader(Generic[RequestT]):
     def store(self, step: Step, copy: Copy) -> None:
         found, failed = [], []
         stored = self._blocks.read(copy.blocks)
-        for slot, name, data in zip(copy.slots, copy.names, stored, strict=True):
+        for slot, name, data in zip(copy.slots, copy.hashes, stored, strict=True):
             if data is not None and slot < self.slots:
                 found.append((slot, name, data))
             else:

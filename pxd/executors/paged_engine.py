@@ -38,7 +38,7 @@ from pxd.executors.step_errors import NotFinite, code_of
 from pxd.executors.structured_output import Samplers
 from pxd.executors.torch.decode import draw
 from pxd.executors.torch.tensors import to_wire
-from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor, scored_tokens
 
 
 class PagedStage(Protocol):
@@ -277,7 +277,7 @@ class PagedEngine:
         for new_request in step.new_requests:
             sampler = self._samplers.open(new_request) if stage.last else None
             number = new_request.request
-            given = len(new_request.sampling.given)
+            given = len(scored_tokens(new_request.task))
             self._requests[number] = Request(
                 number, sampler, new_request.cached, given=given, drafts=new_request.drafts
             )
@@ -297,7 +297,7 @@ class PagedEngine:
             end = row.position + row.count
             self._tables.written(row.request, row.position, end)
             request = self._requests[row.request]
-            request.length, request.num_draft_tokens = end, row.draft_tokens(request.given)
+            request.length, request.num_draft_tokens = end, row.num_draft_tokens(request.given)
         if not stage.last:
             _check_finite(output, step)
             return to_wire(output, self._quant)

@@ -6,7 +6,7 @@ import numpy as np
 
 from pxd.executors.protocol import StepRejected
 from pxd.executors.request_state import Request
-from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step
+from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, scored_tokens
 
 FRAME_BYTES = Limits().body
 
@@ -68,7 +68,7 @@ def check_copies(step: Step, *, has_offload: bool) -> None:
             raise StepRejected("bad-step", "this stage has no second KV tier")
         if len(copy.blocks) != len(copy.slots):
             raise StepRejected("bad-step", f"{len(copy.blocks)} blocks for {len(copy.slots)} slots")
-    if step.store is not None and len(step.store.names) != len(step.store.slots):
+    if step.store is not None and len(step.store.hashes) != len(step.store.slots):
         raise StepRejected("bad-step", "blocks to store without names")
 
 
@@ -77,10 +77,11 @@ def check_draft_tokens(step: Step, requests: Mapping[int, Request], *, can_rollb
     on them. `can_rollback` says that positions can be taken back."""
     several = [row for row in step.rows if row.num_samples > 1]
     given = {
-        new_request.request: len(new_request.sampling.given) for new_request in step.new_requests
+        new_request.request: len(scored_tokens(new_request.task))
+        for new_request in step.new_requests
     }
     given |= {row.request: known.given for row in several if (known := requests.get(row.request))}
-    rows = [row for row in several if row.draft_tokens(given[row.request])]
+    rows = [row for row in several if row.num_draft_tokens(given[row.request])]
     drafting = any(new_request.drafts for new_request in step.new_requests)
     if (rows or drafting) and not can_rollback:
         raise StepRejected(

@@ -41,7 +41,9 @@ class Samplers:
                     lambda: mask_server(ChatTokenizer.load(path).vocabulary)
                 )
             mask = GrammarMask(new_request, self._server, self._vocabulary)
-        return Sampler(new_request.sampling, self._vocabulary, new_request.history, mask)
+        return Sampler(
+            new_request.sampling, self._vocabulary, new_request.history, mask, new_request.task
+        )
 
 
 def _is_gone(server: "Future[ForkServer]") -> bool:
@@ -65,7 +67,7 @@ class GrammarMask:
         self, new_request: NewRequest, server: "Future[ForkServer]", vocabulary: int
     ) -> None:
         self._grammar = new_request.sampling.grammar
-        self._tokens = list(new_request.history.answer) if new_request.history else []
+        self._tokens = list(new_request.history.output) if new_request.history else []
         self._server, self._vocabulary = server, vocabulary
         self._worker: FrameSocket[Masked] | None = None
         self._masked, self._unread = Masked(b"", ""), 0

@@ -98,7 +98,7 @@ def run_step(engine: Engine, step: Step, body: Buffer) -> tuple[Sampled | Nack |
 def _result(request: int, position: int, drawn: SampleResult) -> SampledToken:
     match drawn:
         case ConstraintError():
-            return SampledToken(request, position, 0, failure=str(drawn)[:REASON_CHARACTERS])
+            return SampledToken(request, position, 0, failure=drawn.failure)
         case bytes():
             return SampledToken(request, position, 0, vector=drawn)
         case Scored():

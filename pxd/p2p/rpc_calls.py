@@ -50,13 +50,15 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag="answer"):
     payload: _Payload
 
 
-class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
+class ErrorResponse(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     code: Identifier
     message: Reason
 
 
 _requests = msgspec.msgpack.Decoder(Request)
-_answers: msgspec.msgpack.Decoder[Answer | Failure] = msgspec.msgpack.Decoder(Answer | Failure)
+_answers: msgspec.msgpack.Decoder[Answer | ErrorResponse] = msgspec.msgpack.Decoder(
+    Answer | ErrorResponse
+)
 
 
 def pack(message: object) -> bytes:
@@ -117,13 +119,13 @@ async def call(
             answer = await _exchange(connection.muxer.open_stream(), message)
         except StreamClosed as error:
             raise PeerUnreachable(f"lost the connection to {connection.peer}: {error}") from error
-        if isinstance(answer, Failure):
+        if isinstance(answer, ErrorResponse):
             raise CallFailed(answer.code, answer.message)
         return decode_response(method, answer.payload)
     raise CallTimeout(f"{method.name}: no answer from {connection.peer} within {timeout:g} s")
 
 
-async def _exchange(stream: YamuxStream, message: bytes) -> Answer | Failure:
+async def _exchange(stream: YamuxStream, message: bytes) -> Answer | ErrorResponse:
     try:
         # A busy peer may answer before it has read everything.
         with contextlib.suppress(StreamClosed):
@@ -179,7 +181,7 @@ class Services:
         peer, size = connection.peer, await _read_size(stream)
         if self._held[peer] + size > BYTES_SERVED:
             message = f"running calls of this peer hold {self._held[peer]} bytes"
-            await stream.write(pack(Failure("busy", message)))
+            await stream.write(pack(ErrorResponse("busy", message)))
             return
         self._held[peer] += size
         try:
@@ -191,9 +193,9 @@ class Services:
             if not self._held[peer]:
                 del self._held[peer]
 
-    async def _outcome(self, peer: str, request: Request) -> Answer | Failure:
+    async def _outcome(self, peer: str, request: Request) -> Answer | ErrorResponse:
         try:
             return Answer(await self.answer(peer, request.method, request.payload))
         except CallFailed as error:
             message = str(error).removeprefix(f"{error.code}: ")
-            return Failure(error.code[:128] or "failed", message[:2000])
+            return ErrorResponse(error.code[:128] or "failed", message[:2000])

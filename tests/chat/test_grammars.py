@@ -257,7 +257,7 @@ def test_an_answer_that_cannot_go_on_is_stuck() -> None:
     ready = masks()
     grammar = write_grammar(vocabulary(), YES, None, thinks=False)
     for opening in (
-        NewRequest(1, SamplingParams(grammar=grammar), history=History(answer=tuple(b"maybe"))),
+        NewRequest(1, SamplingParams(grammar=grammar), history=History(output=tuple(b"maybe"))),
         NewRequest(1, SamplingParams(grammar=b"\xff")),
     ):
         with pytest.raises(ConstraintError, match="constraint: "):

@@ -8,7 +8,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest
 from pxd.executors.block_tables import BlockTables
 from pxd.executors.mlx.block_mirror import BlockMirror
-from pxd.wire import SampledToken, SamplingParams
+from pxd.wire import SampledToken, SamplingParams, scored_tokens
 
 GREEDY = SamplingParams(temperature=0)
 EOS = 7
@@ -101,7 +101,7 @@ class Pipeline:
             assert len(self.pieces[number]) == new_request.cached
             self.copied += new_request.cached
             self.open[new_request.request] = number
-            self.given[new_request.request] = new_request.sampling.given
+            self.given[new_request.request] = scored_tokens(new_request.task)
             self.tables[new_request.request] = []
         for allocation in step.new_blocks:
             self.tables[allocation.request] += allocation.blocks
@@ -171,7 +171,7 @@ class SharingPipeline:
         for new_request in step.new_requests:
             assert new_request.request not in self.open
             self.open[new_request.request] = new_request.cached
-            self.given[new_request.request] = new_request.sampling.given
+            self.given[new_request.request] = scored_tokens(new_request.task)
         return self._compute(step)
 
     def known(self, request: int) -> list[int]:

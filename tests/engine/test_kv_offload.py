@@ -101,7 +101,7 @@ def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
     for number, stage in enumerate(system.stages.all):
         stage.slots = old.stages.all[number].slots
         kept = 2 if number == stages - 1 else 3
-        names = dict(zip(store.slots[:kept], store.names, strict=False))
+        names = dict(zip(store.slots[:kept], store.hashes, strict=False))
         system.scheduler.found(number, names)
     ask(system, 1, prompt(1, 3), new=2)
     system.settle()

@@ -7,7 +7,16 @@ from pxd.engine.batch import MAX_OPENING_COST, PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
-from pxd.wire import MAX_CONTEXT, History, Logprobs, SampledToken, SamplingParams
+from pxd.wire import (
+    MAX_CONTEXT,
+    Embed,
+    Failure,
+    Generate,
+    History,
+    Logprobs,
+    SampledToken,
+    SamplingParams,
+)
 
 NEEDS_ANSWER = SamplingParams(temperature=0, repetition_penalty=1.2, grammar=b"{}")
 
@@ -89,11 +98,11 @@ def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None
         logit_bias=tuple((token, 0.5) for token in range(1 << 30, (1 << 30) + wire.MAX_BIASES)),
         suppressed=tuple(range(1 << 30, (1 << 30) + wire.MAX_ENDS)),
         grammar=bytes(wire.MAX_GRAMMAR),
-        given=half[: wire.MAX_GIVEN],
     )
+    task = wire.Score(half[: wire.MAX_PROMPT_LOGPROBS])
     new_requests = [
-        wire.NewRequest(1, sampling, 0, (), History(prompt=(127,) * MAX_OPENING_COST)),
-        wire.NewRequest(2, sampling, 0, (1 << 40,) * 16384, History(half, half)),
+        wire.NewRequest(1, sampling, 0, (), History(prompt=(127,) * MAX_OPENING_COST), task=task),
+        wire.NewRequest(2, sampling, 0, (1 << 40,) * 16384, History(half, half), task=task),
     ]
     rows = [wire.Row(request, 100_000, 1, 1) for request in range(256)]
     step = PlannedStep(1, rows, [1] * 256, new_requests)
@@ -106,9 +115,10 @@ def test_a_request_without_a_next_token_ends_alone() -> None:
         scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
     step = scheduler.next_step()
     assert step is not None
-    drawn = [SampledToken(0, 1, 0, failure="constraint: why"), SampledToken(1, 1, 7)]
+    failure = Failure.of("constraint", "why")
+    drawn = [SampledToken(0, 1, 0, failure=failure), SampledToken(1, 1, 7)]
     failed, other = scheduler.step_done(step.number, drawn)
-    assert failed == Generated(0, (), None, failure="constraint: why")
+    assert failed == Generated(0, (), None, failure=failure)
     assert other == Generated(1, (7,), None)
     step = scheduler.next_step()
     assert step is not None
@@ -142,8 +152,11 @@ def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
     poolings = ["mean", None, "lasttoken", *["mean"] * (2 * wire.MAX_VECTORS)]
     most = 0
     for number, pooling in enumerate(poolings):
-        sampling = SamplingParams(temperature=0, pooling=pooling)
-        scheduler.add(EngineRequest(number=number, tokens=tokens, max_new=1, sampling=sampling))
+        sampling = SamplingParams(temperature=0)
+        task = Embed(pooling) if pooling else Generate()
+        scheduler.add(
+            EngineRequest(number=number, tokens=tokens, max_new=1, sampling=sampling, task=task)
+        )
         if number > 2:
             continue
         while (step := scheduler.next_step()) is not None:

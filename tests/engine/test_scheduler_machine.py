@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
 from pxd.engine.waiting_queue import QueueFull
-from pxd.wire import MAX_DRAFT_TOKENS, SampledToken, SamplingParams
+from pxd.wire import MAX_DRAFT_TOKENS, Generate, SampledToken, SamplingParams, Score
 
 from .pipeline import EOS, Oracle, Pipeline, SharingPipeline, answer, request
 
@@ -78,7 +78,8 @@ class SchedulerMachine(RuleBasedStateMachine):
             number,
             tokens[: len(tokens) - len(given)],
             new + len(given),
-            sampling=SamplingParams(temperature=0, given=given),
+            sampling=SamplingParams(temperature=0),
+            task=Score(given) if scored else Generate(),
             eos=frozenset({EOS}),
             priority=priority,
             source=source,

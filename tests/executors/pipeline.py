@@ -15,12 +15,14 @@ from pxd.executors.protocol import Engine, LoadSpec, StageInfo
 from pxd.wire import (
     ActivationQuant,
     Buffer,
+    Generate,
     History,
     NewBlocks,
     NewRequest,
     Row,
     SamplingParams,
     Step,
+    Task,
     Tensor,
 )
 
@@ -82,6 +84,7 @@ class Pipeline:
         samplings: dict[int, SamplingParams] | None = None,
         releases: Sequence[int] = (),
         histories: dict[int, History | None] | None = None,
+        tasks: dict[int, Task] | None = None,
     ) -> tuple[Any, ...]:
         """Run rows of (request, position, tokens, draws); returns the drawn tokens."""
         tokens = np.array([token for row in rows for token in row[2]], "<i4")
@@ -96,7 +99,12 @@ class Pipeline:
             ),
             tensor=Tensor("i32", tokens.shape),
             new_requests=tuple(
-                NewRequest(r, (samplings or {}).get(r, GREEDY), history=(histories or {}).get(r))
+                NewRequest(
+                    r,
+                    (samplings or {}).get(r, GREEDY),
+                    history=(histories or {}).get(r),
+                    task=(tasks or {}).get(r, Generate()),
+                )
                 for r in new
             ),
             new_blocks=self._grants(rows),

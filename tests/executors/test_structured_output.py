@@ -25,7 +25,7 @@ MOST = 200
 def go_on(grammar: bytes, seed: int, answer: tuple[int, ...] = ()) -> tuple[int, ...]:
     """Open a request with part of its answer, and return the whole, with its end if it has one."""
     new_request = NewRequest(
-        1, SamplingParams(grammar=grammar, seed=seed), history=History(answer=answer)
+        1, SamplingParams(grammar=grammar, seed=seed), history=History(output=answer)
     )
     sampler = Sampler(
         new_request.sampling, SIZE, None, GrammarMask(new_request, demo_masks(), SIZE)

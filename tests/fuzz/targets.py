@@ -321,4 +321,4 @@ def _request(content: dict[str, Any]) -> bytes:
     return json.dumps(content).encode()
 
 
-_ANSWERS = rpc_calls.Answer | rpc_calls.Failure
+_ANSWERS = rpc_calls.Answer | rpc_calls.ErrorResponse

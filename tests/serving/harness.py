@@ -52,6 +52,7 @@ from pxd.wire import (
     Step,
     Stored,
     Tensor,
+    scored_tokens,
 )
 from tests.memory_network import MemoryHub
 
@@ -213,6 +214,7 @@ class ArithmeticExecutor:
         self.caches: dict[int, list[float]] = {}
         self.num_draft_tokens: dict[int, int] = {}
         self.drafts: set[int] = set()
+        self.scored: dict[int, tuple[int, ...]] = {}
         self.samplings: dict[int, SamplingParams] = {}
         self.send_tier, self.offload = trio.open_memory_channel[Copied | Stored](math.inf)
         self._send_step, self._steps = trio.open_memory_channel[_Submitted](math.inf)
@@ -286,14 +288,15 @@ class ArithmeticExecutor:
         for new_request in step.new_requests:
             self.caches[new_request.request] = []
             self.samplings[new_request.request] = new_request.sampling
+            self.scored[new_request.request] = scored_tokens(new_request.task)
             self.drafts |= {new_request.request} if new_request.drafts else set()
 
     def result(self, request: int, values: list[float]) -> SampledToken:
         """Log probabilities depend on all values so far, too."""
         sampling, place, token = self.samplings[request], len(values), self.draw(values)
         scores = None if sampling.logprobs is None else Logprobs(-float(token))
-        if place <= len(sampling.given):
-            token = sampling.given[place - 1]
+        if place <= len(self.scored[request]):
+            token = self.scored[request][place - 1]
         return SampledToken(request, place, token, scores)
 
     def draw(self, values: list[float]) -> int:

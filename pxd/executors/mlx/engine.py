@@ -52,7 +52,7 @@ from pxd.executors.step_checks import (
 )
 from pxd.executors.step_errors import code_of
 from pxd.executors.structured_output import Samplers
-from pxd.wire import ActivationQuant, Buffer, Row, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, Row, Step, Tensor, scored_tokens
 
 log = logging.getLogger("pxd.executors.mlx")
 
@@ -210,7 +210,7 @@ class MlxEngine:
                 caches, length = self._prefixes.open(new_request, caches), new_request.cached
             sampler = self._samplers.open(new_request) if stage.last else None
             number = new_request.request
-            given = len(new_request.sampling.given)
+            given = len(scored_tokens(new_request.task))
             self._requests[number] = Request(
                 number, sampler, length, given=given, drafts=new_request.drafts, caches=caches
             )
@@ -265,7 +265,7 @@ class MlxEngine:
             # Positions after a request's own earlier row do not exist yet.
             request = self._requests[row.request]
             take_back(request, row.position)
-            request.num_draft_tokens = row.draft_tokens(request.given)
+            request.num_draft_tokens = row.num_draft_tokens(request.given)
         parts = parts_of(step.rows, self._requests)
         done = passes.run(inputs, parts)
         self._steps += 1

@@ -33,11 +33,14 @@ from pxd.wire import (
     MAX_CONTEXT,
     MAX_DRAFT_TOKENS,
     MAX_ENDS,
+    MAX_REASON,
     MAX_TIMEOUT_S,
     Buffer,
     Cancel,
     Copied,
     Count,
+    Failure,
+    Generate,
     Identifier,
     Nack,
     Output,
@@ -46,9 +49,11 @@ from pxd.wire import (
     SamplingParams,
     Step,
     Stored,
+    Task,
     Timeout,
     ToHead,
     TokenId,
+    scored_tokens,
 )
 
 log = logging.getLogger("pxd.serving.head")
@@ -92,6 +97,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     """How many of the last `tokens` already belong to the answer."""
     max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
     sampling: SamplingParams
+    task: Task = Generate()
     eos: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)]
     priority: Priority = 0
     timeout: Timeout = MAX_TIMEOUT_S
@@ -116,7 +122,7 @@ class _Client:
         self.waits_since: float | None = now
         """None once a step has had it."""
         self.index = submission.generated
-        held = len(submission.tokens) + len(submission.sampling.given)
+        held = len(submission.tokens) + len(scored_tokens(submission.task))
         self.tokens = max(held, MIN_TOKENS)
 
 
@@ -170,7 +176,7 @@ class Head:
                 if not self._frames:
                     with trio.move_on_at(self._next_deadline(began)):
                         await self._wake.wait()
-        self.close_session("the plan no longer has this pipeline")
+        self.close_session(Failure("session-closed", "the plan no longer has this pipeline"))
 
     def take(self, peer: str, frame: ToHead) -> None:
         """Queue a frame about a step from the stage on `peer`, for `run` to handle."""
@@ -200,10 +206,10 @@ class Head:
             else:
                 self._scheduler.found(stage, frame.blocks)
         elif frame.code == "executor-died":
-            self.close_session(f"{frame.code}: {frame.reason}")
+            self.close_session(Failure.of(frame.code, frame.reason))
         elif frame.code == "frames-lost":
             if self._timings.under_way or self._scheduler.policy.offload.copying:
-                self.close_session(f"{frame.code}: {frame.reason}")
+                self.close_session(Failure.of(frame.code, frame.reason))
                 # The stages are as ready as before, so no news of them will do it.
                 if self._state is not None:
                     self._open_session(self._state)
@@ -215,11 +221,13 @@ class Head:
         self._timings.failed(frame.step)
         starved = frame.code == "out-of-memory"
         failed = scheduler.step_failed(frame.step, frame.requests, starved=starved)
-        reason = f"{frame.code}: {frame.reason}"
+        failure = Failure.of(frame.code, frame.reason)
         if starved and not failed:
-            log.warning("pipeline %s continues with smaller steps: %s", self.pipeline.id, reason)
+            log.warning(
+                "pipeline %s continues with smaller steps: %s", self.pipeline.id, failure.message
+            )
         for number in failed:
-            self._fail(number, reason)
+            self._fail(number, failure)
 
     def _next_step(self) -> tuple[Step, Buffer] | None:
         """The next step in the form that stages receive; None if there is none, or if it pays to
@@ -298,10 +306,10 @@ class Head:
         if result.finish is not None:
             self._forget(result.request)
 
-    def _fail(self, number: int, reason: str) -> None:
+    def _fail(self, number: int, failure: Failure) -> None:
         client = self._forget(number)
         if client is not None:
-            output = Output(request=client.request, index=client.index, failure=reason[:2000])
+            output = Output(request=client.request, index=client.index, failure=failure)
             self._outbox.put(client.ingress, output)
 
     def _forget(self, number: int) -> _Client | None:
@@ -331,12 +339,15 @@ class Head:
             queued = set(scheduler.queued)
             for number in scheduler.expire(now):
                 state = "waiting for its turn" if number in queued else "being worked on"
-                self._fail(number, f"deadline: its time was over while it was {state}")
+                self._fail(
+                    number, Failure.of("deadline", f"its time was over while it was {state}")
+                )
         copy = scheduler.policy.oldest_copy()
         if copy is None or copy != self._oldest_copy[0]:
             self._oldest_copy = copy, now
         if max(self._timings.longest(now), now - self._oldest_copy[1]) > STEP_DEADLINE_S:
-            self.close_session(f"a step or a copy took longer than {STEP_DEADLINE_S:g} s")
+            message = f"a step or a copy took longer than {STEP_DEADLINE_S:g} s"
+            self.close_session(Failure("session-closed", message))
 
     def submit(self, ingress: str, submission: Submission) -> None:
         """Queue a request.
@@ -353,7 +364,7 @@ class Head:
         if submission.suspect and self._suspect in self._clients:
             raise CallFailed(ONE_AT_A_TIME, "another request that an executor died over goes first")
         prompt = len(submission.tokens)
-        if prompt + submission.max_new <= len(submission.sampling.given):
+        if prompt + submission.max_new <= len(scored_tokens(submission.task)):
             raise CallFailed("never-fits", "more tokens are given than the request may have")
         number, now = self._next_request, trio.current_time()
         client = _Client(ingress, submission, now)
@@ -364,6 +375,7 @@ class Head:
             tokens=submission.tokens,
             max_new=submission.max_new,
             sampling=submission.sampling,
+            task=submission.task,
             generated=submission.generated,
             eos=frozenset(submission.eos),
             priority=submission.priority,
@@ -379,7 +391,7 @@ class Head:
             code = "never-fits" if isinstance(error, NeverFits) else "overloaded"
             raise CallFailed(code, str(error)) from error
         self._next_request += 1
-        alone = not (self._clients or submission.sampling.given)
+        alone = not (self._clients or scored_tokens(submission.task))
         self._timings.submitted(number, prompt, now, alone=alone)
         self._clients[number] = client
         self._tenants[client.tenant] += 1
@@ -406,8 +418,10 @@ class Head:
         if state.ready and self._scheduler is None:
             self._open_session(state)
         elif not state.ready and self._scheduler is not None:
-            died = "executor-died: " if "restarting" in state.states else ""
-            self.close_session(died + state.reason)
+            if "restarting" in state.states:
+                self.close_session(Failure.of("executor-died", state.reason))
+            else:
+                self.close_session(Failure("session-closed", state.reason[:MAX_REASON]))
         head, draft = members.get(self.pipeline.head), self._drafter.draft
         self._drafter.follow(stage_report(head.record, self._drafter.pipeline) if head else None)
         if self._drafter.draft is not draft:
@@ -416,7 +430,7 @@ class Head:
     def connection_lost(self, peer: str) -> None:
         """Close the session if frames may have been lost on the way to or from `peer`."""
         if self._scheduler is not None and any(s.node == peer for s in self.pipeline.stages):
-            self.close_session(f"unreachable: lost the connection to {peer}")
+            self.close_session(Failure.of("unreachable", f"lost the connection to {peer}"))
 
     def _open_session(self, state: Readiness) -> None:
         config = ContinuousConfig(
@@ -445,9 +459,9 @@ class Head:
             state.offload_slots,
         )
 
-    def close_session(self, reason: str) -> None:
+    def close_session(self, failure: Failure) -> None:
         """Give every request back to its ingress, which may submit it again elsewhere."""
-        if reason.startswith("executor-died") and self._timings.under_way:
+        if failure.code == "executor-died" and self._timings.under_way:
             self._deaths.append(trio.current_time())
         # Queued requests were in no step, so they did not cause the executor's death.
         queued = set(self._scheduler.queued) if self._scheduler else set()
@@ -456,10 +470,14 @@ class Head:
         self._oldest_copy = None, 0.0
         if self._clients:
             log.warning(
-                "pipeline %s gives up %d requests: %s", self.pipeline.id, len(self._clients), reason
+                "pipeline %s gives up %d requests: %s",
+                self.pipeline.id,
+                len(self._clients),
+                failure.message,
             )
+        not_started = Failure("not-started", f"not begun: {failure.message}"[:MAX_REASON])
         for number in list(self._clients):
-            self._fail(number, f"not begun: {reason}" if number in queued else reason)
+            self._fail(number, not_started if number in queued else failure)
 
     def heartbeat(self) -> None:
         """Tell every ingress that its requests are still running, and how far they are."""

@@ -143,7 +143,6 @@ async def _answer(attempt: Attempt) -> Likeliest:
     while True:
         output = await attempt.get()
         if output.failure is not None:
-            code, _, reason = output.failure.partition(": ")
-            raise CallFailed(code, reason)
+            raise CallFailed(output.failure.code, output.failure.message)
         if output.logprobs:
             return tuple(output.logprobs[0].top)

@@ -20,7 +20,7 @@ from pxd.serving.readiness import Members, Readiness, is_stalled, readiness, sta
 from pxd.serving.requests.choose_pipeline import Candidate, Router, RoutingHints
 from pxd.serving.requests.generation import NotReady, UnknownModel
 from pxd.serving.requests.throttle import Throttle
-from pxd.wire import Cancel, Output
+from pxd.wire import Cancel, Failure, Output
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -31,9 +31,6 @@ MAX_UNREAD = 64 << 20
 
 OUTPUT_BYTES, TOKEN_BYTES, SCORE_BYTES = 240, 40, 120
 """Estimated memory of an output here: the output itself, each token, and each log probability."""
-
-TOO_SLOW, SILENCE = "too-slow", "silence"
-"""Codes of failures that this node detects; like those from heads, reasons begin with one."""
 
 Lives = tuple[tuple[float, int], ...]
 """For each stage, when its node started and how often its executor has restarted."""
@@ -88,14 +85,14 @@ class Attempt:
         else:
             log.warning("request %s ends: its client reads too slowly", self.name)
             self._forget()
-            self.fail(f"{TOO_SLOW}: the client reads its answer too slowly")
+            self.fail(Failure.of("too-slow", "the client reads its answer too slowly"))
 
-    def fail(self, reason: str) -> None:
+    def fail(self, failure: Failure) -> None:
         """End the attempt with an error, after the outputs that are already queued."""
         if not self.lost:
             self.lost = True
             self.submitting.cancel()
-            output = Output(request=self.name, index=0, failure=reason)
+            output = Output(request=self.name, index=0, failure=failure)
             self._send.send_nowait((trio.current_time(), output))
 
     def get_nowait(self) -> Output:
@@ -339,7 +336,7 @@ class Dispatch:
         """Give up all attempts whose head is at `peer`, as its last messages may be lost."""
         for attempt in self._attempts.values():
             if attempt.head == peer:
-                attempt.fail(reason)
+                attempt.fail(Failure("unreachable", reason))
 
     async def leave_silent(self) -> None:
         """Move requests away from nodes and executors that may be gone, until cancelled.
@@ -374,7 +371,7 @@ class Dispatch:
                 again = min(again, due - now)
             elif self._is_sound_elsewhere(attempt, now):
                 who = members[first].record.name if first in members else "an executor"
-                attempt.fail(f"{SILENCE}: {who} does not answer")
+                attempt.fail(Failure.of("silence", f"{who} does not answer"))
         return again
 
     def _stalled(self) -> set[str]:

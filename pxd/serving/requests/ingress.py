@@ -37,7 +37,16 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.recovery import PATIENCE_S, RequestContext, RequestStream
 from pxd.serving.requests.validation import Validation
-from pxd.wire import MAX_CONTEXT, MAX_GIVEN, MAX_TIMEOUT_S, SamplingParams
+from pxd.wire import (
+    MAX_CONTEXT,
+    MAX_PROMPT_LOGPROBS,
+    MAX_TIMEOUT_S,
+    Embed,
+    Generate,
+    SamplingParams,
+    Score,
+    Task,
+)
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -132,9 +141,9 @@ class ChatIngress:
         context = context_of(planned, self.cluster.members)
         tenant = terms.tenant.id
         tokens = await _encode(chat, planned, prompt, generation, context, tenant)
-        if generation.score_prompt and len(tokens) > MAX_GIVEN:
+        if generation.score_prompt and len(tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(
-                f"echo: {MAX_GIVEN} tokens at most can have log probabilities, not {len(tokens)}",
+                f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, not {len(tokens)}",
                 param="echo",
             )
         grammar = await self._grammar(chat, generation, tokens, tenant, is_chat=is_chat)
@@ -144,9 +153,10 @@ class ChatIngress:
         ends = () if generation.embeds or (endless and not grammar) else vocabulary.eos
         eos = tuple(dict.fromkeys((*ends, *generation.stop_token_ids)))
         sampling = _sampling(generation, vocabulary, tokens, eos, grammar)
+        task = _task(generation, vocabulary, tokens)
         text = prompt if isinstance(prompt, str) else None
         answer = RequestStream(
-            self.dispatch, planned, vocabulary, tokens, generation, sampling, eos, terms, text
+            self.dispatch, planned, vocabulary, tokens, generation, sampling, task, eos, terms, text
         )
         if grammar:
             answer.check = Validation(chat, generation, tenant).check
@@ -322,6 +332,12 @@ def _prompt_errors(model: ModelPlan, field: str, context: int) -> Iterator[None]
         raise InvalidRequest(str(error), param=field) from error
 
 
+def _task(generation: Generation, vocabulary: Vocabulary, prompt: list[int]) -> Task:
+    if generation.embeds:
+        return Embed(vocabulary.embedding.pooling)
+    return Score(tuple(prompt[1:])) if generation.score_prompt else Generate()
+
+
 def _sampling(
     generation: Generation,
     vocabulary: Vocabulary,
@@ -345,8 +361,6 @@ def _sampling(
         suppressed=eos if generation.min_tokens else (),
         logprobs=generation.logprobs,
         grammar=grammar,
-        given=tuple(prompt[1:]) if generation.score_prompt else (),
-        pooling=vocabulary.embedding.pooling if generation.embeds else None,
     )
 
 

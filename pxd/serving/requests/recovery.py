@@ -18,15 +18,12 @@ import trio
 from pxd.chat.detokenizer import Vocabulary
 from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.engine.sampling import GRAMMAR_FAILED, STUCK
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.head import ONE_AT_A_TIME, Submission
 from pxd.serving.readiness import context_of, readiness
 from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, RoutingHints
 from pxd.serving.requests.dispatch import (
-    SILENCE,
-    TOO_SLOW,
     Attempt,
     Dispatch,
     Lives,
@@ -48,7 +45,16 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
 )
 from pxd.serving.requests.output_text import OutputText, named
-from pxd.wire import MAX_TIMEOUT_S, Finish, Logprobs, Output, SamplingParams
+from pxd.wire import (
+    MAX_TIMEOUT_S,
+    Failure,
+    Finish,
+    Logprobs,
+    Output,
+    SamplingParams,
+    Task,
+    scored_tokens,
+)
 
 log = logging.getLogger("pxd.serving.ingress")
 
@@ -115,6 +121,7 @@ class RequestStream:
         prompt: list[int],
         generation: Generation,
         sampling: SamplingParams,
+        task: Task,
         eos: tuple[int, ...],
         terms: RequestContext,
         text: str | None = None,
@@ -136,7 +143,7 @@ class RequestStream:
         self._dispatch = dispatch
         self._router = dispatch.router(model.name)
         # Where the answer begins for the head: after what it is not given as part of an answer.
-        self._begin = len(prompt) - len(sampling.given)
+        self._begin = len(prompt) - len(scored_tokens(task))
         self._tokens = prompt[: self._begin]
         if generation.score_prompt:
             first = ScoredPiece(vocabulary.piece(prompt[0]), None)
@@ -148,10 +155,10 @@ class RequestStream:
         self._terms = terms
         self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), terms.began)
         self._limit = min(generation.max_tokens or model.context, model.context - len(prompt))
-        self._limit += len(sampling.given)
+        self._limit += len(scored_tokens(task))
         self._dimensions = generation.dimensions
         self._eos = eos
-        self._sampling = sampling
+        self._sampling, self._task = sampling, task
         self._vocabulary, self._prompt = vocabulary, text
         self._text = OutputText(
             vocabulary,
@@ -293,6 +300,7 @@ class RequestStream:
             generated=self._generated,
             max_new=self._limit - self._generated,
             sampling=self._sampling,
+            task=self._task,
             eos=self._eos,
             priority=self._terms.priority,
             timeout=timeout,
@@ -337,17 +345,17 @@ class RequestStream:
         if self._router.is_open(attempt.pipeline, now):
             log.warning("pipeline %s keeps failing: requests go to others first", attempt.pipeline)
 
-    async def _recover(self, attempt: Attempt, reason: str) -> None:
+    async def _recover(self, attempt: Attempt, failure: Failure) -> None:
         self._drop_attempt(cancel=True)
-        code = reason.partition(":")[0]
+        code, reason = failure.code, failure.message
         if code == "deadline" or self._terms.left <= 0:
             raise self._terms.over(f"{reason}, with {self._generated} tokens generated")
-        if reason.startswith(f"{STUCK}: {GRAMMAR_FAILED}"):
+        if code == "invalid-grammar":
             self._dispatch.throttle.charge(self._terms.tenant.id, FAILED_GRAMMAR_S)
-            raise InvalidRequest(reason.removeprefix(f"{STUCK}: "), code="invalid_grammar")
-        if code in (TOO_SLOW, STUCK):
+            raise InvalidRequest(reason, code="invalid_grammar")
+        if code in ("too-slow", "constraint"):
             raise GenerationFailed(reason)
-        if code == SILENCE and self._moves < MAX_MOVES:
+        if code == "silence" and self._moves < MAX_MOVES:
             # The node may only be slow, so this does not count as a failure.
             self._moves += 1
             pause = 0.0
@@ -407,7 +415,8 @@ class RequestStream:
         patience = max(min(STALL_S, self._terms.left + WORD_S), 0.0)
         with trio.move_on_after(patience):
             return await attempt.get()
-        return Output(request=attempt.name, index=0, failure=f"no word for {patience:g} s")
+        failure = Failure("output-lost", f"no word for {patience:g} s")
+        return Output(request=attempt.name, index=0, failure=failure)
 
     async def __aiter__(self) -> AsyncIterator[Delta]:
         while True:
@@ -433,7 +442,8 @@ class RequestStream:
                     self._drop_attempt(cancel=False)
                     await self._resume("the KV cache of its pipeline is full")
             elif self._generated < self._limit:
-                await self._recover(attempt, output.failure or "tokens were lost on the way")
+                gap = Failure("output-lost", "tokens were lost on the way")
+                await self._recover(attempt, output.failure or gap)
             else:
                 # All tokens are here; only the message that the last one was the end got lost.
                 self._drop_attempt(cancel=True)
@@ -446,7 +456,7 @@ class RequestStream:
         new = slice(self._generated - output.index, self._limit - output.index)
         fresh = output.tokens[new]
         logprobs = () if self._sampling.logprobs is None else output.logprobs[new]
-        given = max(len(self._sampling.given) - self._generated, 0)
+        given = max(len(scored_tokens(self._task)) - self._generated, 0)
         if given and fresh:
             self._take_given(output, fresh[:given], logprobs[:given])
         if not self._generated:

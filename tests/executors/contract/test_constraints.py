@@ -114,7 +114,7 @@ def go_on(
 ) -> list[int]:
     """Open a request with part of its answer, and return the whole, with its end if it has one."""
     text = [*PROMPT, *answer]
-    options = {"samplings": {1: sampling}, "histories": {1: History(answer=tuple(answer))}}
+    options = {"samplings": {1: sampling}, "histories": {1: History(output=tuple(answer))}}
     pipeline.prefill(1, text, **options)
     while len(text) < len(PROMPT) + MOST and text[-1] not in ends:
         text += pipeline.step([(1, len(text) - 1, text[-1:], 1)], **options)

@@ -299,7 +299,7 @@ def test_tokens_that_do_not_exist_are_of_no_consequence(kind: str, model: Path) 
         suppressed=((1 << 31) - 1,),
         min_length=1000,
     )
-    history = History(prompt=((1 << 31) - 1,) * 3, answer=((1 << 31) - 1,))
+    history = History(prompt=((1 << 31) - 1,) * 3, output=((1 << 31) - 1,))
     pipeline.prefill(1, PROMPT, samplings={1: odd}, histories={1: history})
     assert list(pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])) == wanted[:1]
 

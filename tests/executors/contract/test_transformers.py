@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pxd.wire import Pooling, SamplingParams
+from pxd.wire import Embed, Pooling, SamplingParams, Score
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import VOCABULARY
 
@@ -76,20 +76,23 @@ def test_prompts_are_scored_and_embedded_as_by_transformers(
     }
     pipeline = Pipeline.load(path, LAYERS, cuts, kinds=[kind])
     begins = range(0, len(PROMPT), 100)
-    scored = {1: SamplingParams(temperature=0, logprobs=1, given=tuple(PROMPT[1:]))}
+    scored = {1: SamplingParams(temperature=0, logprobs=1)}
+    tasks = {1: Score(tuple(PROMPT[1:]))}
     drawn = [
         each
         for begin in begins
-        for each in pipeline.step([(1, begin, PROMPT[begin : begin + 100], 100)], scored)
+        for each in pipeline.step(
+            [(1, begin, PROMPT[begin : begin + 100], 100)], scored, tasks=tasks
+        )
     ]
     assert [each.token for each in drawn[:-1]] == PROMPT[1:]
     found = [each.logprobs.token for each in drawn[:-1]]
     assert found == pytest.approx(wanted.tolist(), abs=0.02)
     for number, (pooling, vector) in enumerate(vectors.items(), 2):
-        pooled = {number: SamplingParams(temperature=0, pooling=pooling)}
+        pooled = {number: Embed(pooling)}
         for begin in begins:
             chunk = PROMPT[begin : begin + 100]
             last = begin == begins[-1]
-            result = pipeline.step([(number, begin, chunk, last)], pooled)
+            result = pipeline.step([(number, begin, chunk, last)], tasks=pooled)
         [data] = result
         assert np.frombuffer(data, "<f4") == pytest.approx(vector.numpy(), abs=5e-3)

@@ -14,7 +14,7 @@ from pxd.serving.pipeline.head import CAUTION_S
 from pxd.serving.pipeline.stage import SLOW_FOR_S
 from pxd.serving.requests.generation import Generation, GenerationFailed
 from pxd.serving.status.view import node_views
-from pxd.wire import Buffer, Nack, NackCode, Output, Sampled, Step
+from pxd.wire import Buffer, Failure, Nack, NackCode, Output, Sampled, Step
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import NAMES, ask, expected, prompt
@@ -150,7 +150,7 @@ async def test_wrong_numbers_are_named_and_counted(clock: MockClock) -> None:
         [report] = cluster.members["b"].record.stages
         assert (report.not_finite, report.out_of_memory) == (1, 0)
         failures = [frame.failure for *_, frame in cluster.frames if isinstance(frame, Output)]
-        assert "not-finite: b: layers [2, 4): why" in failures
+        assert Failure("not-finite", "not-finite: b: layers [2, 4): why") in failures
 
 
 async def test_a_hang_is_a_death_that_is_counted_apart(clock: MockClock) -> None:

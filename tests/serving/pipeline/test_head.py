@@ -75,8 +75,8 @@ class Watched:
         self.alive[key] += len(output.tokens)
         if output.finish is not None or output.failure is not None:
             assert output.finish is None or output.failure is None
-            assert output.failure is None or output.failure.startswith(CAUSES)
-            self.end(key, output.finish or str(output.failure).split(":")[0])
+            assert output.failure is None or output.failure.message.startswith(CAUSES)
+            self.end(key, output.finish or output.failure.message.split(":")[0])
 
     def end(self, key: tuple[str, str], how: str) -> None:
         del self.alive[key]

@@ -71,7 +71,7 @@ class TierExecutor(ArithmeticExecutor):
                 self.jobs.append((step, copy, work))
 
     def _store(self, copy: Copy) -> None:
-        for block, slot, name in zip(copy.blocks, copy.slots, copy.names, strict=True):
+        for block, slot, name in zip(copy.blocks, copy.slots, copy.hashes, strict=True):
             piece, place = self.mirror.place_of(block) or (-1, -1)
             begin = place * BLOCK_TOKENS
             self.names[slot] = name

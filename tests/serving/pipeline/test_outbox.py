@@ -9,7 +9,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pxd.p2p.network import PeerUnreachable
 from pxd.serving.pipeline import outbox as outbox_module
 from pxd.serving.pipeline.outbox import SEND_AGAIN_S, Outbox
-from pxd.wire import Logprobs, Output
+from pxd.wire import Failure, Logprobs, Output
 
 
 def output(request: str, index: int, *tokens: int, **more: object) -> Output:
@@ -51,14 +51,14 @@ async def test_what_waits_becomes_one_output_for_each_request(nursery: trio.Nurs
         output("b", 5),
         output("a", 1, 2),
         output("a", 2, 3, 4, finish="length"),
-        output("b", 5, failure="executor-died"),
+        output("b", 5, failure=Failure.of("executor-died", "why")),
     ):
         outbox.put("x", each)
     for _ in range(3):
         await ingress.take()
     assert ingress.got == [
         output("a", 0, 1),
-        output("b", 5, failure="executor-died"),
+        output("b", 5, failure=Failure.of("executor-died", "why")),
         output("a", 1, 2, 3, 4, finish="length"),
     ]
 

@@ -136,7 +136,9 @@ class Babbler(ScriptedExecutor):
         super().open(step)
         for new_request in step.new_requests:
             mask = GrammarMask(new_request, demo_masks(), SIZE)
-            self.samplers[new_request.request] = Sampler(new_request.sampling, SIZE, None, mask)
+            self.samplers[new_request.request] = Sampler(
+                new_request.sampling, SIZE, None, mask, new_request.task
+            )
 
     def choose(self, request: int, place: int) -> int:
         logits = np.random.default_rng(place).normal(size=SIZE)

@@ -285,9 +285,11 @@ async def test_one_death_of_an_executor_counts_once(clock: MockClock) -> None:
         async with await node.ingress.answer(None, prompt("once"), generation) as answer:
             assert "".join([delta.text async for delta in answer]) == expected("once", 20, 1)
         failures = [
-            frame.failure or "" for *_, frame in cluster.frames if isinstance(frame, Output)
+            frame.failure
+            for *_, frame in cluster.frames
+            if isinstance(frame, Output) and frame.failure
         ]
-        assert sum(failure.startswith("executor-died") for failure in failures) == 2
+        assert sum(failure.code == "executor-died" for failure in failures) == 2
         assert len(victim.executors) == 2
         nursery.cancel_scope.cancel()
 

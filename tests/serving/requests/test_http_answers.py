@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.wire import MAX_CONTEXT
+from pxd.wire import MAX_CONTEXT, Generate
 from tests.serving.requests.http_harness import BOTH, demo, encode, serving
 
 
@@ -144,8 +144,8 @@ async def test_an_answer_that_goes_on_elsewhere_says_what_it_has_already(stream:
     first, again = client.script.new_requests
     assert first.history is not None
     assert again.history is not None
-    assert (first.history.answer, again.history.prompt) == ((), first.history.prompt)
-    assert list(again.history.answer) == encode(text)[:6]
+    assert (first.history.output, again.history.prompt) == ((), first.history.prompt)
+    assert list(again.history.output) == encode(text)[:6]
 
 
 async def test_every_parameter_reaches_the_last_stage() -> None:
@@ -178,11 +178,10 @@ async def test_every_parameter_reaches_the_last_stage() -> None:
         "suppressed": (*demo().vocabulary.eos, 7),
         "grammar": b"",
         "penalty_window": 0,
-        "given": (),
-        "pooling": None,
     }
+    assert new_request.task == Generate()
     assert new_request.history is not None
-    assert new_request.history.answer == ()
+    assert new_request.history.output == ()
     assert new_request.history.prompt
 
 

@@ -108,7 +108,7 @@ async def test_an_answer_that_is_stuck_is_not_tried_again(
             nonlocal tries
             sampled = await run(step, body)
             tries += bool(sampled.tokens)
-            tokens = tuple(replace(token, failure=str(stuck)) for token in sampled.tokens)
+            tokens = tuple(replace(token, failure=stuck.failure) for token in sampled.tokens)
             return replace(sampled, tokens=tokens)
 
         executor.step = stick

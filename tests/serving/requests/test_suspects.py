@@ -10,7 +10,7 @@ from pxd.serving.pipeline.timings import STALLED_S
 from pxd.serving.requests.dispatch import GRACE_S, SILENCE_S
 from pxd.serving.requests.generation import Generation, GenerationFailed
 from pxd.serving.requests.recovery import MAX_MOVES
-from pxd.wire import Output
+from pxd.wire import Failure, Output
 from tests.serving.harness import ServingCluster
 from tests.serving.requests.test_dispatch import replicas
 from tests.serving.test_serving import ask, expected, prompt
@@ -286,6 +286,8 @@ async def test_a_head_cannot_keep_a_request_going_round(clock: MockClock) -> Non
         with trio.fail_after(600):
             while True:
                 for attempt in list(ingress.dispatch._attempts.values()):
-                    claim = Output(request=attempt.name, index=0, failure="silence: not me")
+                    claim = Output(
+                        request=attempt.name, index=0, failure=Failure.of("silence", "not me")
+                    )
                     ingress.dispatch.output(attempt.head, claim)
                 await trio.sleep(0.1)
