@@ -258,10 +258,10 @@ BlockHash = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """Identifies the tokens of a KV block and all tokens before them."""
 
 
-class Copy(msgspec.Struct, frozen=True, array_like=True):
+class BlockCopy(msgspec.Struct, frozen=True, array_like=True):
     """Blocks to copy to or from slots of the second tier, pair by pair. Stored ones get `names`.
 
-    Each stage answers with one `Copied`, in the order of the events.
+    Each stage answers with one `CopyDone`, in the order of the events.
     """
 
     event: Count
@@ -289,8 +289,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     new_requests: Annotated[tuple[NewRequest, ...], msgspec.Meta(max_length=4096)] = ()
     new_blocks: Annotated[tuple[NewBlocks, ...], msgspec.Meta(max_length=4096)] = ()
     releases: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
-    store: Copy | None = None
-    load: Copy | None = None
+    store: BlockCopy | None = None
+    load: BlockCopy | None = None
 
 
 Logprob = Annotated[float, msgspec.Meta(ge=MIN_LOGPROB, le=0)]
@@ -379,8 +379,9 @@ class Sampled(msgspec.Struct, frozen=True, tag="sampled", kw_only=True):
     tokens: Annotated[tuple[SampledToken, ...], msgspec.Meta(max_length=MAX_SAMPLES)]
 
 
-class Copied(msgspec.Struct, frozen=True, tag="copied", kw_only=True):
-    """Says that a stage has finished a `Copy`, except for the slots `failed`. Sent to the head."""
+class CopyDone(msgspec.Struct, frozen=True, tag="copy-done", kw_only=True):
+    """Says that a stage has finished a `BlockCopy`, except for the slots `failed`. Sent to the
+    head."""
 
     pipeline: Identifier
     session: Count
@@ -391,7 +392,7 @@ class Copied(msgspec.Struct, frozen=True, tag="copied", kw_only=True):
 MAX_STORED = 32768
 
 
-class Stored(msgspec.Struct, frozen=True, tag="stored", kw_only=True):
+class OffloadedBlocks(msgspec.Struct, frozen=True, tag="offloaded-blocks", kw_only=True):
     """Tells the head what a stage's second tier holds when a session begins, by slot.
 
     The least recently written come first.
@@ -419,7 +420,7 @@ class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
     requests: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
 
 
-ToHead = Sampled | Copied | Stored | Nack
+ToHead = Sampled | CopyDone | OffloadedBlocks | Nack
 """What stages tell the head of their pipeline."""
 
 Finish = Literal["stop", "length"]

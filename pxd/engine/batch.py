@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pxd.engine.requests import Sequence
 from pxd.wire import (
     MAX_VECTORS,
-    Copy,
+    BlockCopy,
     Embed,
     History,
     NewBlocks,
@@ -47,8 +47,8 @@ class PlannedStep:
     new_requests: list[NewRequest] = field(default_factory=list)
     new_blocks: list[NewBlocks] = field(default_factory=list)
     releases: list[int] = field(default_factory=list)
-    store: Copy | None = None
-    load: Copy | None = None
+    store: BlockCopy | None = None
+    load: BlockCopy | None = None
     opening_cost: int = 0  # in bytes
     scored: int = 0  # draws of requests whose next tokens are given
     vectors: int = 0

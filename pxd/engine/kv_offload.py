@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 
 from pxd.engine.blocks import BlockHash, BlockPool
-from pxd.wire import Copy
+from pxd.wire import BlockCopy
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -32,7 +32,9 @@ class _Event:
 
     __slots__ = ("copy", "failed", "leaving", "parts", "waiting")
 
-    def __init__(self, copy: Copy, parts: Sequence[Part] = (), *, leaving: bool = False) -> None:
+    def __init__(
+        self, copy: BlockCopy, parts: Sequence[Part] = (), *, leaving: bool = False
+    ) -> None:
         self.copy = copy
         self.parts, self.leaving = parts, leaving
         self.waiting: set[int] = set()
@@ -114,7 +116,7 @@ class OffloadManager:
         """The slots of the longest prefix of `names` that can be loaded."""
         return self.slots.find(names)
 
-    def store(self, limit: int) -> Copy | None:
+    def store(self, limit: int) -> BlockCopy | None:
         """Choose blocks to store with the next step; call it before allocating any.
 
         At most `limit` blocks are being stored at a time, chosen from those that will be reused
@@ -123,13 +125,13 @@ class OffloadManager:
         window = limit - len(self._storing)
         return self._store(self._candidates(window), window, leaving=True) if window > 0 else None
 
-    def keep(self, limit: int) -> Copy | None:
+    def keep(self, limit: int) -> BlockCopy | None:
         """Choose up to `limit` new blocks to store with a step that computes nothing."""
         return self._store(self._unstored(), limit, leaving=False)
 
     def _store(
         self, candidates: Iterable[tuple[BlockHash, int]], limit: int, *, leaving: bool
-    ) -> Copy | None:
+    ) -> BlockCopy | None:
         room = min(limit, self.slots.free) if len(self._found) == len(self._stages) else 0
         chosen = dict(islice(candidates, max(room, 0)))
         if not chosen:
@@ -139,9 +141,9 @@ class OffloadManager:
         for block in blocks:
             self._device.hold(block)
         self._storing.update(names)
-        return self._send(_Event(Copy(0, blocks, slots, names), leaving=leaving))
+        return self._send(_Event(BlockCopy(0, blocks, slots, names), leaving=leaving))
 
-    def load(self, parts: Sequence[Part]) -> Copy:
+    def load(self, parts: Sequence[Part]) -> BlockCopy:
         """Fill held blocks from slots that `find` has returned."""
         blocks = tuple(block for part in parts for block in part.blocks)
         slots = tuple(slot for part in parts for slot in part.slots)
@@ -149,7 +151,7 @@ class OffloadManager:
             self._device.hold(block)
         for slot in slots:
             self.slots.hold(slot)
-        return self._send(_Event(Copy(0, blocks, slots), parts))
+        return self._send(_Event(BlockCopy(0, blocks, slots), parts))
 
     def loads_under_way(self) -> int:
         """The number of blocks being loaded."""
@@ -175,7 +177,7 @@ class OffloadManager:
         self._let_go(entry)
         return [(part, entry.failed.isdisjoint(part.slots)) for part in entry.parts]
 
-    def lost(self, copy: Copy | None) -> list[Part]:
+    def lost(self, copy: BlockCopy | None) -> list[Part]:
         """Note that some stages may have missed a copy; `again` resends it. Returns its parts.
 
         Stages copy in order, so one that reports the repeated copy has finished the first one too.
@@ -187,7 +189,7 @@ class OffloadManager:
         self._lost.append(entry)
         return list(parts)
 
-    def again(self, kind: Literal["store", "load"]) -> Copy | None:
+    def again(self, kind: Literal["store", "load"]) -> BlockCopy | None:
         """Send a lost copy again, with the next step."""
         entry = next((e for e in self._lost if bool(e.copy.hashes) == (kind == "store")), None)
         if entry is None:
@@ -199,7 +201,7 @@ class OffloadManager:
         yield from self._events.values()
         yield from self._lost
 
-    def _send(self, entry: _Event) -> Copy:
+    def _send(self, entry: _Event) -> BlockCopy:
         entry.copy = msgspec.structs.replace(entry.copy, event=self._next_event)
         entry.waiting = set(self._stages)
         self._events[self._next_event] = entry

@@ -30,7 +30,7 @@ from pxd.wire import (
     MAX_CONTEXT,
     MAX_DRAFT_TOKENS,
     MAX_SCORED,
-    Copy,
+    BlockCopy,
     Embed,
     Finish,
     Pooling,
@@ -124,7 +124,7 @@ class Continuous:
         self._loading: dict[int, Sequence] = {}
         # Who is about to compute a block.
         self._coming: dict[BlockHash, Sequence] = {}
-        self._store: Copy | None = None
+        self._store: BlockCopy | None = None
         self._short = False
         self._pressure = Pressure(config.step_tokens, config.max_running)
         self.max_in_flight = config.max_in_flight

@@ -15,7 +15,7 @@ from pxd.executors.kv_offload_storage import Copier, Report, SlotFile, Wanted
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.request_state import Request
 from pxd.executors.stage_memory import RESERVE
-from pxd.wire import Buffer, Copied, Copy, Step
+from pxd.wire import BlockCopy, Buffer, CopyDone, Step
 
 log = logging.getLogger("pxd.executors")
 
@@ -88,7 +88,7 @@ class KVOffloader(Generic[RequestT]):
         self._copier = copier
         self._requests = requests
 
-    def store(self, step: Step, copy: Copy) -> None:
+    def store(self, step: Step, copy: BlockCopy) -> None:
         found, failed = [], []
         stored = self._blocks.read(copy.blocks)
         for slot, name, data in zip(copy.slots, copy.hashes, stored, strict=True):
@@ -98,7 +98,7 @@ class KVOffloader(Generic[RequestT]):
                 failed.append(slot)
         self._copier.store(_report_of(step, copy, failed), found)
 
-    def load(self, step: Step, copy: Copy) -> None:
+    def load(self, step: Step, copy: BlockCopy) -> None:
         """Start to read blocks from the second tier for the requests that need them."""
         places: dict[int, list[tuple[int, int]]] = {}
         failed = []
@@ -138,7 +138,7 @@ class KVOffloader(Generic[RequestT]):
         self._copier.tell(step.pipeline, step.session)
 
 
-def _report_of(step: Step, copy: Copy, failed: Sequence[int]) -> Copied:
-    return Copied(
+def _report_of(step: Step, copy: BlockCopy, failed: Sequence[int]) -> CopyDone:
+    return CopyDone(
         pipeline=step.pipeline, session=step.session, event=copy.event, failed=tuple(failed)
     )

@@ -23,11 +23,11 @@ from typing import IO, NamedTuple
 import msgspec
 
 from pxd.engine.blocks import BlockHash
-from pxd.wire import MAX_STORED, Buffer, Copied, Stored
+from pxd.wire import MAX_STORED, Buffer, CopyDone, OffloadedBlocks
 
 log = logging.getLogger("pxd.executors")
 
-Report = Callable[[Copied | Stored], None]
+Report = Callable[[CopyDone | OffloadedBlocks], None]
 
 _FORMAT = 2
 """Part of a file's key, so that files in an earlier format do not look damaged."""
@@ -211,11 +211,11 @@ class Copier:
         """Report which blocks are stored."""
         self._jobs.put(lambda: self._tell(pipeline, session))
 
-    def store(self, done: Copied, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
+    def store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
         """Write named bytes to slots, then report `done`, which already lists earlier failures."""
         self._jobs.put(lambda: self._store(done, blocks))
 
-    def load(self, done: Copied, wanted: Sequence[Wanted]) -> None:
+    def load(self, done: CopyDone, wanted: Sequence[Wanted]) -> None:
         """Read slots, then report `done`; by then `loaded` returns them."""
         self._jobs.put(lambda: self._load(done, wanted))
 
@@ -256,9 +256,9 @@ class Copier:
 
     def _tell(self, pipeline: str, session: int) -> None:
         newest = dict(list(self._file.blocks.items())[-MAX_STORED:])
-        self._report(Stored(pipeline=pipeline, session=session, blocks=newest))
+        self._report(OffloadedBlocks(pipeline=pipeline, session=session, blocks=newest))
 
-    def _store(self, done: Copied, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
+    def _store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
         failed = list(done.failed)
         for slot, name, data in blocks:
             try:
@@ -268,7 +268,7 @@ class Copier:
                 failed.append(slot)
         self._report(msgspec.structs.replace(done, failed=tuple(failed)))
 
-    def _load(self, done: Copied, wanted: Sequence[Wanted]) -> None:
+    def _load(self, done: CopyDone, wanted: Sequence[Wanted]) -> None:
         failed = list(done.failed)
         for item in wanted:
             try:

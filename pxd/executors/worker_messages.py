@@ -2,8 +2,8 @@
 
 The daemon sends commands. The worker runs them strictly in order and answers each with exactly one
 reply, except `SendAs` and `SkipTo`, which have none; `LoadProgress` frames may come before the
-reply to `Load` and `Quantize`, and `Copied` and `Stored` at any time. The first command that names
-a model confines the worker to that model's files.
+reply to `Load` and `Quantize`, and `CopyDone` and `OffloadedBlocks` at any time. The first command
+that names a model confines the worker to that model's files.
 """
 
 from typing import Annotated
@@ -12,7 +12,7 @@ import msgspec
 
 from pxd.cluster.records import Device
 from pxd.executors.protocol import LoadSpec, MemoryReport, ModelDescription, StageInfo
-from pxd.wire import ActivationQuant, Copied, Count, Nack, Reason, Sampled, Step, Stored
+from pxd.wire import ActivationQuant, CopyDone, Count, Nack, OffloadedBlocks, Reason, Sampled, Step
 
 
 class Load(msgspec.Struct, frozen=True, tag="load"):
@@ -103,8 +103,8 @@ ResponseFormatter = (
     | Loaded
     | Step
     | Sampled
-    | Copied
-    | Stored
+    | CopyDone
+    | OffloadedBlocks
     | Nack
     | Memory
     | Checked

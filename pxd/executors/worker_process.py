@@ -59,11 +59,11 @@ from pxd.process.child_process import EXIT_GRACE_S, ChildProcess, worker_environ
 from pxd.wire import (
     ActivationQuant,
     Buffer,
-    Copied,
+    CopyDone,
     Nack,
+    OffloadedBlocks,
     Sampled,
     Step,
-    Stored,
     WireError,
     encode,
     read_frame,
@@ -176,7 +176,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._closing = False
         self.hung = False
         self._limit = reply_timeout
-        self._send_offload, self.offload = trio.open_memory_channel[Copied | Stored](math.inf)
+        self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
+            math.inf
+        )
         self._send_rest, self._rest = trio.open_memory_channel[Sequence[Buffer]](math.inf)
         self._behind = 0
         self._nursery_manager = trio.open_nursery()
@@ -307,7 +309,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         try:
             while True:
                 reply, body = await read_frame(self._child.read_exactly, reply_decoder)
-                if isinstance(reply, (Copied, Stored)):
+                if isinstance(reply, (CopyDone, OffloadedBlocks)):
                     # Unbounded: there is at most one for each requested copy, and for each session.
                     self._send_offload.send_nowait(reply)
                     continue

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
-from pxd.wire import Copy, SampledToken
+from pxd.wire import BlockCopy, SampledToken
 
 from .pipeline import Pipeline, SharingPipeline
 
@@ -22,7 +22,7 @@ class TierStage(Pipeline):
         super().__init__(capacity=capacity)
         self.slots: dict[int, tuple[int, ...]] = {}
         self.loaded = 0
-        self.jobs: deque[tuple[Copy, Callable[[Collection[int]], list[int]]]] = deque()
+        self.jobs: deque[tuple[BlockCopy, Callable[[Collection[int]], list[int]]]] = deque()
 
     def run(self, step: PlannedStep) -> list[SampledToken]:
         sampled = super().run(step)
@@ -38,7 +38,7 @@ class TierStage(Pipeline):
         copy, work = self.jobs.popleft()
         return copy.event, work(broken)
 
-    def _store(self, copy: Copy) -> Callable[[Collection[int]], list[int]]:
+    def _store(self, copy: BlockCopy) -> Callable[[Collection[int]], list[int]]:
         places = [self.mirror.place_of(block) for block in copy.blocks]
 
         def work(broken: Collection[int]) -> list[int]:
@@ -63,7 +63,7 @@ class TierStage(Pipeline):
         assert len(held) == end, "only full blocks are stored"
         return held
 
-    def _load(self, copy: Copy) -> Callable[[Collection[int]], list[int]]:
+    def _load(self, copy: BlockCopy) -> Callable[[Collection[int]], list[int]]:
         places = [self.mirror.place_of(block) for block in copy.blocks]
 
         def work(broken: Collection[int]) -> list[int]:
@@ -90,7 +90,7 @@ class SharingTierStage(SharingPipeline):
     def __init__(self, capacity: int) -> None:
         super().__init__(capacity)
         self.slots: dict[int, list[int]] = {}
-        self.jobs: deque[tuple[Copy, Callable[[Collection[int]], list[int]]]] = deque()
+        self.jobs: deque[tuple[BlockCopy, Callable[[Collection[int]], list[int]]]] = deque()
 
     def run(self, step: PlannedStep) -> list[SampledToken]:
         sampled = super().run(step)
@@ -104,7 +104,7 @@ class SharingTierStage(SharingPipeline):
         copy, work = self.jobs.popleft()
         return copy.event, work(broken)
 
-    def _store(self, copy: Copy) -> Callable[[Collection[int]], list[int]]:
+    def _store(self, copy: BlockCopy) -> Callable[[Collection[int]], list[int]]:
         full = [self.tables.is_full(block) for block in copy.blocks]
 
         def work(broken: Collection[int]) -> list[int]:
@@ -118,7 +118,7 @@ class SharingTierStage(SharingPipeline):
 
         return work
 
-    def _load(self, copy: Copy) -> Callable[[Collection[int]], list[int]]:
+    def _load(self, copy: BlockCopy) -> Callable[[Collection[int]], list[int]]:
         owners = self.tables.owners(copy.blocks)
 
         def work(broken: Collection[int]) -> list[int]:
@@ -216,9 +216,9 @@ class Tiered:
         return sum(sequence.loading for sequence in self.scheduler._running.values())
 
     @property
-    def stores(self) -> list[Copy]:
+    def stores(self) -> list[BlockCopy]:
         return [step.store for step in self.steps if step.store is not None]
 
     @property
-    def loads(self) -> list[Copy]:
+    def loads(self) -> list[BlockCopy]:
         return [step.load for step in self.steps if step.load is not None]

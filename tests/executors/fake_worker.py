@@ -29,7 +29,7 @@ from pxd.executors.protocol import (
 from pxd.executors.worker import serve
 from pxd.lean_imports import without_torch
 from pxd.process.scratch import own_directory
-from pxd.wire import ActivationQuant, Buffer, Copied, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, CopyDone, Step, Tensor
 
 
 class FakeEngine:
@@ -69,7 +69,7 @@ class FakeEngine:
         elif action == "quant":
             return Tensor("f32", (0, 0), self.quant), b""
         elif action == "copy" and step.store:
-            copied = Copied(pipeline=step.pipeline, session=step.session, event=step.store.event)
+            copied = CopyDone(pipeline=step.pipeline, session=step.session, event=step.store.event)
             # Its own thread, and this step's reply after it or before it.
             threading.Thread(target=self.report, args=(copied,)).start()
         return tuple(100 + row.request for row in step.rows if row.num_samples)

@@ -20,15 +20,15 @@ from pxd.executors.kv_offload_storage import SlotFile
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec, StepRejected
 from pxd.wire import (
-    Copied,
-    Copy,
+    BlockCopy,
+    CopyDone,
     NewBlocks,
     NewRequest,
+    OffloadedBlocks,
     Row,
     SampledToken,
     SamplingParams,
     Step,
-    Stored,
     Tensor,
 )
 from tests.executors.test_under_load import LAYERS, Engines, answer_alone, make_requests
@@ -99,7 +99,7 @@ class Served:
             wait = False
             if word.session != self.engines.session:
                 continue
-            if isinstance(word, Stored):
+            if isinstance(word, OffloadedBlocks):
                 self.scheduler.found(stage, word.blocks)
             else:
                 self.scheduler.copied(word.event, stage, word.failed)
@@ -305,7 +305,7 @@ def test_caches_of_several_kinds_have_no_tier(tmp_path: Path) -> None:
     assert (info.offload_slots, info.prefix_cache) == (0, False)
     for kind in ("store", "load"):
         with pytest.raises(StepRejected, match="no second KV tier"):
-            engine.step(empty_step(**{kind: Copy(0, (0,), (0,))}), b"")
+            engine.step(empty_step(**{kind: BlockCopy(0, (0,), (0,))}), b"")
 
 
 def empty_step(number: int = 0, **more: Any) -> Step:
@@ -318,13 +318,15 @@ def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind:
     engines = open_engines(model, (), tmp_path, kind)
     [engine] = engines.stages
     slots = engines.info.offload_slots
-    engine.step(empty_step(store=Copy(5, (99,), (0,), NAMES[:1]), load=Copy(6, (98,), (0,))), b"")
+    engine.step(
+        empty_step(store=BlockCopy(5, (99,), (0,), NAMES[:1]), load=BlockCopy(6, (98,), (0,))), b""
+    )
     with pytest.raises(StepRejected, match="2 blocks for 1 slots"):
-        engine.step(empty_step(store=Copy(4, (1, 2), (0,), NAMES[:1])), b"")
+        engine.step(empty_step(store=BlockCopy(4, (1, 2), (0,), NAMES[:1])), b"")
     new_request = {"new_requests": (NewRequest(1, GREEDY),), "new_blocks": (NewBlocks(1, (0, 1)),)}
     # The wrong order, a slot that nothing is in, and one that does not exist.
-    engine.step(empty_step(1, load=Copy(7, (1, 0), (0, 1)), **new_request), b"")
-    engine.step(empty_step(2, load=Copy(8, (0,), (3,))), b"")
+    engine.step(empty_step(1, load=BlockCopy(7, (1, 0), (0, 1)), **new_request), b"")
+    engine.step(empty_step(2, load=BlockCopy(8, (0,), (3,))), b"")
     tokens = np.arange(BLOCK_TOKENS, dtype="<i4")
     filled = Step(
         pipeline="p",
@@ -334,15 +336,15 @@ def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind:
         tensor=Tensor("i32", tokens.shape),
     )
     engine.step(filled, tokens.tobytes())
-    engine.step(empty_step(4, store=Copy(9, (0, 1), (slots, 1), NAMES)), b"")
+    engine.step(empty_step(4, store=BlockCopy(9, (0, 1), (slots, 1), NAMES)), b"")
     words = [engines.copied.get(timeout=PATIENCE_S)[1] for _ in range(6)]
     assert words == [
-        Stored(pipeline="p", session=1, blocks={}),
-        Copied(pipeline="p", session=1, event=5, failed=(0,)),
-        Copied(pipeline="p", session=1, event=6, failed=(0,)),
-        Copied(pipeline="p", session=1, event=7, failed=(0, 1)),
-        Copied(pipeline="p", session=1, event=8, failed=(3,)),
-        Copied(pipeline="p", session=1, event=9, failed=(slots, 1)),
+        OffloadedBlocks(pipeline="p", session=1, blocks={}),
+        CopyDone(pipeline="p", session=1, event=5, failed=(0,)),
+        CopyDone(pipeline="p", session=1, event=6, failed=(0,)),
+        CopyDone(pipeline="p", session=1, event=7, failed=(0, 1)),
+        CopyDone(pipeline="p", session=1, event=8, failed=(3,)),
+        CopyDone(pipeline="p", session=1, event=9, failed=(slots, 1)),
     ]
 
 

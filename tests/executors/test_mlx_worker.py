@@ -23,14 +23,14 @@ from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
 from pxd.wire import (
     ActivationQuant,
-    Copy,
+    BlockCopy,
     NewBlocks,
     NewRequest,
+    OffloadedBlocks,
     Row,
     Sampled,
     SamplingParams,
     Step,
-    Stored,
     Tensor,
 )
 from scripts.disorder.bit_flips import flip_in_memory, tensor_in
@@ -202,11 +202,13 @@ async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) ->
             assert info.offload_slots > 3
             await run(executor, 0, [Row(1, 0, BLOCK_TOKENS, 0)], **opened(1))
             wanted = await run(executor, 1, [Row(1, BLOCK_TOKENS, 1, 1)])
-            await run(executor, 2, [], store=Copy(0, (1,), (3,), (NAME,)))
-            assert await executor.offload.receive() == Stored(pipeline="demo", session=1, blocks={})
+            await run(executor, 2, [], store=BlockCopy(0, (1,), (3,), (NAME,)))
+            assert await executor.offload.receive() == OffloadedBlocks(
+                pipeline="demo", session=1, blocks={}
+            )
             assert (await executor.offload.receive()).failed == ()
             assert not await check(executor)
-            await run(executor, 3, [], store=Copy(1, (1,), (2,), (NAME[::-1],)))
+            await run(executor, 3, [], store=BlockCopy(1, (1,), (2,), (NAME[::-1],)))
             assert (await executor.offload.receive()).failed == ()
             if sys.platform == "linux":
                 name = "model.layers.3.mlp.down_proj.weight"
@@ -218,9 +220,9 @@ async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) ->
         # The next process finds what was stored before the last good check.
         async with open_executor("mlx") as executor:
             await executor.load(spec, lambda _: None)
-            await run(executor, 0, [], load=Copy(1, (5,), (3,)), **opened(5))
+            await run(executor, 0, [], load=BlockCopy(1, (5,), (3,)), **opened(5))
             found = await executor.offload.receive()
-            assert found == Stored(pipeline="demo", session=1, blocks={3: NAME})
+            assert found == OffloadedBlocks(pipeline="demo", session=1, blocks={3: NAME})
             assert (await executor.offload.receive()).event == 1
             got = await run(executor, 1, [Row(5, BLOCK_TOKENS, 1, 1)])
     assert [t.token for t in got.tokens] == [t.token for t in wanted.tokens]

@@ -22,15 +22,15 @@ from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.stage_memory import RESERVE
 from pxd.executors.torch.tensors import from_wire
 from pxd.wire import (
+    BlockCopy,
     Buffer,
-    Copied,
-    Copy,
+    CopyDone,
     NewBlocks,
     NewRequest,
+    OffloadedBlocks,
     Row,
     SamplingParams,
     Step,
-    Stored,
     Tensor,
 )
 from tests.engine.pipeline import request as new_request
@@ -101,23 +101,23 @@ class Driven:
         self, last: bool = True, make: type[Adding] = Adding, offload_bytes: int = 0
     ) -> None:
         self.stage = make(last)
-        self.copied: queue.SimpleQueue[Copied | Stored] = queue.SimpleQueue()
+        self.copied: queue.SimpleQueue[CopyDone | OffloadedBlocks] = queue.SimpleQueue()
         self.may_go_on = threading.Event()
         self.may_go_on.set()
         self.engine = PagedEngine(lambda *_: self.stage, logging.getLogger("test"), self.report)
         spec = LoadSpec(path="", start=0, end=1, offload_bytes=offload_bytes)
         self.info = self.engine.load(spec, lambda _: None)
 
-    def report(self, word: Copied | Stored) -> None:
+    def report(self, word: CopyDone | OffloadedBlocks) -> None:
         self.copied.put(word)
         assert self.may_go_on.wait(PATIENCE_S)
 
     def reported(self) -> tuple[int, tuple[int, ...]]:
         """The event that is done next, and the slots that failed."""
         word = self.copied.get(timeout=PATIENCE_S)
-        if isinstance(word, Stored):
+        if isinstance(word, OffloadedBlocks):
             word = self.copied.get(timeout=PATIENCE_S)
-        assert isinstance(word, Copied)
+        assert isinstance(word, CopyDone)
         return word.event, word.failed
 
     def step(self, rows: Sequence[tuple[int, int, Sequence[int], int]], **more: Any) -> Any:
@@ -263,10 +263,10 @@ def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
     assert driven.info.offload_slots == (1 << 20) // Giving.block_bytes
     driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0))
     # The second block is not full.
-    driven.step([], store=Copy(7, (4, 0), (2, 3), (bytes(32),) * 2))
+    driven.step([], store=BlockCopy(7, (4, 0), (2, 3), (bytes(32),) * 2))
     assert driven.reported() == (7, (3,))
     driven.stage.slots[:] = torch.nan
-    driven.step([], releases=(1,), load=Copy(8, (5,), (2,)), **opened(2, 5, 3))
+    driven.step([], releases=(1,), load=BlockCopy(8, (5,), (2,)), **opened(2, 5, 3))
     assert driven.reported() == (8, ())
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
     # Others may begin with it, too.
@@ -279,9 +279,9 @@ def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
     driven = Driven(make=Giving, offload_bytes=1 << 20)
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
-    driven.step([], store=Copy(0, (4,), (0,), (bytes(32),)))
-    driven.step([], load=Copy(1, (5,), (0,)), **opened(2, 5, 3))
-    driven.step([], load=Copy(2, (5,), (0,)))
+    driven.step([], store=BlockCopy(0, (4,), (0,), (bytes(32),)))
+    driven.step([], load=BlockCopy(1, (5,), (0,)), **opened(2, 5, 3))
+    driven.step([], load=BlockCopy(2, (5,), (0,)))
     driven.may_go_on.set()
     assert [driven.reported() for _ in range(3)] == [(0, ()), (1, ()), (2, ())]
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
@@ -299,5 +299,5 @@ def test_a_tier_is_no_larger_than_the_memory_that_is_free(monkeypatch: pytest.Mo
 def test_a_stage_that_does_not_give_its_blocks_has_no_tier() -> None:
     driven = Driven(offload_bytes=1 << 20)
     assert driven.info.offload_slots == 0
-    error = driven.refused([], store=Copy(0, (0,), (0,)))
+    error = driven.refused([], store=BlockCopy(0, (0,), (0,)))
     assert "no second KV tier" in error.reason

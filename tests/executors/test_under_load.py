@@ -21,7 +21,7 @@ from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import Engine, LoadSpec
-from pxd.wire import Copied, SampledToken, SamplingParams, Stored
+from pxd.wire import CopyDone, OffloadedBlocks, SampledToken, SamplingParams
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
@@ -40,7 +40,7 @@ class Engines:
 
     def __init__(self, path: Path, cuts: Sequence[int], kind: str = "mlx", **options: Any) -> None:
         self.stages: list[Engine] = []
-        self.copied: queue.SimpleQueue[tuple[int, Copied | Stored]] = queue.SimpleQueue()
+        self.copied: queue.SimpleQueue[tuple[int, CopyDone | OffloadedBlocks]] = queue.SimpleQueue()
         for start, end in itertools.pairwise([0, *cuts, LAYERS]):
             number = len(self.stages)
             backend = Backend(kind)

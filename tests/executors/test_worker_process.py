@@ -18,7 +18,7 @@ from pxd.executors.watchdog import StepWatchdog
 from pxd.executors.worker_process import WorkerExecutor, open_executor
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
-from pxd.wire import Copy, Nack, Row, Sampled, SampledToken, Step, Tensor
+from pxd.wire import BlockCopy, Nack, Row, Sampled, SampledToken, Step, Tensor
 from tests.executors.steps import run_step
 
 WORKER = Path(__file__).with_name("fake_worker.py")
@@ -72,7 +72,7 @@ async def test_copies_are_reported_besides_the_answers() -> None:
             for number in range(20):
                 step = make_step("copy", number)
                 step = msgspec.structs.replace(
-                    step, store=Copy(100 + number, (1,), (2,), (bytes(32),))
+                    step, store=BlockCopy(100 + number, (1,), (2,), (bytes(32),))
                 )
                 result = await run_step(executor, step, BODY)
                 assert isinstance(result, Sampled)

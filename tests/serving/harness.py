@@ -42,15 +42,15 @@ from pxd.settings import Settings
 from pxd.wire import (
     ActivationQuant,
     Buffer,
-    Copied,
+    CopyDone,
     Frame,
     Logprobs,
     Nack,
+    OffloadedBlocks,
     Sampled,
     SampledToken,
     SamplingParams,
     Step,
-    Stored,
     Tensor,
     scored_tokens,
 )
@@ -216,7 +216,9 @@ class ArithmeticExecutor:
         self.drafts: set[int] = set()
         self.scored: dict[int, tuple[int, ...]] = {}
         self.samplings: dict[int, SamplingParams] = {}
-        self.send_tier, self.offload = trio.open_memory_channel[Copied | Stored](math.inf)
+        self.send_tier, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
+            math.inf
+        )
         self._send_step, self._steps = trio.open_memory_channel[_Submitted](math.inf)
         self.scope = trio.CancelScope()
         self._died = trio.Event()

@@ -12,7 +12,7 @@ from pxd.serving.pipeline.stage import OpenExecutor, StageHost
 from pxd.serving.requests.choose_pipeline import pressure_level
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.settings import Settings
-from pxd.wire import Buffer, Cancel, Copied, Frame, Nack, Output, Sampled, Step, Stored
+from pxd.wire import Buffer, Cancel, CopyDone, Frame, Nack, OffloadedBlocks, Output, Sampled, Step
 
 REPORT_EVERY_S = 1.0
 
@@ -108,7 +108,7 @@ class DataPlane:
         match frame:
             case Step():
                 await self.stages.feed(peer, frame, body)
-            case Sampled() | Copied() | Stored() | Nack():
+            case Sampled() | CopyDone() | OffloadedBlocks() | Nack():
                 self.heads.take(peer, frame)
             case Output():
                 self.ingress.dispatch.output(peer, frame)

@@ -37,18 +37,18 @@ from pxd.wire import (
     MAX_TIMEOUT_S,
     Buffer,
     Cancel,
-    Copied,
+    CopyDone,
     Count,
     Failure,
     Generate,
     Identifier,
     Nack,
+    OffloadedBlocks,
     Output,
     Priority,
     Sampled,
     SamplingParams,
     Step,
-    Stored,
     Task,
     Timeout,
     ToHead,
@@ -199,9 +199,9 @@ class Head:
             results = self._scheduler.step_done(frame.step, frame.tokens)
             self._timings.returned(frame.step, results, trio.current_time())
             return results
-        if isinstance(frame, (Copied, Stored)):
+        if isinstance(frame, (CopyDone, OffloadedBlocks)):
             stage = [stage.node for stage in self.pipeline.stages].index(peer)
-            if isinstance(frame, Copied):
+            if isinstance(frame, CopyDone):
                 self._scheduler.copied(frame.event, stage, frame.failed)
             else:
                 self._scheduler.found(stage, frame.blocks)

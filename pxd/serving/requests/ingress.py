@@ -143,7 +143,8 @@ class ChatIngress:
         tokens = await _encode(chat, planned, prompt, generation, context, tenant)
         if generation.score_prompt and len(tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(
-                f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, not {len(tokens)}",
+                f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, "
+                f"not {len(tokens)}",
                 param="echo",
             )
         grammar = await self._grammar(chat, generation, tokens, tenant, is_chat=is_chat)

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.block_mirror import BlockMirror
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.wire import Copied, Copy, Step, Stored
+from pxd.wire import BlockCopy, CopyDone, OffloadedBlocks, Step
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import NAMES, ask, expected
 
@@ -29,7 +29,7 @@ class TierExecutor(ArithmeticExecutor):
         self.session = -1
         self.slots: dict[int, list[float]] = {}
         self.names: dict[int, bytes] = {}
-        self.jobs: deque[tuple[Step, Copy, Callable[[Copy], None]]] = deque()
+        self.jobs: deque[tuple[Step, BlockCopy, Callable[[BlockCopy], None]]] = deque()
         self.loaded = 0
         self._forget()
 
@@ -54,7 +54,7 @@ class TierExecutor(ArithmeticExecutor):
             self._forget()
             self.session = step.session
             self.send_tier.send_nowait(
-                Stored(pipeline=step.pipeline, session=step.session, blocks=self.names)
+                OffloadedBlocks(pipeline=step.pipeline, session=step.session, blocks=self.names)
             )
         for new_request in step.new_requests:
             runs = self.mirror.open(new_request)
@@ -70,14 +70,14 @@ class TierExecutor(ArithmeticExecutor):
             if copy is not None:
                 self.jobs.append((step, copy, work))
 
-    def _store(self, copy: Copy) -> None:
+    def _store(self, copy: BlockCopy) -> None:
         for block, slot, name in zip(copy.blocks, copy.slots, copy.hashes, strict=True):
             piece, place = self.mirror.place_of(block) or (-1, -1)
             begin = place * BLOCK_TOKENS
             self.names[slot] = name
             self.slots[slot] = self.pieces[piece][begin : begin + BLOCK_TOKENS]
 
-    def _load(self, copy: Copy) -> None:
+    def _load(self, copy: BlockCopy) -> None:
         for block, slot in zip(copy.blocks, copy.slots, strict=True):
             piece, place = self.mirror.place_of(block) or (-1, -1)
             assert len(self.pieces[piece]) == place * BLOCK_TOKENS
@@ -90,7 +90,7 @@ class TierExecutor(ArithmeticExecutor):
             if step.session == self.session:
                 work(copy)
             self.send_tier.send_nowait(
-                Copied(pipeline=step.pipeline, session=step.session, event=copy.event)
+                CopyDone(pipeline=step.pipeline, session=step.session, event=copy.event)
             )
 
 
