@@ -37,7 +37,7 @@ def check_fits(needed: int, free: int, advice: str) -> None:
         )
 
 
-def kv_room(planned: int, free: int, least: int, advice: str) -> int:
+def kv_cache_budget(planned: int, free: int, least: int, advice: str) -> int:
     """Return the bytes for KV caches: as many as planned, or fewer if less memory is free.
 
     `least` is the size of one block. Raises `ExecutorError` if not even that is free.

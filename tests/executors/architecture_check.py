@@ -26,7 +26,7 @@ from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.prefix_cache import can_share_prefixes
-from pxd.executors.mlx.request_caches import can_take_back
+from pxd.executors.mlx.request_caches import can_truncate
 from pxd.executors.mlx.skeleton import model_classes
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
 from pxd.models.describe import describe_checkpoint
@@ -253,7 +253,7 @@ def try_out(architecture: str, directory: Path) -> Row:
     check_random_batches(subject)
     whole = load_stage(path, describe_checkpoint(path), 0, description.layers, lambda _: None)
     caches = whole.stage.make_caches()
-    draft_tokens = can_take_back(caches) and supports_speculation(whole.stage, whole.dtype)
+    draft_tokens = can_truncate(caches) and supports_speculation(whole.stage, whole.dtype)
     check_draft_tokens(subject, can_rollback=draft_tokens)
     return Row(
         name=architecture,

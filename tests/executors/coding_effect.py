@@ -16,7 +16,7 @@ import numpy as np
 
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import load_stage
-from pxd.executors.mlx.stage import Stage
+from pxd.executors.mlx.stage import MlxStage
 from pxd.executors.mlx.tensors import from_wire, to_wire
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import ActivationQuant
@@ -34,7 +34,7 @@ class Effect(NamedTuple):
     agreement: float
 
 
-def load_stages(path: Path, cuts: Sequence[int]) -> list[Stage]:
+def load_stages(path: Path, cuts: Sequence[int]) -> list[MlxStage]:
     checkpoint = describe_checkpoint(path)
     bounds = [0, *cuts, describe(path).layers]
     return [
@@ -44,14 +44,14 @@ def load_stages(path: Path, cuts: Sequence[int]) -> list[Stage]:
 
 
 def logits(
-    stages: Sequence[Stage], texts: Sequence[Sequence[int]], quant: ActivationQuant | None
+    stages: Sequence[MlxStage], texts: Sequence[Sequence[int]], quant: ActivationQuant | None
 ) -> np.ndarray:
     """f32 ``(tokens of all texts, vocabulary)``, of one pass over each."""
     return np.concatenate([_logits(stages, tokens, quant) for tokens in texts])
 
 
 def _logits(
-    stages: Sequence[Stage], tokens: Sequence[int], quant: ActivationQuant | None
+    stages: Sequence[MlxStage], tokens: Sequence[int], quant: ActivationQuant | None
 ) -> np.ndarray:
     state = mx.array(list(tokens))[None]
     for stage in stages:

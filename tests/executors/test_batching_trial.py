@@ -6,7 +6,7 @@ import mlx.core as mx
 import pytest
 
 from pxd.executors.mlx.batching_trial import supports_speculation
-from pxd.executors.mlx.stage import Stage
+from pxd.executors.mlx.stage import MlxStage
 
 VOCABULARY = 8
 
@@ -35,9 +35,9 @@ class Counting:
 def test_whether_several_positions_may_be_guessed_is_tried_where_tokens_are_barred_too(
     suppressed: float, wrong: float, expected: bool
 ) -> None:
-    stage = cast(Stage, Counting(suppressed, wrong))
+    stage = cast(MlxStage, Counting(suppressed, wrong))
     assert supports_speculation(stage, mx.float32) == expected
 
 
 def test_broken_weights_say_nothing_about_guesses() -> None:
-    assert supports_speculation(cast(Stage, Counting(mx.nan, 1.0)), mx.float32)
+    assert supports_speculation(cast(MlxStage, Counting(mx.nan, 1.0)), mx.float32)

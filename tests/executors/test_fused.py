@@ -7,10 +7,10 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from pxd.engine.blocks import blocks_for
-from pxd.executors.torch.attention import NAME, Passing, kept_by
+from pxd.executors.torch.attention import NAME, UncachedAttention, attention_backend
 from pxd.executors.torch.cpu.fused import Attention, fuse
 from pxd.executors.torch.cpu.packed_layer import SHORT, PackedLayer
-from pxd.executors.torch.kv import KvPool, Rows
+from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
 from pxd.executors.torch.packed import OnCpu
 from pxd.executors.torch.weights.unread_tensors import Grouped
 
@@ -56,17 +56,17 @@ def test_results_are_those_of_the_models_own_layers(
         if packed and isinstance(layer, torch.nn.Linear):
             pack(layer, 8 if name == "1.self_attn.v_proj" else 4)
 
-    def logits(keeper: Any, begin: int, end: int) -> torch.Tensor:
+    def logits(backend: Any, begin: int, end: int) -> torch.Tensor:
         places = torch.arange(begin, end)[None]
-        with torch.inference_mode(), kept_by(keeper):
-            return model(places % 50, position_ids=places, past_key_values=keeper).logits[0]
+        with torch.inference_mode(), attention_backend(backend):
+            return model(places % 50, position_ids=places, past_key_values=backend).logits[0]
 
     # Packed layers attend in one way in the second of these chunks, and in another in the rest.
     chunks, blocks = [(0, 12), (12, SHORT + 1), (SHORT + 1, SHORT + 2)], blocks_for(SHORT + 2)
-    wanted = logits(passing := Passing(), 0, SHORT + 2)
+    wanted = logits(passing := UncachedAttention(), 0, SHORT + 2)
     fuse(model)
     for layer in model.model.layers:
         assert isinstance(layer.forward if packed else layer.self_attn, PackedLayer | Attention)
-    pool = KvPool(passing.shapes, blocks, torch.float16 if packed else torch.float32, CPU)
-    found = [logits(Rows(pool, [(a, b - a, range(blocks))]), a, b) for a, b in chunks]
+    pool = TorchKVCache(passing.shapes, blocks, torch.float16 if packed else torch.float32, CPU)
+    found = [logits(PagedAttention(pool, [(a, b - a, range(blocks))]), a, b) for a, b in chunks]
     torch.testing.assert_close(torch.cat(found), wanted, rtol=1e-3, atol=0.02 if packed else 1e-3)

@@ -10,7 +10,7 @@ from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import kernel
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated
 from pxd.executors.torch.cpu.kernels.matmul import Matrix
-from pxd.executors.torch.kv import KvPool, Rows
+from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
 
 CPU = torch.device("cpu")
 
@@ -81,20 +81,21 @@ def test_swiglu_holds_for_any_gate() -> None:
 def test_attention_finds_each_requests_blocks(dtype, window) -> None:
     tables = torch.randperm(3 * blocks_for(200)).view(3, -1).tolist()
     ours, plain = (
-        KvPool({0: (2, 16, 16)}, 3 * blocks_for(200), kind, CPU) for kind in (dtype, torch.float32)
+        TorchKVCache({0: (2, 16, 16)}, 3 * blocks_for(200), kind, CPU)
+        for kind in (dtype, torch.float32)
     )
-    manner = AttentionParams(0.3, window)
+    params = AttentionParams(0.3, window)
     for spans in ([(0, 150), (0, 1), (0, 33)], [(150, 1), (1, 4), (33, 1)]):
         rows = [(*span, table) for span, table in zip(spans, tables, strict=True)]
         new = torch.randn(sum(count for _, count in spans), 10, 16)
         queries, keys, values = new[None].transpose(1, 2).split([6, 2, 2], dim=1)
-        batch = Rows(plain, rows)
+        batch = PagedAttention(plain, rows)
         batch.update(keys.to(dtype).float(), values.to(dtype).float(), 0)
-        found = attend(new.numpy(), Rows(ours, rows), 0, manner)
-        np.testing.assert_allclose(found, batch.attend(0, queries, manner), atol=1e-5)
+        found = attend(new.numpy(), PagedAttention(ours, rows), 0, params)
+        np.testing.assert_allclose(found, batch.attend(0, queries, params), atol=1e-5)
     # A value that overflows fails the later positions of its request, too.
     new[2, -1, 3] = torch.tensor(torch.finfo(dtype).max) * 2
-    found = attend(new.numpy(), Rows(ours, rows), 0, manner)
+    found = attend(new.numpy(), PagedAttention(ours, rows), 0, params)
     assert np.isfinite(found).all(axis=(1, 2)).tolist() == [True, True, False, False, False, True]
 
 

@@ -7,8 +7,8 @@ import torch
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.sglang import runtime
+from pxd.executors.sglang.runner import _check_weights
 from pxd.executors.sglang.runtime import CPU_ENGINE, PipelinePlace, choose_device, parts_of
-from pxd.executors.sglang.stage import _check_weights
 
 
 @pytest.mark.parametrize(

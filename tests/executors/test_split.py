@@ -10,8 +10,8 @@ from mlx_lm.models.cache import KVCache, RotatingKVCache
 
 from pxd.executors.mlx.batching_trial import supports_batches
 from pxd.executors.mlx.layers import CannotSplit
-from pxd.executors.mlx.split import BATCH, TOKENS, SplitPlan, axes_of, plan_split
-from pxd.executors.mlx.stage import PartialModel
+from pxd.executors.mlx.split import BATCH, TOKENS, MlxSplitPlan, axes_of, plan_split
+from pxd.executors.mlx.stage import PartialMlxStage
 
 HIDDEN, VOCABULARY, LAYERS = 8, 32, 4
 
@@ -128,14 +128,14 @@ def make(loop: Loop, kinds: list[Callable[[], Any]] | None = None) -> Toy:
     return model
 
 
-def part(loop: Loop, start: int, end: int, kinds: list[Any] | None = None) -> PartialModel:
+def part(loop: Loop, start: int, end: int, kinds: list[Any] | None = None) -> PartialMlxStage:
     model = make(loop, kinds)
-    stage = PartialModel(model, plan_split(model, LAYERS), start, end)
+    stage = PartialMlxStage(model, plan_split(model, LAYERS), start, end)
     stage.tap()
     return stage
 
 
-def plan_of(loop: Loop) -> SplitPlan:
+def plan_of(loop: Loop) -> MlxSplitPlan:
     return plan_split(make(loop), LAYERS)
 
 

@@ -8,7 +8,7 @@ import pytest
 from pxd.executors.mlx import engine as engine_module
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
-from pxd.executors.stage_memory import RESERVE, check_fits, kv_room, stage_bytes
+from pxd.executors.stage_memory import RESERVE, check_fits, kv_cache_budget, stage_bytes
 from pxd.models.describe import describe_checkpoint
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from tests.models.files import model_shapes, write_model
@@ -35,15 +35,15 @@ def test_weights_have_to_fit_beside_a_reserve() -> None:
 
 
 def test_kv_gets_what_is_planned_or_what_is_there(caplog: pytest.LogCaptureFixture) -> None:
-    assert kv_room(2 * GIB, 9 * GIB, 100, "") == 2 * GIB
+    assert kv_cache_budget(2 * GIB, 9 * GIB, 100, "") == 2 * GIB
     assert not caplog.records
-    assert kv_room(2 * GIB, GIB + RESERVE, 100, "") == GIB
+    assert kv_cache_budget(2 * GIB, GIB + RESERVE, 100, "") == GIB
     assert "1.00 GiB are free for KV caches, less than the 2.00 GiB planned" in caplog.text
-    assert kv_room(0, 0, 100, "") == 0
-    assert kv_room(50, GIB, 100, "") == 50
+    assert kv_cache_budget(0, 0, 100, "") == 0
+    assert kv_cache_budget(50, GIB, 100, "") == 50
     for free in (-GIB, 0, RESERVE + 99):
         with pytest.raises(ExecutorError, match=r"no memory for KV caches.*; do this"):
-            kv_room(2 * GIB, free, 100, "do this")
+            kv_cache_budget(2 * GIB, free, 100, "do this")
 
 
 def load_demo(kv_bytes: int) -> StageInfo:

@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM  # noqa: E402
 from pxd.executors.torch import attention, attention_trial  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
 from pxd.executors.torch.engine import TorchEngine  # noqa: E402
-from pxd.executors.torch.kv import KvPool  # noqa: E402
+from pxd.executors.torch.kv_cache import TorchKVCache  # noqa: E402
 from pxd.executors.torch.split import plan_split  # noqa: E402
 from tests.tiny_models import make_tiny_model  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
@@ -102,7 +102,7 @@ def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
 
 
 def test_blocks_of_keys_and_values_are_bytes_that_can_be_put_elsewhere() -> None:
-    pool = KvPool({2: (2, 4, 3), 5: (1, 6, 6)}, 4, torch.bfloat16, torch.device("cpu"))
+    pool = TorchKVCache({2: (2, 4, 3), 5: (1, 6, 6)}, 4, torch.bfloat16, torch.device("cpu"))
     tensors = [*pool.keys.values(), *pool.values.values()]
     for tensor in tensors:
         tensor.normal_()

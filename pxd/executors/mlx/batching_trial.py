@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import mlx.core as mx
 import numpy as np
 
-from pxd.executors.mlx.stage import Caches, Stage
+from pxd.executors.mlx.stage import Caches, MlxStage
 
 log = logging.getLogger("pxd.executors.mlx")
 
@@ -21,7 +21,7 @@ SHORT, LONG = 4, 12
 TOLERANCE_FLOAT32, TOLERANCE = 0.001, 0.03
 
 
-def supports_batches(stage: Stage, dtype: mx.Dtype) -> bool:
+def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether requests of different lengths get the same results in a batch as alone."""
     if _chooses_blocks(stage):
         log.info("requests will decode one by one: padding would move the blocks they attend to")
@@ -39,7 +39,7 @@ def supports_batches(stage: Stage, dtype: mx.Dtype) -> bool:
     return True
 
 
-def supports_speculation(stage: Stage, dtype: mx.Dtype) -> bool:
+def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether several positions in one pass get the same results as one by one.
 
     One known model has masks that are right only for whole prompts.
@@ -59,14 +59,14 @@ def supports_speculation(stage: Stage, dtype: mx.Dtype) -> bool:
     return True
 
 
-def _chooses_blocks(stage: Stage) -> bool:
+def _chooses_blocks(stage: MlxStage) -> bool:
     """Whether attention selects blocks of a cache by position, which padding would shift. The error
     shows only in contexts too long for a trial."""
     modules = (module for layer in stage.own_layers for module in layer.modules())
     return any(getattr(module, "index_block_size", None) for module in modules)
 
 
-def dummy_inputs(stage: Stage, batch: int, length: int, dtype: mx.Dtype) -> mx.array:
+def dummy_inputs(stage: MlxStage, batch: int, length: int, dtype: mx.Dtype) -> mx.array:
     """Inputs of the right shape that are the same every time."""
     key = mx.random.key(length)
     if stage.first:
@@ -79,13 +79,13 @@ def _merge(alone: Sequence[Caches]) -> Caches:
     return [rows[0].merge(list(rows)) for rows in zip(*alone, strict=True)]
 
 
-def _filled(stage: Stage, length: int, dtype: mx.Dtype) -> Caches:
+def _filled(stage: MlxStage, length: int, dtype: mx.Dtype) -> Caches:
     caches = stage.make_caches()
     stage.forward(dummy_inputs(stage, 1, length, dtype), caches)
     return caches
 
 
-def _try_shapes(stage: Stage, dtype: mx.Dtype) -> None:
+def _try_shapes(stage: MlxStage, dtype: mx.Dtype) -> None:
     """Try two batch sizes: one may equal another dimension by chance, which would hide a mask
     combined with the wrong one. Raises whatever goes wrong."""
     alone = [_filled(stage, 2 + number % 2, dtype) for number in range(max(TRIAL_SIZES))]
@@ -100,7 +100,7 @@ def _try_shapes(stage: Stage, dtype: mx.Dtype) -> None:
             cache.filter(mx.array([1, 2]))
 
 
-def _try_numbers(stage: Stage, dtype: mx.Dtype) -> tuple[float, float]:
+def _try_numbers(stage: MlxStage, dtype: mx.Dtype) -> tuple[float, float]:
     """Return (error of a batch that needs padding, error of one that needs none)."""
     short, long = _filled(stage, SHORT, dtype), _filled(stage, LONG, dtype)
     # Merging copies, so the separate caches can continue from the same state.

@@ -7,15 +7,15 @@ import mlx.core as mx
 import numpy as np
 from mlx.utils import tree_flatten
 
-from pxd.executors.mlx.stage import PartialModel, Stage
+from pxd.executors.mlx.stage import MlxStage, PartialMlxStage
 from pxd.executors.self_check import WORDS_PER_SUM
 from pxd.planning.cost.tensors import EMBEDDING, HEAD
 
 
-def weights_of(stage: Stage) -> dict[str, mx.array]:
+def weights_of(stage: MlxStage) -> dict[str, mx.array]:
     """The weights that a stage has read, by name. A checksum of any other would load it."""
     everything: dict[str, mx.array] = dict(tree_flatten(stage.model.parameters()))
-    if not isinstance(stage, PartialModel):
+    if not isinstance(stage, PartialMlxStage):
         return everything
     prefix = stage.layer_prefix
     ends = {name: array for name, array in everything.items() if not name.startswith(prefix)}

@@ -9,8 +9,8 @@ from pxd.executors.mlx.cut_values import columns
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.skeleton import make_skeleton
-from pxd.executors.mlx.split import SplitPlan, plan_split
-from pxd.executors.mlx.stage import vocabulary_of
+from pxd.executors.mlx.split import MlxSplitPlan, plan_split
+from pxd.executors.mlx.stage import vocab_size_of
 from pxd.executors.protocol import ExecutorError, ModelDescription
 
 DRY_RUN_BYTES = 4  # a skeleton's numbers are float32
@@ -31,7 +31,9 @@ def describe(path: Path) -> ModelDescription:
             plan = plan_split(model, checkpoint.layers)
         except CannotSplit as error:
             why_whole = str(error)
-            plan = SplitPlan(checkpoint.layers, checkpoint.hidden_size or 0, vocabulary_of(model))
+            plan = MlxSplitPlan(
+                checkpoint.layers, checkpoint.hidden_size or 0, vocab_size_of(model)
+            )
     except (RuntimeError, ValueError, TypeError, KeyError, NotImplementedError) as error:
         raise ExecutorError(
             f"{checkpoint.architecture} models do not run on this machine: {error}"

@@ -22,12 +22,12 @@ from pxd.executors.mlx.passes import Passes, parts_of
 from pxd.executors.mlx.prefix_cache import PrefixStore, can_share_prefixes
 from pxd.executors.mlx.request_caches import (
     Request,
-    can_take_back,
+    can_truncate,
     drop,
     take_back,
 )
 from pxd.executors.mlx.split import cache_token_bytes
-from pxd.executors.mlx.stage import Caches, Stage
+from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.mlx.tensors import from_wire, mlx_dtype, to_wire
 from pxd.executors.protocol import (
     ExecutorError,
@@ -39,7 +39,7 @@ from pxd.executors.protocol import (
     StepRejected,
 )
 from pxd.executors.self_check import probe_step
-from pxd.executors.stage_memory import ADVICE, check_fits, kv_room
+from pxd.executors.stage_memory import ADVICE, check_fits, kv_cache_budget
 from pxd.executors.step_checks import (
     check_capacity,
     check_copies,
@@ -98,7 +98,9 @@ class MlxEngine:
         caches = _used_caches(loaded.stage, loaded.dtype)
         # Counting sliding windows in full promises too little, but holds for any mix of requests.
         token_bytes = sum(cache_token_bytes(cache) for cache in caches)
-        kv_bytes = kv_room(spec.kv_bytes, free_memory(), token_bytes * BLOCK_TOKENS, _advice())
+        kv_bytes = kv_cache_budget(
+            spec.kv_bytes, free_memory(), token_bytes * BLOCK_TOKENS, _advice()
+        )
         self._layers = spec.start, spec.end
         self._weights, self._dtype = weights_of(loaded.stage), loaded.dtype
         width = loaded.stage.width(loaded.dtype, incoming=False)
@@ -107,7 +109,7 @@ class MlxEngine:
         self._samplers = Samplers(Path(spec.path), loaded.stage.vocabulary)
         if can_share_prefixes(loaded.stage.make_caches()):
             self._prefixes = PrefixStore(self._requests)
-        self._can_rollback = can_take_back(caches) and supports_speculation(
+        self._can_rollback = can_truncate(caches) and supports_speculation(
             loaded.stage, loaded.dtype
         )
         mx.clear_cache()
@@ -203,7 +205,7 @@ class MlxEngine:
                 self._offload.begin(step)
             self._session = step.session
 
-    def _open(self, stage: Stage, step: Step) -> None:
+    def _open(self, stage: MlxStage, step: Step) -> None:
         for new_request in step.new_requests:
             caches, length = stage.make_caches(), 0
             if self._prefixes is not None:
@@ -224,7 +226,7 @@ class MlxEngine:
             kept=self._prefixes.blocks_kept if self._prefixes is not None else 0,
         )
 
-    def _check(self, stage: Stage, step: Step, body: Buffer) -> None:
+    def _check(self, stage: MlxStage, step: Step, body: Buffer) -> None:
         lengths = check_rows(step, self._requests)
         check_draft_tokens(step, self._requests, can_rollback=self._can_rollback)
         if self._prefixes is not None:
@@ -293,7 +295,7 @@ def _advice() -> str:
     )
 
 
-def _used_caches(stage: Stage, dtype: mx.Dtype) -> Caches:
+def _used_caches(stage: MlxStage, dtype: mx.Dtype) -> Caches:
     """Caches with a few positions, for their shapes and types; nothing is evaluated."""
     caches = stage.make_caches()
     stage.forward(dummy_inputs(stage, 1, 2, dtype), caches)

@@ -26,7 +26,7 @@ from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.other_formats import convert, format_of
 from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import plan_split
-from pxd.executors.mlx.stage import PartialModel, Stage, vocabulary_of
+from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
 from pxd.executors.protocol import ExecutorError, Progress
 from pxd.executors.stage_memory import stage_bytes
 from pxd.models.describe import Checkpoint
@@ -41,7 +41,7 @@ _ANY = {"group_size": 64, "bits": 8}
 
 
 class LoadedStage(NamedTuple):
-    stage: Stage
+    stage: MlxStage
     dtype: mx.Dtype  # the type of most weights
 
 
@@ -69,7 +69,7 @@ def load_stage(
         model.set_dtype(loading.dtype, lambda dtype: dtype in (mx.float16, mx.bfloat16))
     stage = loading.stage
     ends = 0
-    if isinstance(stage, PartialModel):
+    if isinstance(stage, PartialMlxStage):
         stage.tap()
         ends = stage_bytes(checkpoint, start, end) - sum(checkpoint.layer_bytes[start:end])
     if stage.last:
@@ -114,7 +114,7 @@ def first_numbers(
 class _Loading:
     """Hooks into one `load_model`, when it makes the model and when it assigns weights."""
 
-    stage: Stage
+    stage: MlxStage
     absent: Collection[str] = ()  # tensors that the model has and the files lack
     mixed = False  # float16 beside bfloat16, as in copies of GGUF files; config.json then decides
 
@@ -156,7 +156,7 @@ class _Loading:
         self._layer_prefix = ""
         self._own_prefixes: tuple[str, ...] = ("",)
         if end - start == checkpoint.layers:
-            self.stage = Stage(model, checkpoint.hidden_size or 0, vocabulary_of(trial))
+            self.stage = MlxStage(model, checkpoint.hidden_size or 0, vocab_size_of(trial))
         else:
             try:
                 plan = plan_split(trial, checkpoint.layers)
@@ -165,7 +165,7 @@ class _Loading:
                     f"{checkpoint.architecture} cannot be split: {error}"
                 ) from error
             check_cuts(checkpoint, plan.splits, start, end)
-            self.stage = stage = PartialModel(model, plan, start, end)
+            self.stage = stage = PartialMlxStage(model, plan, start, end)
             self._layer_prefix = stage.layer_prefix
             self._own_prefixes = tuple(f"{self._layer_prefix}{i}." for i in range(start, end))
         self._hook(model)
@@ -266,7 +266,7 @@ def _is_float(array: mx.array) -> bool:
     return mx.issubdtype(array.dtype, mx.floating)
 
 
-def _warm_up(stage: Stage, loading: _Loading) -> None:
+def _warm_up(stage: MlxStage, loading: _Loading) -> None:
     """Run two positions once, which loads whatever this stage uses of the model's ends."""
     caches = stage.make_caches()
     try:

@@ -14,7 +14,7 @@ import numpy as np
 from pxd.engine.sampling import Pool
 from pxd.executors.mlx.decode import Draws
 from pxd.executors.mlx.request_caches import Request, batch_of, own_caches
-from pxd.executors.mlx.stage import Caches, Stage
+from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.protocol import SampleResult
 from pxd.executors.step_errors import NotFinite
 from pxd.wire import Row
@@ -96,7 +96,7 @@ class Pass:
 class Passes:
     """Runs the passes of a step, one after the other."""
 
-    def __init__(self, stage: Stage, *, batching: bool) -> None:
+    def __init__(self, stage: MlxStage, *, batching: bool) -> None:
         """`batching`: whether requests can decode in batches."""
         self.stage = stage
         self._batching = batching

@@ -78,7 +78,7 @@ def own_caches(request: Request) -> Caches:
     return request.caches
 
 
-def can_take_back(caches: Caches) -> bool:
+def can_truncate(caches: Caches) -> bool:
     """Whether `take_back` works at any length; a sliding window overwrites earlier positions."""
     return all(type(cache) is KVCache for cache in caches)
 

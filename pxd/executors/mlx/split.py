@@ -34,7 +34,7 @@ CacheKind = tuple[Any, ...]
 
 
 @dataclass(frozen=True)
-class SplitPlan:
+class MlxSplitPlan:
     """The result of a dry run."""
 
     layers: int
@@ -70,7 +70,7 @@ def cache_token_bytes(cache: Any) -> int:
     )
 
 
-def plan_split(model: nn.Module, count: int) -> SplitPlan:
+def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
     """Dry-run a skeleton of `count` layers. Raises `CannotSplit`.
 
     Errors from the model itself are passed on, because it would also fail in use.
@@ -104,7 +104,7 @@ def plan_split(model: nn.Module, count: int) -> SplitPlan:
         users = [layer for layer, used in cache_of.items() if used == place]
         for cut in range(min(users) + 1, max(users) + 1):
             carried.pop(cut, None)
-    return SplitPlan(
+    return MlxSplitPlan(
         layers=count,
         hidden_size=shape[2],
         vocabulary=logits.shape[-1],

@@ -28,18 +28,18 @@ from pxd.executors.mlx.cut_values import (
     unpack,
 )
 from pxd.executors.mlx.layers import CannotSplit, Standin, find_layers
-from pxd.executors.mlx.split import SplitPlan
+from pxd.executors.mlx.split import MlxSplitPlan
 
 Caches = list[Any]
 
 
-def vocabulary_of(model: nn.Module) -> int:
+def vocab_size_of(model: nn.Module) -> int:
     """How many logits a model computes for each position; nothing is evaluated."""
     logits = model(mx.zeros((1, 1), mx.int32), cache=make_prompt_cache(model))
     return int(logits.shape[-1])
 
 
-class Stage:
+class MlxStage:
     """The whole model, whatever its architecture."""
 
     first = last = True
@@ -103,7 +103,7 @@ class Stage:
         return output, normed[0] if len(normed) == 1 else None
 
 
-class PartialModel(Stage):
+class PartialMlxStage(MlxStage):
     """A stage that is only part of the model. Create it before loading; call `tap` afterwards.
 
     A request's caches are those of the own layers, then *shadows*: one for each kind of attention
@@ -111,7 +111,7 @@ class PartialModel(Stage):
     shadow has the right length while holding one number per position.
     """
 
-    def __init__(self, model: nn.Module, plan: SplitPlan, start: int, end: int) -> None:
+    def __init__(self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int) -> None:
         super().__init__(model, plan.hidden_size, plan.vocabulary)
         self.first, self.last = start == 0, end == plan.layers
         self._plan, self.start, self._end = plan, start, end

@@ -10,10 +10,10 @@ from pxd.executors.checkpoints import check_cuts, explained, read_checkpoint
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.paged_engine import PagedEngine
 from pxd.executors.protocol import LoadSpec, Progress
+from pxd.executors.ranks import NodeStage
 from pxd.executors.sglang.model_code import can_be_staged, read_config
 from pxd.executors.sglang.runtime import RankSpec, choose_device
 from pxd.executors.sglang.stage_view import make_view
-from pxd.executors.sglang.tensor_parallel import NodeStage
 from pxd.executors.sglang.unused_tensors import refusing_unused
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.device import free_memory

@@ -47,11 +47,11 @@ class AttentionBackend(Protocol):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Keep ``(1, heads, positions, numbers)`` of each, and return what attention gets."""
 
-    def attend(self, layer: int, queries: torch.Tensor, manner: AttentionParams) -> torch.Tensor:
+    def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
         """For queries ``(1, heads, positions, numbers)`` return ``(positions, heads, numbers)``."""
 
 
-class LayerAttentionParams:
+class TransformersCacheShim:
     """Answers what models ask a cache besides `update`. Every pass seems to start at position 0,
     because the model gets its positions separately and the keeper makes the masks."""
 
@@ -71,17 +71,17 @@ class LayerAttentionParams:
         return -1
 
 
-_keeper: ContextVar[AttentionBackend | None] = ContextVar("keeper")
+_backend: ContextVar[AttentionBackend | None] = ContextVar("keeper")
 
 
 @contextmanager
-def kept_by(keeper: AttentionBackend | None) -> Iterator[None]:
-    """Make models compute attention with `keeper` meanwhile; None means their own attention."""
-    token = _keeper.set(keeper)
+def attention_backend(backend: AttentionBackend | None) -> Iterator[None]:
+    """Make models compute attention with `backend` meanwhile; None means their own attention."""
+    token = _backend.set(backend)
     try:
         yield
     finally:
-        _keeper.reset(token)
+        _backend.reset(token)
 
 
 def _attend(
@@ -96,12 +96,12 @@ def _attend(
     s_aux: torch.Tensor | None = None,
     **_kwargs: Any,
 ) -> tuple[torch.Tensor, None]:
-    keeper = _keeper.get()
-    if keeper is None:
+    backend = _backend.get()
+    if backend is None:
         raise RuntimeError("no keeper is set for the keys and values of this pass")
     expand = getattr(module, "expand_kv", None)
-    manner = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand)
-    return keeper.attend(module.layer_idx, query, manner)[None], None
+    params = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand)
+    return backend.attend(module.layer_idx, query, params)[None], None
 
 
 ALL_ATTENTION_FUNCTIONS.register(NAME, _attend)
@@ -111,7 +111,7 @@ def attention(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    manner: AttentionParams,
+    params: AttentionParams,
     last: torch.Tensor,
 ) -> torch.Tensor:
     """Compute attention of ``(rows, heads, n, numbers)`` to ``(rows, kv heads, m, numbers)``.
@@ -126,29 +126,29 @@ def attention(
     for begin in range(0, count, most):
         some = last[:, begin : begin + most, None]
         sees = place <= some
-        if manner.window is not None:
-            sees &= place > some - manner.window
-        parts.append(_masked(queries[:, :, begin : begin + most], keys, values, manner, sees))
+        if params.window is not None:
+            sees &= place > some - params.window
+        parts.append(_masked(queries[:, :, begin : begin + most], keys, values, params, sees))
     return parts[0] if len(parts) == 1 else torch.cat(parts, dim=2)
 
 
 def causal(
-    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, manner: AttentionParams
+    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, params: AttentionParams
 ) -> torch.Tensor:
     """Compute attention for as many queries as keys, from position 0 on."""
     count = queries.shape[2]
-    plain = manner.softcap is None and manner.sinks is None
-    if plain and (manner.window is None or manner.window >= count):
-        return _plain(queries, keys, values, manner)
+    plain = params.softcap is None and params.sinks is None
+    if plain and (params.window is None or params.window >= count):
+        return _plain(queries, keys, values, params)
     last = torch.arange(count, device=keys.device).expand(queries.shape[0], count)
-    return attention(queries, keys, values, manner, last)
+    return attention(queries, keys, values, params, last)
 
 
 def _plain(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    manner: AttentionParams,
+    params: AttentionParams,
     sees: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Compute attention without softcap and sinks. Without `sees`, it is causal."""
@@ -161,7 +161,7 @@ def _plain(
         values,
         sees,
         is_causal=sees is None,
-        scale=manner.scale,
+        scale=params.scale,
         enable_gqa=queries.shape[1] != keys.shape[1],
     ).to(kind)
 
@@ -170,28 +170,28 @@ def _masked(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    manner: AttentionParams,
+    params: AttentionParams,
     sees: torch.Tensor,
 ) -> torch.Tensor:
     """Compute attention; `sees` ``(rows, n, m)`` says which keys each query may attend to."""
-    if manner.softcap is None and manner.sinks is None:
-        return _plain(queries, keys, values, manner, sees[:, None])
+    if params.softcap is None and params.sinks is None:
+        return _plain(queries, keys, values, params, sees[:, None])
     heads, grouped = queries.shape[1], queries.shape[1] // keys.shape[1]
     keys = keys.repeat_interleave(grouped, dim=1)
     values = values.repeat_interleave(grouped, dim=1)
-    scale = queries.shape[-1] ** -0.5 if manner.scale is None else manner.scale
+    scale = queries.shape[-1] ** -0.5 if params.scale is None else params.scale
     scores = (queries @ keys.transpose(-1, -2) * scale).float()
-    if manner.softcap is not None:
-        scores = manner.softcap * torch.tanh(scores / manner.softcap)
+    if params.softcap is not None:
+        scores = params.softcap * torch.tanh(scores / params.softcap)
     scores = scores.masked_fill(~sees[:, None], -torch.inf)
-    if manner.sinks is not None:
-        sinks = manner.sinks.float().reshape(1, heads, 1, 1)
+    if params.sinks is not None:
+        sinks = params.sinks.float().reshape(1, heads, 1, 1)
         scores = torch.cat([scores, sinks.expand(*scores.shape[:-1], 1)], dim=-1)
     shares = scores.softmax(dim=-1)[..., : keys.shape[2]]
     return shares.to(values.dtype) @ values
 
 
-class Passing(LayerAttentionParams):
+class UncachedAttention(TransformersCacheShim):
     """Computes one sequence in one pass, and remembers only the shape of a position's KV.
 
     `shapes` has (heads, key numbers, value numbers) for each layer.
@@ -208,6 +208,6 @@ class Passing(LayerAttentionParams):
         self._given[layer] = keys, values
         return keys, values
 
-    def attend(self, layer: int, queries: torch.Tensor, manner: AttentionParams) -> torch.Tensor:
-        keys, values = manner.expanded(*self._given[layer])
-        return causal(queries, keys, values, manner)[0].transpose(0, 1)
+    def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
+        keys, values = params.expanded(*self._given[layer])
+        return causal(queries, keys, values, params)[0].transpose(0, 1)

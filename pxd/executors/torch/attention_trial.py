@@ -11,8 +11,8 @@ import torch
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.cpu.fused import fuse
-from pxd.executors.torch.kv import KvPool, Rows
-from pxd.executors.torch.stage import Stage
+from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
+from pxd.executors.torch.stage import TorchStage
 
 log = logging.getLogger("pxd.executors.torch")
 
@@ -25,7 +25,7 @@ Outputs = dict[int, list[torch.Tensor]]
 """By layer, the hidden states ``(positions, hidden)`` of each pass."""
 
 
-def try_attention(stage: Stage) -> None:
+def try_attention(stage: TorchStage) -> None:
     """Fuse the stage's layers, and compare them and attention over blocks, in two chunks, with the
     model's own code. Raises `ExecutorError`.
 
@@ -66,18 +66,18 @@ def try_attention(stage: Stage) -> None:
     log.info("the trial differs by %.3g, but no layer by over %.3g", error, max(errors.values()))
 
 
-def _in_chunks(stage: Stage, inputs: torch.Tensor) -> torch.Tensor:
-    pool = KvPool(stage.shapes, 1, stage.dtype, stage.device)
+def _in_chunks(stage: TorchStage, inputs: torch.Tensor) -> torch.Tensor:
+    pool = TorchKVCache(stage.shapes, 1, stage.dtype, stage.device)
     parts = []
     for begin, end in ((0, TRIAL_CHUNK), (TRIAL_CHUNK, TRIAL_TOKENS)):
-        rows = Rows(pool, [(begin, end - begin, [0])])
+        rows = PagedAttention(pool, [(begin, end - begin, [0])])
         wanted = torch.arange(end - begin, device=stage.device)
         parts.append(stage.forward(inputs[begin:end], rows.positions, rows, wanted))
     return torch.cat(parts)
 
 
 @contextmanager
-def _recorded(stage: Stage, instead: Outputs | None = None) -> Iterator[Outputs]:
+def _recorded(stage: TorchStage, instead: Outputs | None = None) -> Iterator[Outputs]:
     """Record what the stage's layers return. They pass on the outputs in `instead`, if given."""
     found: Outputs = {number: [] for number in stage.own_layers}
 
@@ -103,7 +103,7 @@ def _distance(got: torch.Tensor, wanted: torch.Tensor) -> float:
     return float(((got - wanted).norm(dim=-1) / wanted.norm(dim=-1)).median())
 
 
-def _dummy_inputs(stage: Stage, count: int) -> torch.Tensor:
+def _dummy_inputs(stage: TorchStage, count: int) -> torch.Tensor:
     """Make inputs that are the same every time."""
     source = torch.Generator().manual_seed(count)
     if stage.first:

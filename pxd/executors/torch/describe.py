@@ -6,7 +6,7 @@ import torch
 
 from pxd.executors.checkpoints import context_of, describe_with, open_checkpoint
 from pxd.executors.protocol import ModelDescription
-from pxd.executors.torch.kv import token_numbers
+from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.weights.formats import quantization_of
@@ -27,7 +27,7 @@ def describe(path: Path) -> ModelDescription:
         hidden_size=plan.hidden_size,
         context=checkpoint.context or context_of(config.get_text_config()),
         kv_bytes_per_token=tuple(
-            token_numbers({layer: plan.shapes[layer]}) * item_bytes
+            elements_per_token({layer: plan.shapes[layer]}) * item_bytes
             for layer in range(checkpoint.layers)
         ),
         splits=plan.splits,

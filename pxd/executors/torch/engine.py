@@ -13,12 +13,12 @@ from pxd.executors.checkpoints import explained, read_checkpoint
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.paged_engine import PagedEngine
 from pxd.executors.protocol import LoadSpec, Progress
-from pxd.executors.stage_memory import ADVICE, DEFAULT_KV_TOKENS, kv_room
+from pxd.executors.stage_memory import ADVICE, DEFAULT_KV_TOKENS, kv_cache_budget
 from pxd.executors.torch.checksums import checksum, weights_of
 from pxd.executors.torch.device import choose_device, free_memory
-from pxd.executors.torch.kv import KvPool, Rows, token_numbers
+from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache, elements_per_token
 from pxd.executors.torch.loader import load_stage
-from pxd.executors.torch.stage import Stage
+from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire
 from pxd.wire import Buffer, Row, Tensor
 
@@ -39,7 +39,7 @@ class TorchLayers:
     context = sys.maxsize
     """transformers also computes positions beyond a model's trained context."""
 
-    def __init__(self, stage: Stage, pool: KvPool, blocks: int) -> None:
+    def __init__(self, stage: TorchStage, pool: TorchKVCache, blocks: int) -> None:
         self.first, self.last = stage.first, stage.last
         self.hidden_size, self.vocabulary = stage.hidden_size, stage.vocabulary
         self.dtype = stage.dtype
@@ -54,7 +54,7 @@ class TorchLayers:
         self, rows: Sequence[Row], tables: Sequence[Sequence[int]], tensor: Tensor, body: Buffer
     ) -> torch.Tensor:
         inputs = from_wire(tensor, body, self._stage.device)
-        batch = Rows(
+        batch = PagedAttention(
             self._pool,
             [(row.position, row.count, table) for row, table in zip(rows, tables, strict=True)],
         )
@@ -89,11 +89,11 @@ def load_paged(spec: LoadSpec, progress: Progress) -> TorchLayers:
     device = choose_device()
     with explained(spec):
         stage = load_stage(Path(spec.path), checkpoint, spec.start, spec.end, device, progress)
-        position = token_numbers(stage.shapes) * stage.dtype.itemsize
+        position = elements_per_token(stage.shapes) * stage.dtype.itemsize
         planned = spec.kv_bytes or DEFAULT_KV_TOKENS * position
-        room = kv_room(planned, free_memory(device), position * BLOCK_TOKENS, ADVICE)
+        room = kv_cache_budget(planned, free_memory(device), position * BLOCK_TOKENS, ADVICE)
         blocks = room // (position * BLOCK_TOKENS)
-        pool = KvPool(stage.shapes, blocks + 1, stage.dtype, stage.device)
+        pool = TorchKVCache(stage.shapes, blocks + 1, stage.dtype, stage.device)
     return TorchLayers(stage, pool, blocks)
 
 

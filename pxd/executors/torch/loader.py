@@ -23,7 +23,7 @@ from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
-from pxd.executors.torch.stage import Stage, stage_class
+from pxd.executors.torch.stage import TorchStage, stage_class
 from pxd.executors.torch.weights.formats import quantization_of
 from pxd.executors.torch.weights.stage_tensors import StageTensors
 from pxd.executors.torch.weights.unread_tensors import Computed
@@ -39,7 +39,7 @@ def load_stage(
     end: int,
     device: torch.device,
     progress: Progress,
-) -> Stage:
+) -> TorchStage:
     """Load layers [start, end). Raises `ExecutorError`, also for a range that is not allowed."""
     config = read_config(directory)
     quantization = quantization_of(config)
@@ -92,7 +92,7 @@ def load_stage(
             unused=set(found["unexpected_keys"]) - known,
         )
         use_linear(model)
-        stage = Stage(model.requires_grad_(False).eval().to(device), plan, start, end)
+        stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
         try_attention(stage)
         for weight in packed_in(model):
             weight.load()

@@ -12,13 +12,13 @@ import torch
 from torch import nn
 
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.torch.attention import Passing, kept_by
+from pxd.executors.torch.attention import UncachedAttention, attention_backend
 from pxd.models.describe import Checkpoint
 
 DRY_RUN_TOKENS = 3
 
 
-class SplitPlan(NamedTuple):
+class TorchSplitPlan(NamedTuple):
     """The result of a dry run."""
 
     layers: int
@@ -46,7 +46,7 @@ def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
     return found[0]
 
 
-def plan_stages(model: nn.Module, checkpoint: Checkpoint) -> SplitPlan:
+def plan_stages(model: nn.Module, checkpoint: Checkpoint) -> TorchSplitPlan:
     """Dry-run a model's skeleton. Raises `ExecutorError` if this executor cannot run it."""
     try:
         plan = plan_split(model, checkpoint.layers)
@@ -59,10 +59,10 @@ def plan_stages(model: nn.Module, checkpoint: Checkpoint) -> SplitPlan:
     return plan
 
 
-def plan_split(model: nn.Module, count: int) -> SplitPlan:
+def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     """Dry-run a skeleton of `count` layers. Raises `ValueError`, and what the model raises."""
     prefix, layers = find_layers(model, count)
-    run, keeper = _Run(), Passing()
+    run, backend = _Run(), UncachedAttention()
     weighted = [
         (name, module)
         for name, module in model.named_modules()
@@ -75,9 +75,9 @@ def plan_split(model: nn.Module, count: int) -> SplitPlan:
     tokens = torch.zeros(1, DRY_RUN_TOKENS, dtype=torch.long, device="meta")
     positions = torch.arange(DRY_RUN_TOKENS, device="meta")[None]
     try:
-        with torch.enable_grad(), kept_by(keeper):
+        with torch.enable_grad(), attention_backend(backend):
             logits = model(
-                input_ids=tokens, position_ids=positions, past_key_values=keeper, use_cache=True
+                input_ids=tokens, position_ids=positions, past_key_values=backend, use_cache=True
             ).logits
     finally:
         for hook in hooks:
@@ -92,12 +92,12 @@ def plan_split(model: nn.Module, count: int) -> SplitPlan:
         for source in run.sources(result):
             # The source is known from its layer's stage on, and must still be known in the user's.
             crossed.update(range(source + 1, user + 1))
-    return SplitPlan(
+    return TorchSplitPlan(
         layers=count,
         hidden_size=hidden.shape[-1],
         vocabulary=logits.shape[-1],
         splits=tuple(cut for cut in range(1, count) if cut not in crossed),
-        shapes=keeper.shapes,
+        shapes=backend.shapes,
         front=[name for name, module in weighted if run.before.get(module, count) < count],
         back=[name for name, module in weighted if run.before.get(module) == count],
         idle=[name for name, module in weighted if module not in run.before],

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from pxd.executors.checkpoints import check_skip
-from pxd.executors.torch.attention import AttentionBackend, kept_by
+from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
-from pxd.executors.torch.split import SplitPlan, find_layers
+from pxd.executors.torch.split import TorchSplitPlan, find_layers
 
 
 class _Boundary:
@@ -57,7 +57,7 @@ class _Removed(nn.Module):
 
 def stage_class(
     base: type[nn.Module],
-    plan: SplitPlan,
+    plan: TorchSplitPlan,
     start: int,
     end: int,
     packed: Mapping[str, PackedWeight | PackedExperts],
@@ -76,7 +76,7 @@ def stage_class(
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
 
 
-def _cut(model: Any, plan: SplitPlan, start: int, end: int) -> _Boundary:
+def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
     _, layers = find_layers(model, plan.layers)
     boundary = _Boundary(layers)
     for number in range(plan.layers):
@@ -110,10 +110,10 @@ def _tap(boundary: _Boundary) -> Any:
     return hook
 
 
-class Stage:
+class TorchStage:
     """Layers [start, end) with their weights; the first stage embeds, the last one projects."""
 
-    def __init__(self, model: Any, plan: SplitPlan, start: int, end: int) -> None:
+    def __init__(self, model: Any, plan: TorchSplitPlan, start: int, end: int) -> None:
         self.model = model
         self.first, self.last = start == 0, end == plan.layers
         self.hidden_size, self.vocabulary = plan.hidden_size, plan.vocabulary
@@ -148,7 +148,7 @@ class Stage:
         self,
         inputs: torch.Tensor,
         positions: torch.Tensor,
-        keeper: AttentionBackend | None,
+        backend: AttentionBackend | None,
         wanted: torch.Tensor,
     ) -> torch.Tensor:
         """Run token ids ``(n,)`` or hidden states ``(n, hidden)`` at `positions` ``(n,)``.
@@ -163,9 +163,9 @@ class Stage:
             given["inputs_embeds"] = self._boundary.incoming = inputs[None].to(self.dtype)
         if not self.last:
             given["logits_to_keep"] = 1
-        keeps = keeper is not None
-        with torch.inference_mode(), kept_by(keeper), adapted(self._threads):
-            logits = self.model(**given, past_key_values=keeper, use_cache=keeps).logits
+        keeps = backend is not None
+        with torch.inference_mode(), attention_backend(backend), adapted(self._threads):
+            logits = self.model(**given, past_key_values=backend, use_cache=keeps).logits
         outgoing = self._boundary.outgoing
         self._boundary.incoming = self._boundary.outgoing = None
         if self.last:

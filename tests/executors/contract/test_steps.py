@@ -356,9 +356,9 @@ def where_a_step_runs(kind: str) -> tuple[Any, str]:
         from pxd.executors.mlx.passes import Passes
 
         return Passes, "run"
-    from pxd.executors.torch.stage import Stage
+    from pxd.executors.torch.stage import TorchStage
 
-    return Stage, "forward"
+    return TorchStage, "forward"
 
 
 @pytest.mark.parametrize(

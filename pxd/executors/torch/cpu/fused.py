@@ -129,7 +129,7 @@ class Attention(nn.Module):
         self.o_proj = own.o_proj
         self.q_norm: nn.Module | None = getattr(own, "q_norm", None)
         self.k_norm: nn.Module | None = getattr(own, "k_norm", None)
-        self._manner = attention_params(own)
+        self._params = attention_params(own)
 
     def forward(
         self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Any, **_: Any
@@ -144,7 +144,7 @@ class Attention(nn.Module):
         turned = torch.addcmul(turned * cosines, turned.roll(self._numbers // 2, -1), sines)
         turned, values = turned.transpose(1, 2), heads[:, :, end:].transpose(1, 2)
         past_key_values.update(turned[:, self._queries :], values, self._layer)
-        found = past_key_values.attend(self._layer, turned[:, : self._queries], self._manner)
+        found = past_key_values.attend(self._layer, turned[:, : self._queries], self._params)
         return linear(found.reshape(1, len(found), -1), self.o_proj.weight, self.o_proj.bias), None
 
 

@@ -9,7 +9,7 @@ import torch
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated, normed, rotate
 from pxd.executors.torch.cpu.kernels.matmul import Matrix
-from pxd.executors.torch.kv import Rows
+from pxd.executors.torch.kv_cache import PagedAttention
 
 FEW, SHORT = 8, 192
 """PyTorch's attention reads each key once, but is slow to start. It pays for more than `FEW` new
@@ -19,9 +19,9 @@ positions of a request that is longer than `SHORT`."""
 class PackedLayer:
     """Takes the place of the `forward` of a layer of the families in `fused`."""
 
-    def __init__(self, layer: Any, manner: AttentionParams) -> None:
+    def __init__(self, layer: Any, params: AttentionParams) -> None:
         own, mlp = layer.self_attn, layer.mlp
-        self._layer, self._numbers, self._manner = own.layer_idx, own.head_dim, manner
+        self._layer, self._numbers, self._params = own.layer_idx, own.head_dim, params
         self._first_norm = _norm(layer.input_layernorm)
         self._second_norm = _norm(layer.post_attention_layernorm)
         queries, keys = (part.out_features // own.head_dim for part in (own.q_proj, own.k_proj))
@@ -33,7 +33,11 @@ class PackedLayer:
         self._up, self._down = _linear(mlp.gate_proj, mlp.up_proj), _linear(mlp.down_proj)
 
     def __call__(
-        self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Rows, **_: Any
+        self,
+        hidden_states: torch.Tensor,
+        position_embeddings: Any,
+        past_key_values: PagedAttention,
+        **_: Any,
     ) -> torch.Tensor:
         hidden = hidden_states.float().numpy()[0]
         heads = self._project(self._first_norm(hidden)).reshape(len(hidden), -1, self._numbers)
@@ -44,12 +48,12 @@ class PackedLayer:
         hidden += self._down(gated(self._up(self._second_norm(hidden))))
         return torch.from_numpy(hidden[None])
 
-    def _attend(self, heads: np.ndarray, rows: Rows) -> Any:
-        if rows.pool.dtype.itemsize == 2 and (rows.most_new <= FEW or rows.longest <= SHORT):
-            return attend(heads, rows, self._layer, self._manner)
+    def _attend(self, heads: np.ndarray, rows: PagedAttention) -> Any:
+        if rows.pool.dtype.itemsize == 2 and (rows.max_query_len <= FEW or rows.longest <= SHORT):
+            return attend(heads, rows, self._layer, self._params)
         new = torch.from_numpy(heads[None]).to(rows.pool.dtype).transpose(1, 2)
         rows.update(new[:, self._keys], new[:, self._keys.stop :], self._layer)
-        found = rows.attend(self._layer, new[:, self._queries], self._manner)
+        found = rows.attend(self._layer, new[:, self._queries], self._params)
         return found.float().contiguous().numpy()
 
 

@@ -33,7 +33,7 @@ from pxd.executors.torch.cpu.kernels.simd import (
     total,
     zeros,
 )
-from pxd.executors.torch.kv import Rows
+from pxd.executors.torch.kv_cache import PagedAttention
 
 LANES = 16
 """The size of a norm must be a multiple of this."""
@@ -109,18 +109,20 @@ def _gate(both: Any, out: Any) -> None:
     on_all_threads(_gate_share, (both, out))
 
 
-def attend(new: np.ndarray, rows: Rows, layer: int, manner: AttentionParams) -> np.ndarray:
+def attend(
+    new: np.ndarray, rows: PagedAttention, layer: int, params: AttentionParams
+) -> np.ndarray:
     """Store new keys and values in their blocks, and attend. `new` has the heads of queries, keys
     and values; it and the result are ``(positions, heads, numbers)``.
 
-    Blocks are read where they are, once for each position. Of `manner`, scale and window count.
+    Blocks are read where they are, once for each position. Of `params`, scale and window count.
     """
     kind, kept = KINDS[rows.pool.dtype], rows.pool.as_int16[layer]
     count, heads, size = new.shape
     out = np.empty((count, heads - 2 * kept[0].shape[1], size), np.float32)
     scores = np.empty((torch.get_num_threads(), rows.longest), np.float32)
     run = _attention(size)
-    run(new, kept, kind, rows.where, (manner.scale, manner.window or rows.longest), scores, out)
+    run(new, kept, kind, rows.where, (params.scale, params.window or rows.longest), scores, out)
     return out
 
 
@@ -146,10 +148,10 @@ def _keep(numbers: Any, kind: int, kept: Any) -> bool:
 
 @inlined
 def _heads(
-    queries: Any, kept: Any, kind: int, where: Any, manner: Any, room: Any, none: Any, out: Any
+    queries: Any, kept: Any, kind: int, where: Any, params: Any, room: Any, none: Any, out: Any
 ) -> None:
     """`none` is a vector of zeros as long as a head."""
-    (keys, values), (tables, owners, positions), (scale, window) = kept, where, manner
+    (keys, values), (tables, owners, positions), (scale, window) = kept, where, params
     count, heads, size = out.shape
     scores, stride = room[thread()], keys.shape[1] * size
     # Threads share heads rather than rows, because rows differ in length.
@@ -183,7 +185,7 @@ def _attention(size: int) -> Any:
         "(f4[:, :, ::1], UniTuple(i2[:, :, ::1], 2), i8,"
         " Tuple((i8[:, ::1], i8[::1], i8[::1])), Tuple((f8, i8)), f4[:, ::1], f4[:, :, ::1])"
     )
-    def run(new: Any, kept: Any, kind: int, where: Any, manner: Any, room: Any, out: Any) -> None:
+    def run(new: Any, kept: Any, kind: int, where: Any, params: Any, room: Any, out: Any) -> None:
         tables, owners, positions = where
         heads = kept[0].shape[1]
         for row in range(len(new)):
@@ -191,6 +193,6 @@ def _attention(size: int) -> Any:
             slot = _slot(tables[owners[row]], positions[row])
             if not _keep(keys, kind, kept[0][slot]) & _keep(values, kind, kept[1][slot]):
                 new[row, 0, 0] = np.nan  # which fails the request
-        on_all_threads(_heads, (new, kept, kind, where, manner, room, zeros(size), out))
+        on_all_threads(_heads, (new, kept, kind, where, params, room, zeros(size), out))
 
     return run

@@ -20,8 +20,8 @@ import torch
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.sglang.passes import Pass, passes_of
+from pxd.executors.sglang.runner import RankStage
 from pxd.executors.sglang.runtime import RankSpec
-from pxd.executors.sglang.stage import RankStage
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, when_gone
 from pxd.wire import Buffer, Row, Tensor
 
@@ -58,7 +58,7 @@ begun_decoder: msgspec.msgpack.Decoder[Begun] = msgspec.msgpack.Decoder(Begun)
 
 
 def _start_rank(spec: RankSpec, rank: int) -> FrameSocket[Begun]:
-    command = [sys.executable, "-P", "-m", "pxd.executors.sglang.tensor_parallel"]
+    command = [sys.executable, "-P", "-m", "pxd.executors.ranks"]
     ours, theirs = socket.socketpair()
     with theirs:
         subprocess.Popen(

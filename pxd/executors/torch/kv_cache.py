@@ -10,24 +10,24 @@ import torch
 import torch.nn.functional as F
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.torch.attention import AttentionParams, LayerAttentionParams, attention, causal
+from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
 from pxd.executors.torch.device import wait_for
 from pxd.wire import Buffer
 
-Shapes = Mapping[int, tuple[int, int, int]]
+KVShapes = Mapping[int, tuple[int, int, int]]
 """By layer, the shape of one position's KV: (heads, key numbers, value numbers)."""
 
 
-def token_numbers(shapes: Shapes) -> int:
+def elements_per_token(shapes: KVShapes) -> int:
     """How many numbers one position takes in all layers."""
     return sum(heads * (keys + values) for heads, keys, values in shapes.values())
 
 
-class KvPool:
+class TorchKVCache:
     """Holds `blocks` blocks for every layer; a position has the same slot in all layers."""
 
     def __init__(
-        self, shapes: Shapes, blocks: int, dtype: torch.dtype, device: torch.device
+        self, shapes: KVShapes, blocks: int, dtype: torch.dtype, device: torch.device
     ) -> None:
         """On a CPU, slots take memory only when they are written."""
         slots = blocks * BLOCK_TOKENS
@@ -111,14 +111,14 @@ class Span:
     slots: torch.Tensor | slice
 
 
-class Rows(LayerAttentionParams):
+class PagedAttention(TransformersCacheShim):
     """The rows of a step, and the pool slots of their positions.
 
     `positions` ``(places,)`` has the sequence position of each place in the batch. Rows of one
     position attend together, padded to the longest; the others attend one by one.
     """
 
-    def __init__(self, pool: KvPool, rows: Sequence[tuple[int, int, Sequence[int]]]) -> None:
+    def __init__(self, pool: TorchKVCache, rows: Sequence[tuple[int, int, Sequence[int]]]) -> None:
         """`rows` are (position, count, block table)."""
         self.pool, device = pool, pool.device
         counts = np.array([count for _, count, _ in rows])
@@ -131,7 +131,7 @@ class Rows(LayerAttentionParams):
         owners = np.repeat(np.arange(len(rows)), counts)
         self.where = tables, owners, positions
         """For kernels: the block table of each row, and the row and position of each place."""
-        self.most_new, self.longest = int(counts.max()), int(lengths.max())
+        self.max_query_len, self.longest = int(counts.max()), int(lengths.max())
         """The most new positions that a row has, and the most with those before them."""
         written = tables[owners, positions // BLOCK_TOKENS] * BLOCK_TOKENS
         self.positions = torch.from_numpy(positions).to(device)
@@ -175,22 +175,22 @@ class Rows(LayerAttentionParams):
         self.pool.values[layer].index_copy_(0, self._written, values[0].transpose(0, 1))
         return keys, values
 
-    def attend(self, layer: int, queries: torch.Tensor, manner: AttentionParams) -> torch.Tensor:
+    def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
         queries = queries[0].transpose(0, 1)
         parts: list[tuple[torch.Tensor | slice, torch.Tensor]] = []
         if self._single.size:
             # If all rows have one position, there is nothing to select.
             own = queries if self._single.size == len(queries) else queries[self._places]
-            kept = self._kept(layer, self._single_slots, manner)
-            parts.append((self._places, self._attend_single(own, *kept, manner)))
+            kept = self._kept(layer, self._single_slots, params)
+            parts.append((self._places, self._attend_single(own, *kept, params)))
         for span in self._spans:
             where = slice(span.begin, span.end)
             own = queries[where].transpose(0, 1)[None]
-            kept = self._kept(layer, span.slots, manner)
+            kept = self._kept(layer, span.slots, params)
             if span.past:
-                found = attention(own, *kept, manner, self.positions[None, where])
+                found = attention(own, *kept, params, self.positions[None, where])
             else:
-                found = causal(own, *kept, manner)
+                found = causal(own, *kept, params)
             parts.append((where, found[0].transpose(0, 1)))
         if len(parts) == 1:
             return parts[0][1]
@@ -204,20 +204,20 @@ class Rows(LayerAttentionParams):
         queries: torch.Tensor,
         keys: torch.Tensor,
         values: torch.Tensor,
-        manner: AttentionParams,
+        params: AttentionParams,
     ) -> torch.Tensor:
         """Compute attention for one position of each row, ``(rows, heads, numbers)``."""
-        if manner.softcap is not None or manner.sinks is not None:
-            return attention(queries[:, :, None], keys, values, manner, self._lasts)[:, :, 0]
-        if manner.window not in self._masks:
-            self._masks[manner.window] = self._mask(keys.shape[2], manner.window, queries.dtype)
+        if params.softcap is not None or params.sinks is not None:
+            return attention(queries[:, :, None], keys, values, params, self._lasts)[:, :, 0]
+        if params.window not in self._masks:
+            self._masks[params.window] = self._mask(keys.shape[2], params.window, queries.dtype)
         # Queries that share a key take the place of positions, so that no key is copied for them.
         found = F.scaled_dot_product_attention(
             queries.view(len(queries), keys.shape[1], -1, queries.shape[2]),
             keys,
             values,
-            self._masks[manner.window],
-            scale=manner.scale,
+            self._masks[params.window],
+            scale=params.scale,
         )
         return found.flatten(1, 2)
 
@@ -233,11 +233,11 @@ class Rows(LayerAttentionParams):
         return mask.masked_fill_(hidden, -torch.inf)[:, None, None]
 
     def _kept(
-        self, layer: int, slots: torch.Tensor | slice, manner: AttentionParams
+        self, layer: int, slots: torch.Tensor | slice, params: AttentionParams
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Keys and values of slots ``(rows, m)``, in the form that attention needs."""
         keys, values = self.pool.keys[layer], self.pool.values[layer]
-        return manner.expanded(_taken(keys, slots), _taken(values, slots))
+        return params.expanded(_taken(keys, slots), _taken(values, slots))
 
 
 def _taken(numbers: torch.Tensor, slots: torch.Tensor | slice) -> torch.Tensor:
