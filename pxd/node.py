@@ -27,20 +27,21 @@ from pxd.p2p.gossip import Gossip, GossipEvent
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.tcp import endpoint
+from pxd.page.routes import page_routes
 from pxd.serving.cluster import Cluster, StateFile
+from pxd.serving.data_plane import DataPlane
 from pxd.serving.models.manager import ModelManager
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.leave import Clients, Departure
 from pxd.serving.operations.served_models import Choices, from_state
-from pxd.serving.pipeline.data_plane import DataPlane
 from pxd.serving.pipeline.drafts import Drafts
-from pxd.serving.pipeline.self_test import SelfTest
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.sync import PlanSync
 from pxd.serving.plan.verify import audit
 from pxd.serving.requests.ingress import ChatIngress
+from pxd.serving.self_test import SelfTest
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.recommendations import propose
@@ -165,7 +166,7 @@ class Node:
         try:
             await nursery.start(self.network.run)
             http = endpoint(self.settings.http, DEFAULT_HTTP)
-            app, tls = create_app(self), startup.tls_context(self.settings)
+            app, tls = create_app(self, page_routes), startup.tls_context(self.settings)
             server = partial(serve_http, app, *http, shutdown=self._closing, tls=tls)
             self._http_url = await nursery.start(self._serve_http, server)
         except OSError as error:

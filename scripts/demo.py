@@ -21,7 +21,7 @@ import httpx
 from rich.console import Console
 from rich.text import Text
 
-from pxd.cli.output import BLUE, GREEN, GREY, RED
+from pxd.views.tables import BLUE, GREEN, GREY, RED
 
 NAMES = ("anna", "ben", "carl")
 QUESTION = "What is 17 + 25?"

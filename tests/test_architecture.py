@@ -1,49 +1,36 @@
-"""The house rules of the design, enforced: who may import whom, and what stays out of where."""
+"""Enforces the import rules: layers, no cycles, a pure core, tensor libraries in executors only."""
 
 import ast
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parent.parent
-PACKAGE = ROOT / "pxd"
-MODULES = sorted(PACKAGE.rglob("*.py"))
+MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
-FLOORS = {
-    "__init__": 0,
-    "wire": 0,
-    "settings": 0,
-    "identity": 0,
-    "hardware": 0,
-    "openfiles": 0,
-    "lean_imports": 0,
-    "notify": 0,
-    "signals": 0,
-    "cluster": 1,
-    "planning": 1,
-    "engine": 1,
-    "executors": 2,
-    "models": 2,
-    "chat": 2,
-    "weights": 2,
-    "process": 2,
-    "p2p": 2,
-    "serving": 3,
-    "doctor": 3,
-    "startup": 3,
-    "log_output": 3,
-    "run_daemon": 4,
-    "node": 4,
-    "api": 5,
-    "page": 5,
-    "cli": 5,
-    "__main__": 6,
-}
-"""Imports run downwards: a module may import from its own floor and from those below."""
+LAYERS = (
+    "__init__ wire settings identity hardware openfiles lean_imports notify signals old_names",
+    "cluster planning engine",
+    "process weights models chat p2p log_output",
+    "executors",
+    "serving",
+    "views startup",
+    "doctor",
+    "api",
+    "page",
+    "node run_daemon",
+    "cli",
+    "__main__",
+)
+"""The packages and top-level modules of pxd, lowest first. None may import from a higher layer."""
+LAYER = {name: level for level, names in enumerate(LAYERS) for name in names.split()}
+SERVER_SIDE = {"api", "page"}
+"""The command line reaches these over HTTP. What it shares with them is in `views`."""
 
-PURE_ROOMS = {"cluster", "planning", "engine"}
+PURE_PACKAGES = {"cluster", "planning", "engine"}
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
 IMPURE_STDLIB = {
     "asyncio",
@@ -68,7 +55,7 @@ TENSOR_LIBRARIES = {"mlx", "mlx_lm", "torch", "sglang"}
 
 
 def imported(source: str, module: str) -> Iterator[str]:
-    """Full names of everything a module imports, wherever in it and under whatever condition."""
+    """Full names of everything a module imports, also inside functions and conditions."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -81,38 +68,63 @@ def imported(source: str, module: str) -> Iterator[str]:
             yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
-def room(module: str) -> str:
-    parts = module.split(".")
+def package_of(name: str) -> str:
+    parts = name.split(".")
     return parts[1] if len(parts) > 1 else "__init__"
 
 
 def may_import(importer: str, target: str) -> bool:
-    """Whether the rule of floors lets one pxd room import another one."""
-    if target not in FLOORS:
-        # A name from the package itself, such as `pxd.__version__`.
-        target = "__init__"
-    if importer == "node":
-        # The wiring is the only file that knows everybody; the command line starts it.
-        return target not in ("cli", "__main__")
-    return FLOORS[target] <= FLOORS[importer]
+    if importer == "cli" and target in SERVER_SIDE:
+        return False
+    # Unknown targets are names in `pxd` itself, such as `pxd.__version__`.
+    return LAYER.get(target, 0) <= LAYER[importer]
 
 
 def violations(source: str, module: str) -> list[str]:
-    """What a module with this source does against the rules of the house."""
-    here = room(module)
-    if here not in FLOORS:
-        return [f"{module}: the design has no room `{here}`"]
+    """The rules that a module with this source breaks."""
+    package = package_of(module)
+    if package not in LAYER:
+        return [f"{module}: `{package}` is in no layer"]
     found = []
     for name in imported(source, module):
         top = name.split(".")[0]
         if top == "pxd":
-            if not may_import(here, room(name)):
-                found.append(f"{module} imports {name}, which lies above it")
-        elif top in TENSOR_LIBRARIES and here != "executors":
+            if not may_import(package, package_of(name)):
+                found.append(f"{module} must not import {name}")
+        elif top in TENSOR_LIBRARIES and package != "executors":
             found.append(f"{module} imports {name}, a tensor library, outside executors/")
-        elif here in PURE_ROOMS and not is_pure(top):
-            found.append(f"{module} is in a pure room and imports {name}")
+        elif package in PURE_PACKAGES and not is_pure(top):
+            found.append(f"{module} is in a pure package and imports {name}")
     return found
+
+
+def import_graph(sources: Mapping[str, str]) -> list[tuple[str, str]]:
+    """List (module, a module of `sources` that it imports)."""
+    edges = []
+    for module, source in sources.items():
+        for name in imported(source, module):
+            while name and name not in sources:
+                name = name.rpartition(".")[0]
+            if name:
+                edges.append((module, name))
+    return edges
+
+
+def find_cycle(edges: list[tuple[str, str]], within: str, depth: int | None) -> list[str]:
+    """An import cycle among the modules whose names start with `within`; empty if there is none.
+
+    Modules that share the first `depth` parts of their names count as one.
+    """
+    graph: TopologicalSorter[str] = TopologicalSorter()
+    for edge in edges:
+        importer, target = (".".join(module.split(".")[:depth]) for module in edge)
+        if importer != target and all(module.startswith(within) for module in edge):
+            graph.add(target, importer)
+    try:
+        graph.prepare()
+    except CycleError as error:
+        return list(error.args[1])
+    return []
 
 
 def is_pure(top: str) -> bool:
@@ -130,7 +142,7 @@ def test_the_package_is_found() -> None:
 
 
 @pytest.mark.parametrize("path", MODULES, ids=module_name)
-def test_house_rules(path: Path) -> None:
+def test_import_rules(path: Path) -> None:
     assert violations(path.read_text(), module_name(path)) == []
 
 
@@ -149,10 +161,17 @@ def test_house_rules(path: Path) -> None:
         ("pxd.cluster.x", "from random import Random"),
         ("pxd.planning.x", "import numpy\nimport httpx"),
         ("pxd.node", "import pxd.cli.main"),
+        ("pxd.page.x", "from pxd.cli import output"),
+        ("pxd.api.x", "from pxd.page import routes"),
+        ("pxd.cli.x", "from pxd.api.daemon import Daemon"),
+        *(
+            (f"pxd.{package}.x", "from pxd.executors import protocol")
+            for package in ("models", "weights", "chat", "process")
+        ),
         ("pxd.attic.x", ""),
     ],
 )
-def test_a_breach_is_found(module: str, source: str) -> None:
+def test_a_violation_is_found(module: str, source: str) -> None:
     assert len(violations(source, module)) == 1
 
 
@@ -165,8 +184,27 @@ def test_a_breach_is_found(module: str, source: str) -> None:
         ("pxd.executors.mlx.x", "import mlx.core as mx\nfrom pxd import wire"),
         ("pxd.hardware", "from pxd import __version__\nimport time"),
         ("pxd.node", "from pxd.api import server\nfrom pxd.serving import head"),
-        ("pxd.cli.x", "from pxd.node import Node\nfrom pxd.api.daemon import Daemon"),
+        ("pxd.cli.x", "from pxd.node import Node\nfrom pxd.views.status import Overview"),
     ],
 )
 def test_what_the_rules_allow(module: str, source: str) -> None:
     assert violations(source, module) == []
+
+
+def test_there_is_no_import_cycle() -> None:
+    edges = import_graph({module_name(path): path.read_text() for path in MODULES})
+    assert find_cycle(edges, "pxd", None) == [], "between modules"
+    assert find_cycle(edges, "pxd", 2) == [], "between packages"
+    assert find_cycle(edges, "pxd.serving.", 3) == [], "between the subpackages of serving/"
+
+
+def test_a_cycle_is_found() -> None:
+    sources = {
+        "pxd.a.one": "from pxd.b.one import name",
+        "pxd.a.two": "",
+        "pxd.b.one": "def f():\n    from pxd.a import two",
+    }
+    assert set(find_cycle(import_graph(sources), "pxd", 2)) == {"pxd.a", "pxd.b"}
+    assert find_cycle(import_graph(sources), "pxd", None) == []
+    sources["pxd.a.two"] = "import pxd.a.one"
+    assert set(find_cycle(import_graph(sources), "pxd", None)) == set(sources)

@@ -1,7 +1,7 @@
 """Builds the HTTP API: its routes and the functions that answer them."""
 
 import secrets
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
@@ -18,15 +18,17 @@ from pxd.api.errors import HANDLERS, Boundary
 from pxd.api.known_hosts import KnownHosts, known_names
 from pxd.api.pull import Pull
 from pxd.api.request_body import UnreadBody
-from pxd.api.rules import GENERATE, PUBLIC, PULL, READ, RENDER, RuledRoute
+from pxd.api.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn
 from pxd.api.status_routes import StatusRoutes
-from pxd.page.routes import Page
 
 DIALECTS = (chat_completions, completions, embeddings, responses, messages, ollama)
 
+PageRoutes = Callable[[Daemon, SignIn, Endpoint], list[RuledRoute]]
+"""Builds the routes of the web page. The endpoint answers clients at `/` that are not browsers."""
 
-def create_app(daemon: Daemon) -> Starlette:
+
+def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     salt = secrets.token_bytes(16)
     dialects = [module.dialect() for module in DIALECTS]
     status, sign_in = StatusRoutes(daemon), SignIn(daemon.control_token)
@@ -38,7 +40,7 @@ def create_app(daemon: Daemon) -> Starlette:
         ),
         *Models(daemon).routes(),
         RuledRoute("/api/pull", Pull(daemon).__call__, PULL, "POST"),
-        *Page(daemon, sign_in).routes(status.healthz),
+        *(page(daemon, sign_in, status.healthz) if page else ()),
         RuledRoute("/health", status.healthz, PUBLIC),
         RuledRoute("/healthz", status.healthz, READ),
         RuledRoute("/readyz", status.readyz, READ),

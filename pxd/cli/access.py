@@ -9,10 +9,9 @@ import typer
 from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, fail, say, with_examples
-from pxd.cli.output import clean
-from pxd.doctor.words import plural, seconds
 from pxd.serving.operations.types import Kick, Rotation, Told
 from pxd.settings import DataFiles, data_dir_option
+from pxd.views.formats import clean, plural, seconds
 
 TICKET_HELP = with_examples(
     "Print the line that lets another machine join. It holds the cluster's key: keep it private.",

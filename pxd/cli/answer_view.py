@@ -18,8 +18,8 @@ from rich.syntax import ANSISyntaxTheme
 from rich.text import Text
 from rich.theme import Theme
 
-from pxd.cli.output import AMBER, BLUE, GREEN, GREY
-from pxd.doctor.words import seconds
+from pxd.views.formats import seconds
+from pxd.views.tables import AMBER, BLUE, GREEN, GREY
 
 EVERY_S = 0.1
 REASONING_LINES = 400

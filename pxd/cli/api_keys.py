@@ -8,8 +8,10 @@ import typer
 from pxd.cli.access import parse_duration, told
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, say, with_examples
-from pxd.cli.output import Column, clean, screen_width, show, table
+from pxd.cli.output import screen_width, show
 from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
+from pxd.views.formats import clean
+from pxd.views.tables import Column, table
 
 CREATE_HELP = with_examples(
     "Make an API key, which all nodes accept at once, and print it. Nobody can print it again. "

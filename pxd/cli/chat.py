@@ -12,7 +12,7 @@ from pxd.cli import progress
 from pxd.cli.conversation import Conversation
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Node, with_examples
-from pxd.cli.output import GREY
+from pxd.views.tables import GREY
 
 HELP = with_examples(
     "Talk to the model. With a question, print only the answer.",

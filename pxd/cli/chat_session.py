@@ -20,8 +20,9 @@ from pxd.cli.answer_view import AnswerView
 from pxd.cli.conversation import Conversation
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import Failed
-from pxd.cli.output import BLUE, GREY, RED, clean
 from pxd.settings import DEFAULT_MODEL, DataFiles, NoHome
+from pxd.views.formats import clean
+from pxd.views.tables import BLUE, GREY, RED
 
 COMMANDS = {
     "/help": "list these commands",

@@ -13,9 +13,11 @@ from rich.console import Console
 
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import BadUse, DataDir, Failed, Json, print_json, with_examples
-from pxd.cli.output import GREY, PIPE_WIDTH, Column, clean, show, table
+from pxd.cli.output import show
 from pxd.cli.start import build_settings, kept_option, kept_options, read_config, read_kept
 from pxd.settings import DataFiles, Settings, data_dir_option, expand_home
+from pxd.views.formats import clean
+from pxd.views.tables import GREY, PIPE_WIDTH, Column, table
 
 HELP = with_examples(
     "Show or keep options of `pxd start`, by the same names. What is given to `pxd start` itself "

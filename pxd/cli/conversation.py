@@ -8,8 +8,7 @@ from typing import Any
 import msgspec
 
 from pxd.cli.http_client import Client, Refused
-from pxd.cli.output import clean_answer, rate, short_time
-from pxd.doctor.words import plural
+from pxd.views.formats import clean_answer, plural, rate, short_time
 
 DEFAULT_RETRY_S = 2.0
 MILD = 0.7

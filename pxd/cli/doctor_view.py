@@ -8,9 +8,9 @@ from rich.table import Table
 from rich.text import Text
 
 from pxd.cli import output
-from pxd.cli.output import AMBER, BLUE, GREEN, GREY, RED, clean
 from pxd.doctor.findings import Finding, Report
-from pxd.doctor.words import plural
+from pxd.views.formats import clean, plural
+from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED
 
 _MARKS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
 _COLOURS = {"ok": GREEN, "note": BLUE, "warning": AMBER, "problem": RED}

@@ -7,9 +7,9 @@ import typer
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, say, with_examples
-from pxd.cli.output import clean, layers
 from pxd.serving.operations.types import Drained
 from pxd.serving.status_types import ClusterStatus, NodeView
+from pxd.views.formats import clean, layers
 
 HELP = with_examples(
     "Take a node out of service: others take over its layers and its requests. It stays in the "

@@ -12,8 +12,8 @@ import typer
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, read_daemon_file
 from pxd.cli.options import Failed, fail, tell, with_examples
 from pxd.cli.service_managers import service_manager
-from pxd.doctor.words import gib
 from pxd.settings import SERVICE_DATA_DIR
+from pxd.views.formats import gib
 
 UPDATE_HELP = with_examples(
     "Install the newest pxd from where this one came from, and restart its service.",

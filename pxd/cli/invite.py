@@ -7,10 +7,9 @@ from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
 from pxd.cli.join import start_here
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
-from pxd.cli.output import clean
-from pxd.doctor.words import listed, plural
 from pxd.identity import Invited
 from pxd.serving.status_types import ClusterStatus
+from pxd.views.formats import clean, listed, plural, spelled
 
 HELP = with_examples(
     "Let another machine join: show a code that works once, for ten minutes, and say who came. "
@@ -40,11 +39,6 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
         new = ", ".join(clean(name) for peer, name in _alive(status).items() if peer not in before)
         print(f"{new} has joined: the cluster has {plural(len(_alive(status)), 'machine')}.\n")
         code = client.control("invite", Invited, {})
-
-
-def spelled(code: str) -> str:
-    """In groups, which are easier to read and to type."""
-    return "-".join(code[at : at + 3] for at in range(0, len(code), 3))
 
 
 def _used_by(client: Client, code: str) -> str:

@@ -15,8 +15,8 @@ from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_contro
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, fail, with_examples
 from pxd.cli.start import build_settings, command_line, read_config
-from pxd.doctor.words import listed
 from pxd.settings import DEFAULT_LISTEN, data_dir_option, expand_home, parse_endpoint
+from pxd.views.formats import listed
 
 HELP = with_examples(
     "Join a cluster with the code that `pxd invite` shows on one of its machines. Starts a node "

@@ -27,9 +27,9 @@ from pxd.cli import (
     stop,
 )
 from pxd.cli.options import Failed, fail, with_examples
-from pxd.cli.output import clean
 from pxd.lean_imports import without_torch
 from pxd.settings import NoHome
+from pxd.views.formats import clean
 
 
 class _Pxd(TyperGroup):

@@ -10,15 +10,16 @@ import typer
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, say, tell, with_examples
-from pxd.cli.output import Column, clean, show, table
+from pxd.cli.output import show
 from pxd.cli.recommendations import propose
 from pxd.cli.start import resolve_model
-from pxd.cli.status_view import Overview
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_names import with_adapter
-from pxd.doctor.words import gib
-from pxd.serving.operations.types import BITS, Chosen, Removed
-from pxd.serving.status_types import AddedView, ClusterStatus
+from pxd.serving.operations.types import BITS, Chosen
+from pxd.serving.status_types import AddedView, ClusterStatus, Removed
+from pxd.views.formats import clean, gib
+from pxd.views.status import Overview
+from pxd.views.tables import Column, table
 
 USE_HELP = with_examples(
     "Serve a model beside those already served, if memory allows. All nodes remember it.",

@@ -1,20 +1,11 @@
-"""Formats text and tables, and writes them to standard output, on a terminal or in a pipe."""
+"""Writes text and tables to standard output, on a terminal or in a pipe."""
 
-import re
 import sys
-from collections.abc import Sequence
 
-import msgspec
-from rich.cells import cell_len
 from rich.console import Console, Group, RenderableType
-from rich.table import Table
-from rich.text import Text
 
-GREEN, RED, AMBER, BLUE, GREY = "#009600", "#e03c3c", "#c06800", "#008cb4", "#7a7a7a"
-"""These are readable on white and on black. Of the colours that terminals call green, yellow, cyan
-and grey, each vanishes on one of them somewhere."""
-PIPE_WIDTH = 10_000
-_GAP = 2
+from pxd.views.tables import PIPE_WIDTH
+
 _ASCII = str.maketrans(dict(zip("●◐○✓✗·◀━╌─…", "*~o+X-<=-..", strict=True)) | {"→": "->"})
 
 
@@ -35,111 +26,3 @@ def show(*parts: RenderableType) -> None:
         console.print(Group(*parts))
     text = captured.get() if has_unicode() else captured.get().translate(_ASCII)
     sys.stdout.write("".join(f"{line.rstrip()}\n" for line in text.splitlines()))
-
-
-class Column(msgspec.Struct):
-    """A table column whose cells have one or more lines.
-
-    A column of `rank` 0 is always shown. The others are shown while there is room, smallest rank
-    first. If there is too little, columns are narrowed to `least`, the widest first.
-    """
-
-    header: str
-    cells: Sequence[Text | str]
-    rank: int = 0
-    least: int = 0
-    right: bool = False
-    style: str = ""
-
-    @property
-    def width(self) -> int:
-        lines = [line for cell in self.cells for line in str(cell).split("\n")]
-        return max(cell_len(self.header), *map(cell_len, lines)) if lines else len(self.header)
-
-
-def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
-    """Build a table from the columns that fit into `width`."""
-    widths = {column.header: column.width for column in columns}
-    room = width - sum(widths[each.header] + _GAP for each in columns if not each.rank)
-    for column in sorted(columns, key=lambda each: -each.width):
-        if not column.rank and column.least and room < 0:
-            narrowed = max(column.least, widths[column.header] + room)
-            room += widths[column.header] - narrowed
-            widths[column.header] = min(widths[column.header], narrowed)
-    for column in sorted((each for each in columns if each.rank), key=lambda each: each.rank):
-        if column.least and column.least <= room - _GAP < widths[column.header]:
-            widths[column.header] = room - _GAP
-        if widths[column.header] + _GAP <= room:
-            room -= widths[column.header] + _GAP
-        else:
-            del widths[column.header]
-    shown = [column for column in columns if column.header in widths]
-    drawn = Table(
-        box=None,
-        header_style=GREY,
-        pad_edge=False,
-        padding=(0, _GAP, 0, 0),
-        show_header=any(column.header.strip() for column in columns),
-    )
-    for column in shown:
-        drawn.add_column(
-            column.header,
-            width=widths[column.header],
-            no_wrap=True,
-            overflow="ellipsis",
-            justify="right" if column.right else "left",
-            style=column.style,
-        )
-    for row in zip(*(column.cells for column in shown), strict=True):
-        drawn.add_row(*(Text(cell) if isinstance(cell, str) else cell for cell in row))
-    return drawn
-
-
-def bar(
-    start: int, end: int, total: int, width: int, *, colour: str = GREEN, done: float = 1.0
-) -> Text:
-    """Draw where layers [start, end) lie among all. The part not `done`, from 0 to 1, is thin."""
-    total = max(total, 1)
-    first = min(start * width // total, width - 1)
-    last = max(first + (end > start), end * width // total)
-    solid = round((last - first) * done)
-    text = Text(no_wrap=True).append("─" * first, GREY)
-    text.append("━" * solid, colour).append("╌" * (last - first - solid), colour)
-    return text.append("─" * (width - last), GREY)
-
-
-_DEVICE_NOISE = re.compile(r"\((?:R|TM)\)| \d+-Core\b| Processor\b| CPU\b| @ [\d.]+ ?GHz")
-_BIDIRECTIONAL = {chr(code) for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
-
-
-def clean(text: str) -> str:
-    """Make one line without control characters, as names come from other machines."""
-    return "".join(c if c.isprintable() and c not in _BIDIRECTIONAL else "\ufffd" for c in text)
-
-
-def clean_answer(text: str) -> str:
-    """Like `clean`, but keep line breaks, tabs and joined emoji: for a model's answers."""
-    return "".join(
-        "\ufffd" if (ord(c) < 32 and c not in "\n\t") or 0x7F <= ord(c) < 0xA0 else c for c in text
-    )
-
-
-def device(name: str) -> str:
-    """A device's name without the words that its maker adds to every name."""
-    return _DEVICE_NOISE.sub("", clean(name))
-
-
-def layers(start: int, end: int) -> str:
-    return f"[{start},{end})"
-
-
-def rate(value: float) -> str:
-    """Format tokens per second, or seconds, with a sensible number of digits."""
-    return f"{value:.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"
-
-
-def short_time(seconds: float) -> str:
-    ms = seconds * 1000
-    if ms >= 1000:
-        return f"{ms / 1000:.2f} s" if ms < 10_000 else f"{ms / 1000:.0f} s"
-    return f"{ms:.0f} ms" if ms >= 100 else f"{ms:.1f} ms" if ms >= 1 else f"{ms:.2f} ms"

@@ -7,9 +7,10 @@ import typer
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, with_examples
-from pxd.cli.output import Column, show, table
+from pxd.cli.output import show
 from pxd.planning.machines import MACHINES, Machine, find_machine
 from pxd.planning.result import Strategy
+from pxd.views.tables import Column, table
 
 MAX_WHAT_IF = 8
 
@@ -76,8 +77,8 @@ def plan(
         _list_machines(as_json=as_json)
         return
     from pxd.cli.plan_inputs import ask_daemon, ask_file, with_shares
-    from pxd.cli.plan_report import answer_to, for_programs
-    from pxd.cli.plan_view import PlanView
+    from pxd.views.plan import PlanView
+    from pxd.views.plan_report import answer_to, for_programs
 
     wanted = _wanted(what_if or [])
     if cluster is not None:

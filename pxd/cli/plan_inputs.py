@@ -1,7 +1,6 @@
 """Reads the model and the cluster for `pxd plan`, from files or from a daemon."""
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -9,23 +8,13 @@ import msgspec
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse
-from pxd.doctor.words import told_apart
 from pxd.planning.cluster_file import MAX_BYTES, decode_json, parse_cluster
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.plan.inputs import PLAN_SETTINGS
 from pxd.serving.status.view import Planning
-
-
-class Question(msgspec.Struct, frozen=True):
-    model: str
-    inputs: PlanInputs
-    names: Mapping[str, str] = {}
-    """The nodes' names for people, where they differ from their ids."""
-    machines: Mapping[str, str] = {}
-    """What kind of machine each node is."""
-    order: tuple[str, ...] = ()
-    """The nodes that must form one pipeline in this order; empty for no such demand."""
+from pxd.views.formats import told_apart
+from pxd.views.plan_report import Question
 
 
 def ask_file(path: Path, model: str | None) -> Question:

@@ -15,10 +15,10 @@ from rich.text import Text
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import Failed, fail
-from pxd.cli.output import BLUE, GREY, clean, layers
 from pxd.cluster.records import FETCH_SHARE, StageReport
-from pxd.doctor.words import gib, listed, seconds
 from pxd.serving.status_types import ClusterStatus, NodeView
+from pxd.views.formats import clean, gib, layers, listed, seconds
+from pxd.views.tables import BLUE, GREY
 
 EVERY_S = 0.5
 QUIET_S = 1.0

@@ -4,9 +4,10 @@ import typer
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json
-from pxd.cli.output import Column, rate, show, table
-from pxd.doctor.words import gib
+from pxd.cli.output import show
 from pxd.serving.status_types import Recommendation
+from pxd.views.formats import gib, rate
+from pxd.views.tables import Column, table
 
 
 def propose(

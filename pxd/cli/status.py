@@ -15,9 +15,9 @@ from rich.text import Text
 from pxd.cli import output
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Failed, Json, Node, print_json, with_examples
-from pxd.cli.output import GREY, RED
-from pxd.cli.status_view import Overview
 from pxd.serving.status_types import ClusterStatus
+from pxd.views.status import Overview
+from pxd.views.tables import GREY, RED
 
 HELP = with_examples(
     "Show the cluster as a node sees it: nodes, leader, models, and who holds which layers.",

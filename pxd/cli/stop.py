@@ -10,8 +10,8 @@ from pxd.cli import progress
 from pxd.cli.find_daemon import find_controlled, is_running
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Failed, Node, fail, with_examples
-from pxd.cli.output import clean
 from pxd.serving.status_types import Leaving
+from pxd.views.formats import clean
 
 HELP = with_examples(
     "Stop the node on this machine. It waits until others have taken over and its clients have "

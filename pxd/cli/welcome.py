@@ -3,9 +3,9 @@
 import sys
 
 from pxd import __version__
-from pxd.cli.output import clean
 from pxd.serving.status_types import Started
 from pxd.settings import DEFAULT_MODEL, Settings, data_dir_option
+from pxd.views.formats import clean
 
 
 def welcome(settings: Settings, started: Started, end: str) -> None:

@@ -7,11 +7,12 @@ from contextlib import suppress
 
 import trio
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Peer
 from pxd.doctor.findings import Finding
 from pxd.p2p.measure.clock_offset import Clock, Offset
 from pxd.p2p.network import Network, NetworkError
+from pxd.views import formats
 
 MAX_ASKED = 16
 CALL_TIMEOUT_S = 2.0
@@ -44,7 +45,7 @@ def clocks(offsets: Mapping[str, Offset] | None) -> list[Finding]:
     }
     if not wrong:
         most = max(abs(offset.seconds) + offset.uncertainty for offset in offsets.values())
-        text = f"the clocks of {len(offsets) + 1} nodes agree to within {words.seconds(most)}"
+        text = f"the clocks of {len(offsets) + 1} nodes agree to within {formats.seconds(most)}"
         return [findings.ok("clock", text)]
     # This node's own clock also gets a vote.
     middle = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
@@ -52,7 +53,7 @@ def clocks(offsets: Mapping[str, Offset] | None) -> list[Finding]:
         text = f"this machine's clock is {_signed(-middle)} those of most others"
     else:
         differ = (f"that of {name} is {_signed(offset)}" for name, offset in wrong.items())
-        text = f"clocks differ: {words.listed(differ)} that of this machine"
+        text = f"clocks differ: {formats.listed(differ)} that of this machine"
     macos = sys.platform == "darwin"
     command = "sudo sntp -sS time.apple.com" if macos else "sudo timedatectl set-ntp true"
     remedy = f"put the wrong one right; on this machine:\n{command}"
@@ -60,4 +61,4 @@ def clocks(offsets: Mapping[str, Offset] | None) -> list[Finding]:
 
 
 def _signed(offset: float) -> str:
-    return f"{words.seconds(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
+    return f"{formats.seconds(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"

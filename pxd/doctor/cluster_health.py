@@ -1,16 +1,17 @@
 """Checks the daemon: its cluster, its leader, the nodes that it knows, and the served models."""
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.serving.status_types import ModelView
+from pxd.views import formats
 
 SETTLING_S = 30.0
 
 
 def daemon(facts: Facts) -> list[Finding]:
     status = facts.status
-    text = f"the daemon has been up for {words.seconds(status.uptime)} at {status.http}"
+    text = f"the daemon has been up for {formats.seconds(status.uptime)} at {status.http}"
     found = [findings.ok("daemon", f"{text}, pxd {status.version}")]
     if facts.own.problem:
         remedy = "the daemon's log says more; `pxd status` shows the plan"
@@ -38,18 +39,18 @@ def _nodes(facts: Facts) -> list[Finding]:
         remedy = "is that machine overloaded, asleep, or off the network? `pxd doctor` there tells"
         found.append(findings.warning("nodes", text, remedy))
     if apart := [peer.name for peer in facts.peers if peer.state == "alive" and peer.host is None]:
-        text = f"no connection with {words.listed(apart)}, though known to be alive"
+        text = f"no connection with {formats.listed(apart)}, though known to be alive"
         remedy = "run `pxd doctor` there, too: at least one must be able to connect to the other"
         found.append(findings.warning("nodes", text, remedy))
     if dead := [peer for peer in facts.peers if peer.state == "dead"]:
         text = f"gone without a goodbye: {_since(dead)}"
         found.append(findings.note("nodes", text, "if that was not meant, look at that machine"))
     alive = sum(peer.state == "alive" for peer in facts.peers) + 1
-    return found or [findings.ok("nodes", f"{words.plural(alive, 'node')} in the cluster")]
+    return found or [findings.ok("nodes", f"{formats.plural(alive, 'node')} in the cluster")]
 
 
 def _since(peers: list[Peer]) -> str:
-    return words.listed(f"{peer.name} for {words.seconds(peer.since)}" for peer in peers)
+    return formats.listed(f"{peer.name} for {formats.seconds(peer.since)}" for peer in peers)
 
 
 def models(facts: Facts) -> list[Finding]:

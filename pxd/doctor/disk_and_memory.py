@@ -7,11 +7,12 @@ import msgspec
 import psutil
 
 from pxd import hardware
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.findings import Finding
+from pxd.views import formats
 
 DATA_NEEDED = 64 << 20
-CACHE_WANTED = 10 * words.GIB
+CACHE_WANTED = 10 * formats.GIB
 SWAP_NOTED = 0.05
 """The share of the machine's memory."""
 
@@ -71,12 +72,12 @@ def disk(machine: Machine | None) -> list[Finding]:
     if machine is None:
         return [findings.note("disk", "disk and memory could not be checked in time")]
     if machine.data_free < DATA_NEEDED:
-        where = words.path(machine.data_dir)
-        text = f"only {words.gib(machine.data_free)} free for keys and state in {where}"
+        where = formats.path(machine.data_dir)
+        text = f"only {formats.gib(machine.data_free)} free for keys and state in {where}"
         remedy = "free some space there, or start with another --data-dir"
         return [findings.problem("disk", text, remedy)]
-    where = words.path(machine.cache_dir)
-    text = f"{words.gib(machine.cache_free)} free in the model cache {where}"
+    where = formats.path(machine.cache_dir)
+    text = f"{formats.gib(machine.cache_free)} free in the model cache {where}"
     if machine.cache_free < CACHE_WANTED:
         remedy = "free some before you fetch a big model, or set HF_HOME to a larger disk"
         return [findings.note("disk", text, remedy)]
@@ -88,20 +89,20 @@ def memory(machine: Machine | None, offered: int | None) -> list[Finding]:
     if machine is None:
         return []
     room = machine.available + machine.own
-    total = words.gib(machine.total)
+    total = formats.gib(machine.total)
     if offered is None:
-        text = f"{words.gib(machine.available)} of {total} memory available"
+        text = f"{formats.gib(machine.available)} of {total} memory available"
         found = [findings.ok("memory", text)]
     elif offered > room:
-        text = f"this node offers {words.gib(offered)} to models, but other programs leave only "
-        offer = max(0.5, int(room / words.GIB * 2) / 2)
+        text = f"this node offers {formats.gib(offered)} to models, but other programs leave only "
+        offer = max(0.5, int(room / formats.GIB * 2) / 2)
         remedy = f"close some of them, or restart pxd with `--memory {offer:g}`"
-        found = [findings.warning("memory", f"{text}{words.gib(room)} of {total}", remedy)]
+        found = [findings.warning("memory", f"{text}{formats.gib(room)} of {total}", remedy)]
     else:
-        text = f"offers {words.gib(offered)} to models; {words.gib(room)} of {total} are there"
+        text = f"offers {formats.gib(offered)} to models; {formats.gib(room)} of {total} are there"
         found = [findings.ok("memory", f"{text} for it")]
     if machine.swapped > SWAP_NOTED * machine.total:
-        text = f"{words.gib(machine.swapped)} are swapped out, which makes everything slow"
+        text = f"{formats.gib(machine.swapped)} are swapped out, which makes everything slow"
         remedy = "close programs that need much memory, or offer less with --memory"
         found.append(findings.note("memory", text, remedy))
     return found

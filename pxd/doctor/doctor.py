@@ -23,7 +23,6 @@ from pxd.doctor import (
     refused_peers,
     slow_links,
     versions_and_files,
-    words,
 )
 from pxd.doctor.executor_check import executors
 from pxd.doctor.facts import gather, interfaces
@@ -38,6 +37,7 @@ from pxd.p2p.nat.dial_back import DIAL, Reach
 from pxd.serving.cluster import Cluster
 from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_LISTEN, Settings, parse_endpoint
+from pxd.views import formats
 
 log = logging.getLogger("pxd.doctor")
 
@@ -215,7 +215,7 @@ def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
         return []
     if not taken:
         return [findings.ok("ports", f"ports {port} and {port + 1} are free for a daemon")]
-    names = words.listed(map(str, taken))
+    names = formats.listed(map(str, taken))
     text = f"another program uses port {names}, so a daemon would take any free one instead"
     remedy = "if a firewall matters, choose a port of your own: `pxd start --listen HOST:PORT`"
     return [findings.note("ports", text, remedy)]
@@ -223,5 +223,5 @@ def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
 
 def _neighbours(loops: Sequence[multicast_probe.Loop]) -> list[Finding]:
     hosts = sorted({host for each in loops for host in each.answers})
-    text = f"pxd runs on this network at {words.listed(hosts)}"
+    text = f"pxd runs on this network at {formats.listed(hosts)}"
     return [findings.ok("neighbours", text)] if hosts else []

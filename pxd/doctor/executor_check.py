@@ -8,10 +8,10 @@ from pathlib import Path
 from pxd.cluster.records import Device
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.doctor.words import figure
 from pxd.executors.backends import KINDS
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import ExecutorError
+from pxd.views.formats import figure
 
 
 def _why_not(kind: str) -> str:

@@ -9,7 +9,6 @@ import trio
 from pxd.cluster.member_list import Member
 from pxd.cluster.messages import MemberState
 from pxd.cluster.records import NodeRecord
-from pxd.doctor.words import told_apart
 from pxd.p2p.address.multiaddrs import parse_peer_addresses
 from pxd.p2p.address.own_addresses import Local, Medium, local_addresses
 from pxd.p2p.connect.refusals import Refusal
@@ -18,6 +17,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import direct
 from pxd.serving.status_types import ClusterStatus
 from pxd.settings import Settings
+from pxd.views.formats import told_apart
 
 
 class Peer(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall_rules import (
     Chain,
@@ -25,6 +25,7 @@ from pxd.doctor.firewall_rules import (
     nft_chains,
     ufw_chains,
 )
+from pxd.views import formats
 
 MDNS: Port = ("udp", 5353)
 UFW_CONF = Path("/etc/ufw/ufw.conf")
@@ -143,7 +144,7 @@ async def _macos(ports: Sequence[Port]) -> list[Firewall]:
 def listed(ports: Sequence[Port]) -> str:
     """List ports: "TCP 8471 and 8472, UDP 5353"."""
     by_kind = {kind: [str(number) for each, number in ports if each == kind] for kind, _ in ports}
-    return ", ".join(f"{kind.upper()} {words.listed(by_kind[kind])}" for kind in by_kind)
+    return ", ".join(f"{kind.upper()} {formats.listed(by_kind[kind])}" for kind in by_kind)
 
 
 _COMMANDS = {
@@ -200,7 +201,7 @@ def firewall(firewalls: Firewalls, reached: bool | None, listen: int) -> list[Fi
         return [findings.ok("firewall", "no firewall is active on this machine")]
     if active := [each for each in firewalls if not each.look]:
         return [_active(each, reached, ("tcp", listen)) for each in active]
-    text = f"only root can see the rules of {words.listed(each.name for each in firewalls)}"
+    text = f"only root can see the rules of {formats.listed(each.name for each in firewalls)}"
     if reached:
         return [findings.ok("firewall", f"{text}; others get through")]
     return [findings.note("firewall", text, "\n".join(["look:", *(f.look for f in firewalls)]))]

@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer, is_inner
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall import MDNS, Firewalls, how_to_open
 from pxd.doctor.multicast_probe import Loop
 from pxd.p2p.address.multiaddrs import parse_address
+from pxd.views import formats
 
 SETTLED_S = 20.0
 JOIN = "`pxd invite` there shows a code; here, `pxd join CODE --at HOST`"
@@ -27,7 +28,7 @@ def loopback(loops: Sequence[Loop] | None, firewalls: Firewalls) -> list[Finding
         if loop.failure
     ]
     if good := [loop.interface.interface for loop in loops if not loop.failure]:
-        found.insert(0, findings.ok("multicast", f"multicast works on {words.listed(good)}"))
+        found.insert(0, findings.ok("multicast", f"multicast works on {formats.listed(good)}"))
     text = "no network interface of this machine can do multicast, so it finds no other node"
     return found or [findings.note("multicast", text, f"join by address: {JOIN}")]
 
@@ -56,7 +57,7 @@ def _neighbours(facts: Facts, loops: Sequence[Loop], firewalls: Firewalls) -> li
     if firewalls != []:
         silent = [peer for peer in silent if peer.id not in heard]
     if silent and facts.status.uptime >= SETTLED_S:
-        names = words.listed(peer.name for peer in silent)
+        names = formats.listed(peer.name for peer in silent)
         text = f"{names} in the same network cannot be heard by multicast"
         remedy = (
             f"no hurry, as machines can join by address: {JOIN}. The usual causes: "
@@ -65,7 +66,7 @@ def _neighbours(facts: Facts, loops: Sequence[Loop], firewalls: Firewalls) -> li
         )
         return [findings.warning("neighbours", text, remedy)]
     if near:
-        names = words.listed(peer.name for peer in near)
+        names = formats.listed(peer.name for peer in near)
         text = f"{names} on this network can be found by multicast"
         return [findings.ok("neighbours", text)]
     if facts.live or heard or answered or facts.discovered.foreign:
@@ -98,7 +99,7 @@ def _foreign(facts: Facts) -> list[Finding]:
     if not hosts:
         return []
     text = "another pxd cluster (with another key) is on this network, at "
-    text += words.listed(sorted(hosts))
+    text += formats.listed(sorted(hosts))
     remedy = "to move this node there: `pxd invite` there shows a code; here, `pxd join CODE`"
     if facts.live:
         return [findings.note("other-clusters", text, f"nothing, if that is intended; {remedy}")]

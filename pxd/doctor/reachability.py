@@ -6,13 +6,14 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall import Firewalls, how_to_open
 from pxd.p2p.address.multiaddrs import parse_address
 from pxd.p2p.nat.dial_back import DIAL, DialBack, Dialled, Outcome
 from pxd.p2p.network import Network, NetworkError
+from pxd.views import formats
 
 ASKED = 3
 ASK_TIMEOUT_S = 7.0
@@ -117,7 +118,7 @@ def reach(facts: Facts, asked: Sequence[Asked] | None, firewalls: Firewalls) -> 
 
 
 def _names(asked: Sequence[Asked]) -> str:
-    return words.listed(each.peer.name for each in asked)
+    return formats.listed(each.peer.name for each in asked)
 
 
 def _line(facts: Facts, asked: Asked) -> str:

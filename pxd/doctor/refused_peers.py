@@ -3,11 +3,12 @@
 import re
 import time
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Facts
 from pxd.doctor.findings import Finding
 from pxd.p2p.connect.refusals import Refusal
 from pxd.settings import data_dir_option
+from pxd.views import formats
 
 RECENT_S = 600.0
 
@@ -39,18 +40,18 @@ def door(facts: Facts) -> list[Finding]:
     if all(each.check != "cluster-key" for each in found):
         text = "nobody with another key has tried to get in, and none turned this node away"
         if facts.connected:
-            names = words.listed(peer.name for peer in facts.connected)
+            names = formats.listed(peer.name for peer in facts.connected)
             text = f"same cluster key as {names}"
         found.insert(0, findings.ok("cluster-key", text))
     return found
 
 
 def _ago(each: Refusal) -> str:
-    return f"{words.seconds(max(0.0, time.time() - each.at))} ago"
+    return f"{formats.seconds(max(0.0, time.time() - each.at))} ago"
 
 
 def _wrong_key(facts: Facts, wrong: list[Refusal]) -> Finding:
-    who = words.listed(
+    who = formats.listed(
         f"{each.address} ({facts.name(each.peer)})" if each.peer else each.address for each in wrong
     )
     hold = "hold other keys" if len(wrong) > 1 else "holds another key"

@@ -1,8 +1,9 @@
 """Checks the round-trip time and the bandwidth to every peer."""
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
+from pxd.views import formats
 
 LISTED = 16
 SLOW_RTT_S = 0.005
@@ -15,7 +16,7 @@ NARROW_GBS = 0.05
 def _line(peer: Peer) -> str:
     rtt = "rtt not measured yet" if peer.rtt is None else f"{peer.rtt * 1000:.2f} ms"
     speed = (
-        f"{words.figure(peer.bandwidth)} GB/s" if peer.bandwidth else "bandwidth not measured yet"
+        f"{formats.figure(peer.bandwidth)} GB/s" if peer.bandwidth else "bandwidth not measured yet"
     )
     way = ", through a relay" * peer.relayed or ", on this machine" * peer.here
     return f"{peer.name}: {rtt}, {speed}{way}"
@@ -31,16 +32,16 @@ def links(facts: Facts) -> list[Finding]:
     remedy = "a cable helps most; every token passes each link of a pipeline"
     complaints = []
     if relayed := [peer.name for peer in peers if peer.relayed]:
-        names = words.listed(relayed)
+        names = formats.listed(relayed)
         complaints.append(f"{names} can be reached only through a relay, which costs speed")
-        ports = words.listed(map(str, facts.ports))
+        ports = formats.listed(map(str, facts.ports))
         remedy = f"let TCP {ports} through to one side; {remedy}"
     if far := [peer.name for peer in peers if (peer.rtt or 0) > SLOW_RTT_S]:
         away = f"{SLOW_RTT_S * 1000:.0f} ms away, as by Wi-Fi or far off"
-        complaints.append(f"{words.listed(far)} over {away}")
+        complaints.append(f"{formats.listed(far)} over {away}")
     if narrow := [peer.name for peer in peers if (peer.bandwidth or 1) < NARROW_GBS]:
-        complaints.append(f"less than {NARROW_GBS} GB/s to {words.listed(narrow)}")
+        complaints.append(f"less than {NARROW_GBS} GB/s to {formats.listed(narrow)}")
     if complaints:
         return [findings.note("links", "; ".join(complaints), remedy, details)]
-    text = f"the links to {words.plural(len(peers), 'peer')} are fast"
+    text = f"the links to {formats.plural(len(peers), 'peer')} are fast"
     return [findings.ok("links", text, "", details)]

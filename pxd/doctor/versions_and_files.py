@@ -4,11 +4,12 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping
 
-from pxd.doctor import findings, words
+from pxd.doctor import findings
 from pxd.doctor.facts import Facts
 from pxd.doctor.findings import Finding
 from pxd.models import hugging_face
 from pxd.models.errors import ModelError
+from pxd.views import formats
 
 
 def versions(facts: Facts) -> list[Finding]:
@@ -19,8 +20,8 @@ def versions(facts: Facts) -> list[Finding]:
         whom = f" on {len(facts.live) + 1} nodes" if facts.live else ""
         return [findings.ok("version", f"pxd {facts.own.pxd}{whom}")]
     newest = max(nodes, key=lambda version: [int(part) for part in re.findall(r"\d+", version)])
-    text = ", ".join(f"{words.listed(names)} with pxd {v}" for v, names in nodes.items())
-    behind = words.listed(name for v, names in nodes.items() if v != newest for name in names)
+    text = ", ".join(f"{formats.listed(names)} with pxd {v}" for v, names in nodes.items())
+    behind = formats.listed(name for v, names in nodes.items() if v != newest for name in names)
     return [findings.warning("version", text, f"update {behind} to pxd {newest}")]
 
 
@@ -36,12 +37,12 @@ def models(facts: Facts) -> list[Finding]:
     for model_name, revisions in sorted(held.items()):
         if len(revisions) == 1:
             [holders] = revisions.values()
-            text = f"same revision of {model_name} on {words.listed(holders)}"
+            text = f"same revision of {model_name} on {formats.listed(holders)}"
             found.append(findings.ok("model-files", text))
             continue
         text = f"the files of {model_name} differ between nodes, which cannot serve it together"
         remedy = f"copy the same files to all nodes, then `pxd models use {model_name}`"
-        details = tuple(f"{mark[:12]}: {words.listed(on)}" for mark, on in revisions.items())
+        details = tuple(f"{mark[:12]}: {formats.listed(on)}" for mark, on in revisions.items())
         found.append(findings.warning("model-files", text, remedy, details))
     return found
 
@@ -71,6 +72,6 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
                 found.append(findings.problem("model-files", str(error), remedy))
                 continue
         if lenders:
-            text = f"this node gets its files of {name} from {words.listed(lenders)}"
+            text = f"this node gets its files of {name} from {formats.listed(lenders)}"
         found.append(findings.note("model-files", text))
     return found

@@ -7,10 +7,9 @@ import msgspec
 import trio
 
 from pxd.api.errors import SERVER, ApiError
-from pxd.cli.output import clean, rate
-from pxd.cli.plan_one_more_machine import Candidate, OneMore
-from pxd.doctor.words import told_apart
 from pxd.serving.status.view import Planning
+from pxd.views.formats import clean, rate, told_apart
+from pxd.views.one_more_machine import Candidate, OneMore
 from pxd.wire import DECODE_ERRORS
 
 LONGEST_S = 120.0

@@ -21,7 +21,7 @@ from pygments.formatters import HtmlFormatter
 from pygments.lexers import get_lexer_by_name
 from pygments.util import ClassNotFound
 
-from pxd.page.markdown_worker import Rendered
+from pxd.page.markdown_process import Rendered
 
 log = logging.getLogger("pxd.page")
 

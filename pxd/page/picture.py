@@ -8,10 +8,7 @@ from itertools import zip_longest
 
 import msgspec
 
-from pxd.cli.output import clean, device, rate, short_time
-from pxd.cli.status_view import Overview
 from pxd.cluster.records import StageReport
-from pxd.doctor.words import GIB, gib, listed, plural, seconds
 from pxd.models.hugging_face import DEMO
 from pxd.serving.status_types import (
     AddedView,
@@ -23,6 +20,8 @@ from pxd.serving.status_types import (
     PipelineStageView,
     SpeedMetrics,
 )
+from pxd.views.formats import GIB, clean, device, gib, listed, plural, rate, seconds, short_time
+from pxd.views.status import Overview
 
 HUES = 8
 """Up to so many machines have colours of their own, which the style sheet has. Among more, only

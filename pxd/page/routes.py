@@ -23,13 +23,11 @@ from pxd.api.fields import decode_body
 from pxd.api.request_body import read_json_body
 from pxd.api.rules import CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn, cookie_name
-from pxd.cli.invite import spelled
-from pxd.cli.output import clean, rate
-from pxd.doctor.words import gib
 from pxd.page.advice import advice
-from pxd.page.markdown_worker import Renderer
+from pxd.page.markdown_process import Renderer
 from pxd.page.picture import draw
 from pxd.serving.status_types import ClusterStatus
+from pxd.views.formats import clean, gib, rate, spelled
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
@@ -55,6 +53,11 @@ _TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 class MarkdownText(msgspec.Struct):
     text: Annotated[str, msgspec.Meta(max_length=128 << 10)]
+
+
+def page_routes(daemon: Daemon, sign_in: SignIn, others: Endpoint) -> list[RuledRoute]:
+    """For `create_app`."""
+    return Page(daemon, sign_in).routes(others)
 
 
 class Page:

@@ -6,17 +6,28 @@ autoscalers made for it work. The others begin with `pxd_`.
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from pxd.cluster.records import NodeRecord
-from pxd.serving.pipeline.stage import HeadReport
-from pxd.serving.requests.generation import Delta
+from pxd.cluster.records import KvBlocks, NodeRecord
+from pxd.wire import Finish
 
 log = logging.getLogger("pxd.requests")
 
 SECONDS = [float(f"{digit}e{power}") for power in range(-3, 4) for digit in (1, 2, 5)]
 TOKENS = [float(f"{digit}e{power}") for power in range(6) for digit in (1, 2, 5)]
+
+
+class HeadLoad(Protocol):
+    """The load of a pipeline that begins at this node."""
+
+    @property
+    def running(self) -> int: ...
+    @property
+    def waiting(self) -> int: ...
+    @property
+    def kv(self) -> KvBlocks | None: ...
 
 
 class Metrics:
@@ -76,7 +87,7 @@ class Metrics:
             "pxd_faults", "Failed self-checks and damaged files of any node lately.", "node", "kind"
         )
 
-    def text(self, heads: Mapping[str, Sequence[HeadReport]], nodes: Iterable[NodeRecord]) -> bytes:
+    def text(self, heads: Mapping[str, Sequence[HeadLoad]], nodes: Iterable[NodeRecord]) -> bytes:
         """All figures as Prometheus reads them. `heads` are the pipelines of each model that begin
         at this node."""
         for gauge in (self._running, self._waiting, self._kv, self._faults):
@@ -104,9 +115,9 @@ class RequestTimes:
         self._is_read = False
         self._finish = ""
 
-    def add(self, delta: Delta, cached: int, now: float) -> None:
+    def add(self, tokens: int, finish: Finish | None, cached: int, now: float) -> None:
         """Note a piece of the answer. `cached` tokens of the prompt needed no computing."""
-        if not delta.tokens and delta.finish is None:
+        if not tokens and finish is None:
             return
         metrics, model = self._metrics, self._model
         if not self._is_read:
@@ -114,16 +125,16 @@ class RequestTimes:
             metrics.prompt_tokens.labels(model).inc(self._prompt)
             metrics.looked_up.labels(model).inc(self._prompt)
             metrics.cached.labels(model).inc(cached)
-        if delta.tokens:
+        if tokens:
             if self._tokens:
                 metrics.between_tokens.labels(model).observe(now - self._last)
             else:
                 metrics.first_token.labels(model).observe(now - self._began)
-                self._first, self._first_tokens = now, delta.tokens
-            metrics.answer_tokens.labels(model).inc(delta.tokens)
-            self._tokens += delta.tokens
+                self._first, self._first_tokens = now, tokens
+            metrics.answer_tokens.labels(model).inc(tokens)
+            self._tokens += tokens
             self._last = now
-        self._finish, self._finished = delta.finish or "", now
+        self._finish, self._finished = finish or "", now
 
     def end(self, name: str, pipeline: str, recoveries: int, *, failed: bool) -> None:
         """Note that the request has ended; unless it is complete, it has `failed` or its client

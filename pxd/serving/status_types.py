@@ -144,6 +144,14 @@ class AddedView(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class Removed(msgspec.Struct, frozen=True):
+    """The result of removing a model. `left` is a directory that pxd did not make and leaves."""
+
+    model: str
+    deleted: bool
+    left: str = ""
+
+
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as `self` (peer id) sees it. `leader` is None until one is known.
 

@@ -17,12 +17,13 @@ from pxd.cluster.model_choice import ChoiceError, draft, stop, use
 from pxd.cluster.records import ModelChoice, StageReport
 from pxd.doctor.findings import Finding, Report, note, ok
 from pxd.identity import Invited, Ticket
+from pxd.page.routes import page_routes
 from pxd.serving.cluster import Signal
 from pxd.serving.operations.access_control import MAX_GRACE_S, AccessError
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import DrainError
 from pxd.serving.operations.leave import Clients
-from pxd.serving.operations.types import Chosen, Drained, Kick, NodeRef, Removed, Rotation, Told
+from pxd.serving.operations.types import Chosen, Drained, Kick, NodeRef, Rotation, Told
 from pxd.serving.requests.generation import (
     NO_KEY,
     Delta,
@@ -41,6 +42,7 @@ from pxd.serving.status_types import (
     NodeView,
     PipelineStageView,
     Recommendation,
+    Removed,
     Started,
 )
 from pxd.settings import Settings
@@ -440,7 +442,7 @@ class LiveServer:
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as nursery:
-            app = create_app(self.daemon)
+            app = create_app(self.daemon, page_routes)
             self.url = await nursery.start(self._serve, app)
             self.host, _, port = self.url.removeprefix("http://").rpartition(":")
             self.port = int(port)

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from pxd.api.app import create_app
+from pxd.page.routes import page_routes
 from pxd.serving.requests.generation import Delta
 
 from .fakes import TOKEN, FakeDaemon, LiveServer, live_server
@@ -38,7 +39,7 @@ def test_without_a_key_there_is_only_health(asking: LiveServer) -> None:
     wrong = {"authorization": "Bearer none", "x-api-key": "none"}
     with httpx.Client(base_url=asking.url, headers=wrong) as client:
         assert client.get("/health").status_code == 200
-        for route in create_app(asking.daemon).routes:
+        for route in create_app(asking.daemon, page_routes).routes:
             for method in (
                 {"GET", "POST"} & route.methods
                 if route.path not in ("/health", "/page/enter")

@@ -6,12 +6,13 @@ import trio
 
 from pxd.api.app import create_app
 from pxd.api.rules import RuledRoute
+from pxd.page.routes import page_routes
 from pxd.wire import MAX_TIMEOUT_S
 from scripts.disorder.attacks import attacks
 
 from .fakes import TOKEN, FakeDaemon
 
-ROUTES = create_app(FakeDaemon()).routes
+ROUTES = create_app(FakeDaemon(), page_routes).routes
 OPEN = {"/health", "/page/enter"}
 OWNER = {"X-Pxd-Control": TOKEN}
 
@@ -19,7 +20,7 @@ OWNER = {"X-Pxd-Control": TOKEN}
 @pytest.mark.parametrize("index", range(len(ROUTES)), ids=lambda index: ROUTES[index].path)
 async def test_a_route_keeps_its_rule(index: int, autojump_clock: trio.testing.MockClock) -> None:
     daemon = FakeDaemon(http="0.0.0.0:0")
-    app = create_app(daemon)
+    app = create_app(daemon, page_routes)
     route = app.routes[index]
     assert isinstance(route, RuledRoute), "give it a rule, see pxd/api/rules.py"
     rule, [method] = route.rule, route.methods - {"HEAD"}

@@ -11,6 +11,7 @@ from pxd.api.control_token import require_control
 from pxd.api.errors import ApiError
 from pxd.cluster.model_names import with_adapter
 from pxd.doctor.findings import Report
+from pxd.page.routes import page_routes
 from pxd.serving.status_types import ClusterStatus, ModelView
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
 
@@ -170,7 +171,7 @@ CONTROL_ROUTES = [
 
 def test_every_route_that_is_not_for_everybody_is_listed_here() -> None:
     public = {"/cluster/status", "/cluster/planning"}
-    paths = {route.path for route in create_app(FakeDaemon()).routes}
+    paths = {route.path for route in create_app(FakeDaemon(), page_routes).routes}
     control = {path for path in paths - public if path.startswith("/cluster/")}
     assert control == {path for _, path in CONTROL_ROUTES}
 

@@ -16,13 +16,13 @@ from pxd.doctor import (
     refused_peers,
     slow_links,
     versions_and_files,
-    words,
 )
 from pxd.doctor.disk_and_memory import Machine
 from pxd.doctor.facts import Peer
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import Offset
 from pxd.serving.status_types import ModelView
+from pxd.views import formats
 
 from .patients import IDS, facts, levels, only, peer, record, status
 
@@ -366,12 +366,12 @@ def test_why_an_executor_does_not_work(
 
 def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
-    assert words.path(Path("/home/anna/a/b")) == "~/a/b"
-    assert words.path(Path("/srv/a")) == "/srv/a"
-    assert words.listed([]) == ""
-    assert words.listed("abcdef") == "a, b, c and 3 more"
-    assert words.listed(["a", "b"]) == "a and b"
-    assert words.plural(1, "node") == "1 node"
-    assert [words.seconds(s) for s in (0.003, 0.4, 12, 200, 9e3, 2e5)] == [
+    assert formats.path(Path("/home/anna/a/b")) == "~/a/b"
+    assert formats.path(Path("/srv/a")) == "/srv/a"
+    assert formats.listed([]) == ""
+    assert formats.listed("abcdef") == "a, b, c and 3 more"
+    assert formats.listed(["a", "b"]) == "a and b"
+    assert formats.plural(1, "node") == "1 node"
+    assert [formats.seconds(s) for s in (0.003, 0.4, 12, 200, 9e3, 2e5)] == [
         "3 ms", "0.4 s", "12 s", "3 min", "2 h", "2 days"]  # fmt: skip
-    assert [words.gib(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]
+    assert [formats.gib(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]

@@ -5,7 +5,7 @@ import html
 import pytest
 
 from pxd.page.markdown import render
-from pxd.page.markdown_worker import Renderer
+from pxd.page.markdown_process import Renderer
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ from pxd.executors.worker_messages import Checked
 from pxd.models.config import Defaults
 from pxd.models.errors import ModelError
 from pxd.models.pooling import Embedding
-from pxd.serving.pipeline.data_plane import DataPlane
+from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings
 from pxd.wire import (

@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import StagePlan
 from pxd.p2p.network import CallFailed
-from pxd.serving.pipeline.data_plane import REPORT_EVERY_S
+from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.head import SUBMIT, Submission
 from pxd.serving.requests.generation import (
     Generation,

@@ -18,8 +18,7 @@ from pxd.serving.models.given_names import known_sources, named
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.quantized_copies import Quantize, Quantizing, Recipe
 from pxd.serving.models.source import ModelSource
-from pxd.serving.operations.types import Removed
-from pxd.serving.status_types import AddedView
+from pxd.serving.status_types import AddedView, Removed
 
 log = logging.getLogger("pxd.serving.added")
 

@@ -100,14 +100,6 @@ class Chosen(msgspec.Struct, frozen=True):
     left_out: tuple[str, ...] = ()
 
 
-class Removed(msgspec.Struct, frozen=True):
-    """The result of removing a model. `left` is a directory that pxd did not make and leaves."""
-
-    model: str
-    deleted: bool
-    left: str = ""
-
-
 def not_stored(change: str, reason: str) -> str:
     """The message for a `change` that is in force, but could not be written to disk."""
     return (

@@ -486,7 +486,7 @@ class RequestStream:
         arrived: float,
     ) -> Delta:
         delta = self._text.add(tokens, logprobs, finish)
-        self._times.add(delta, self.cached_tokens, arrived)
+        self._times.add(delta.tokens, delta.finish, self.cached_tokens, arrived)
         return delta
 
     def _take_given(

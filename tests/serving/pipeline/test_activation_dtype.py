@@ -6,8 +6,8 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import PeerLink
+from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline import head
-from pxd.serving.pipeline.data_plane import REPORT_EVERY_S
 from pxd.settings import WireDtype
 from pxd.wire import ActivationQuant
 from tests.serving.harness import ServingCluster

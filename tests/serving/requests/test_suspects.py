@@ -5,7 +5,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.serving.pipeline.data_plane import REPORT_EVERY_S
+from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.timings import STALLED_S
 from pxd.serving.requests.dispatch import GRACE_S, SILENCE_S
 from pxd.serving.requests.generation import Generation, GenerationFailed

@@ -1,19 +1,29 @@
 """Builds the report of `pxd plan` and converts it to JSON."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from pxd.cli.plan_inputs import Question
-from pxd.cli.plan_one_more_machine import OneMore, one_more, tokens_per_s
-from pxd.doctor.words import GIB
 from pxd.planning.capacity import budget, layer_capacity
 from pxd.planning.machines import Machine
 from pxd.planning.model import Allocation, NodeOffer
 from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
+from pxd.views.formats import GIB
+from pxd.views.one_more_machine import OneMore, one_more, tokens_per_s
+
+
+class Question(msgspec.Struct, frozen=True):
+    model: str
+    inputs: PlanInputs
+    names: Mapping[str, str] = {}
+    """The nodes' names for people, where they differ from their ids."""
+    machines: Mapping[str, str] = {}
+    """What kind of machine each node is."""
+    order: tuple[str, ...] = ()
+    """The nodes that must form one pipeline in this order; empty for no such demand."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -32,7 +42,8 @@ def answer_to(question: Question, strategy: Strategy, wanted: Sequence[Machine])
         return Answer(question, chosen, more, "water_fill_only")
     planner = partial(plan_cluster, strategy=strategy)
     found = planner(question.inputs)
-    return Answer(question, found, one_more(question, found, planner, wanted), strategy)
+    more = one_more(question.inputs, question.machines, found, planner, wanted)
+    return Answer(question, found, more, strategy)
 
 
 def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:

@@ -9,15 +9,13 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
-from pxd.cli.output import rate, short_time
-from pxd.cli.plan_inputs import Question
-from pxd.cli.plan_one_more_machine import Candidate, OneMore
-from pxd.cli.plan_report import Answer
-from pxd.cli.plan_view import PlanView
-from pxd.doctor.words import GIB
 from pxd.planning.model import Allocation, ModelCost, NodeOffer, Shortage, StageAllocation
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
 from pxd.serving.plan.inputs import PLAN_SETTINGS
+from pxd.views.formats import GIB, rate, short_time
+from pxd.views.one_more_machine import Candidate, OneMore
+from pxd.views.plan import PlanView
+from pxd.views.plan_report import Answer, Question
 
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}
 MACHINES = {"a": "rtx-4090", "b": "2x rtx-3090"}

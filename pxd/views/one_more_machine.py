@@ -1,16 +1,15 @@
 """Plans again with one more machine of each kind, to see what it would change."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from pxd.cli.plan_inputs import Question
-from pxd.doctor.words import GIB
 from pxd.planning.links import Link
 from pxd.planning.machines import Machine
 from pxd.planning.model import NodeOffer
 from pxd.planning.result import ClusterPlan, PlanInputs
+from pxd.views.formats import GIB
 
 MAX_NODES = 64
 MAX_KINDS = 8
@@ -47,18 +46,23 @@ def tokens_per_s(plan: ClusterPlan) -> float:
 
 
 def one_more(
-    question: Question, plan: ClusterPlan, planner: Planner, wanted: Sequence[Machine]
+    inputs: PlanInputs,
+    machines: Mapping[str, str],
+    plan: ClusterPlan,
+    planner: Planner,
+    wanted: Sequence[Machine],
 ) -> OneMore:
     """Plan again with one more machine of each existing kind, and of each kind in `wanted`.
 
     A machine of an existing kind gets the links of the node it equals. Others have no measured
     links.
+    `machines` names the kind of each node.
     """
-    if len(question.inputs.offers) > MAX_NODES:
+    if len(inputs.offers) > MAX_NODES:
         return OneMore([], f"only done for up to {MAX_NODES} nodes")
     now = tokens_per_s(plan)
     candidates = []
-    for label, like, larger in _larger(question, wanted):
+    for label, like, larger in _larger(inputs, machines, wanted):
         then = planner(larger)
         shortage = then.shortage
         candidates.append(
@@ -77,14 +81,13 @@ def one_more(
 
 
 def _larger(
-    question: Question, wanted: Sequence[Machine]
+    inputs: PlanInputs, machines: Mapping[str, str], wanted: Sequence[Machine]
 ) -> Iterator[tuple[str, str | None, PlanInputs]]:
     """Yield (name of the addition, the node it equals, the inputs with it)."""
-    inputs = question.inputs
     kinds = {offer.id: offer for offer in _kinds(inputs.offers)}
-    labels = Counter(question.machines.get(node, "") for node in kinds)
+    labels = Counter(machines.get(node, "") for node in kinds)
     for node, offer in kinds.items():
-        label = question.machines.get(node, "")
+        label = machines.get(node, "")
         added = msgspec.structs.replace(offer, id=_fresh_id(inputs, node))
         links = _links_like(inputs.links, node, added.id)
         yield label if labels[label] == 1 else "", node, _with(inputs, added, links)

@@ -10,9 +10,6 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
-from pxd.cli.output import bar, clean, clean_answer, device
-from pxd.cli.status_view import Overview
-from pxd.doctor.words import GIB, figure, gib, seconds
 from pxd.serving.status_types import (
     ClusterStatus,
     KvView,
@@ -22,6 +19,9 @@ from pxd.serving.status_types import (
     SpareView,
     SpeedMetrics,
 )
+from pxd.views.formats import GIB, clean, clean_answer, device, figure, gib, seconds
+from pxd.views.status import Overview
+from pxd.views.tables import bar
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
 

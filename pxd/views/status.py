@@ -7,24 +7,9 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.cli.output import (
-    AMBER,
-    BLUE,
-    GREEN,
-    GREY,
-    RED,
-    Column,
-    bar,
-    clean,
-    device,
-    layers,
-    rate,
-    table,
-)
 from pxd.cluster.model_names import split_adapter, with_adapter
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
-from pxd.doctor.words import GIB, gib, seconds, told_apart
 from pxd.serving.status_types import (
     ClusterStatus,
     KvView,
@@ -33,6 +18,8 @@ from pxd.serving.status_types import (
     PipelineMetrics,
     PipelineStageView,
 )
+from pxd.views.formats import GIB, clean, device, gib, layers, rate, seconds, told_apart
+from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _COLOURS = {
     **dict.fromkeys(("alive", "ready", "serving"), GREEN),

@@ -17,8 +17,8 @@ from pxd.cluster.plans import PipelinePlan
 from pxd.models.errors import CodeRefused, ModelError
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.cluster import Cluster
+from pxd.serving.data_plane import DataPlane
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.data_plane import DataPlane
 from pxd.serving.pipeline.head import Submission
 from pxd.serving.requests.dispatch import Attempt
 from pxd.wire import SamplingParams

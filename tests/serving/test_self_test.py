@@ -10,15 +10,15 @@ from trio.testing import MockClock
 
 from pxd.chat.probes import Probe, Probes
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.serving.pipeline.self_test import (
+from pxd.serving.readiness import readiness
+from pxd.serving.requests.generation import NotReady
+from pxd.serving.self_test import (
     LIKE_NOISE,
     TOO_SURE,
     Likeliest,
     SelfTest,
     find_warning,
 )
-from pxd.serving.readiness import readiness
-from pxd.serving.requests.generation import NotReady
 from pxd.serving.status.view import model_views
 from pxd.wire import Buffer, Logprobs, Nack, NackCode, Sampled, SampledToken, Step
 from tests.serving.harness import ArithmeticExecutor, FakeTokenizer, ServingCluster

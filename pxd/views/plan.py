@@ -5,25 +5,12 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.cli.output import (
-    AMBER,
-    BLUE,
-    GREEN,
-    GREY,
-    RED,
-    Column,
-    bar,
-    clean,
-    layers,
-    rate,
-    short_time,
-    table,
-)
-from pxd.cli.plan_one_more_machine import Candidate, tokens_per_s
-from pxd.cli.plan_report import Answer, capacity
-from pxd.doctor.words import GIB, gib, plural
 from pxd.planning.model import Allocation
 from pxd.planning.result import PipelineEstimate, Spare
+from pxd.views.formats import GIB, clean, gib, layers, plural, rate, short_time
+from pxd.views.one_more_machine import Candidate, tokens_per_s
+from pxd.views.plan_report import Answer, capacity
+from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _INDENT = 2
 
