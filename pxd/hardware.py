@@ -42,8 +42,8 @@ def memory_total() -> int:
 
 def memory_available() -> int:
     """Bytes that could be allocated now without swapping or exceeding a cgroup's limit."""
-    rooms = [limit - used for limit, used in cgroup_memory()]
-    return max(0, min((int(psutil.virtual_memory().available), *rooms)))
+    free = [limit - used for limit, used in cgroup_memory()]
+    return max(0, min((int(psutil.virtual_memory().available), *free)))
 
 
 def memory_offer(total: int, available: int, cap_gib: float | None = None) -> int:

@@ -68,7 +68,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
 InvitationState = Literal["open", "used", "void", "expired"]
 
 
-class Invited(msgspec.Struct, frozen=True):
+class InvitationStatus(msgspec.Struct, frozen=True):
     """How an invitation stands. `used_by` and `wrong` are IP addresses."""
 
     code: str
@@ -144,7 +144,7 @@ Models = tuple[Count, str, tuple[str, ...], tuple[str, ...]]
 """A `ModelChoice`: stamp, author, names, and the models that they replace."""
 
 
-class State(msgspec.Struct, frozen=True, kw_only=True):
+class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """What a node stores across restarts."""
 
     incarnation: Count = 0
@@ -171,7 +171,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StateChanges(TypedDict, total=False):
-    """Fields of `State` that change while a node runs."""
+    """Fields of `NodeState` that change while a node runs."""
 
     incarnation: int
     term: int
@@ -354,15 +354,15 @@ def _damaged(path: Path, what: str) -> IdentityError:
     )
 
 
-def read_state(path: Path) -> State:
+def read_state(path: Path) -> NodeState:
     """Raises `IdentityError` for a damaged file: decreasing counters would be worse."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=State)
+        return msgspec.json.decode(path.read_bytes(), type=NodeState)
     except FileNotFoundError:
-        return State()
+        return NodeState()
     except DECODE_ERRORS as error:
         raise IdentityError(f"{path} is damaged ({error}); delete it to start afresh") from error
 
 
-def write_state(path: Path, state: State) -> None:
+def write_state(path: Path, state: NodeState) -> None:
     write_private(path, msgspec.json.format(msgspec.json.encode(state)))

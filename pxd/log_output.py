@@ -56,7 +56,7 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(content, ensure_ascii=False)
 
 
-class Throttle(logging.Filter):
+class LogRateLimiter(logging.Filter):
     """Lets each place in the code log `BURST` lines at once and one per second on average, so that
     peers cannot fill the disk."""
 
@@ -69,12 +69,12 @@ class Throttle(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if record.name == REQUESTS:
             return True
-        place = (record.pathname, record.lineno)
-        allowance = self._allowances.setdefault(place, TokenBucket(1.0, BURST))
+        call_site = (record.pathname, record.lineno)
+        allowance = self._allowances.setdefault(call_site, TokenBucket(1.0, BURST))
         if not allowance.take(self._clock()):
-            self._withheld[place] += 1
+            self._withheld[call_site] += 1
             return False
-        if withheld := self._withheld.pop(place, 0):
+        if withheld := self._withheld.pop(call_site, 0):
             record.msg = f"{record.getMessage()} [{withheld} more like it not shown]"
             record.args = ()
         return True
@@ -83,7 +83,7 @@ class Throttle(logging.Filter):
 def set_up(kind: Literal["text", "json"]) -> None:
     """Log to stderr: pxd from INFO, libraries from WARNING."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.addFilter(Throttle())
+    handler.addFilter(LogRateLimiter())
     handler.setFormatter(
         JsonFormatter() if kind == "json" else TextFormatter(watched=sys.stderr.isatty())
     )

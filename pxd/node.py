@@ -34,8 +34,8 @@ from pxd.serving.models.manager import ModelManager
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
-from pxd.serving.operations.leave import Clients, Departure
-from pxd.serving.operations.served_models import Choices, from_state
+from pxd.serving.operations.leave import ActiveRequests, GracefulShutdown
+from pxd.serving.operations.served_models import ServedModels, from_state
 from pxd.serving.pipeline.drafts import Drafts
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.sync import PlanSync
@@ -54,7 +54,7 @@ from pxd.serving.status.view import (
 )
 from pxd.serving.status_types import ClusterStatus, Recommendation, Started
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEFAULT_MODEL, Settings, StartupError
-from pxd.startup import Identity, memory_offer
+from pxd.startup import StoredIdentity, memory_offer
 from pxd.wire import Buffer, Filler, Frame, Weights
 
 log = logging.getLogger("pxd.node")
@@ -73,7 +73,7 @@ class Node:
     def __init__(
         self,
         settings: Settings,
-        who: Identity,
+        who: StoredIdentity,
         device: Device,
         executors: ReadyExecutors,
         nursery: trio.Nursery,
@@ -109,7 +109,7 @@ class Node:
             persist=self._persist,
         )
         self.cluster = cluster = Cluster(self.gossip, saved)
-        self.clients = Clients(cluster.changed)
+        self.clients = ActiveRequests(cluster.changed)
         [kind] = device.executors
         self._shelf = ModelManager(
             self.network,
@@ -127,19 +127,19 @@ class Node:
         self._drafts = Drafts(cluster, self.models, self.data_plane.stages)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self.planner = Planner(cluster, self.models, self.plans)
-        self.choices = Choices(cluster, self._shelf, settings.model)
-        self.door = AccessControl(
+        self.served_models = ServedModels(cluster, self._shelf, settings.model)
+        self.access = AccessControl(
             self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
         )
-        self.api_keys = ApiKeys(self.network, cluster, self.door)
+        self.api_keys = ApiKeys(self.network, cluster, self.access)
         self.drains = Drains(self.network, cluster, self.data_plane.stages)
-        self._survey = LinkProber(self.network, cluster, self._shelf)
-        self._departure = Departure(cluster, self.clients, settings.leave_timeout)
+        self._link_prober = LinkProber(self.network, cluster, self._shelf)
+        self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
         self.network.on_frame(self._on_frame, self._expects)
         self.gossip.on_event(self._on_event)
 
-    def _first_record(self, state: identity.State, device: Device) -> NodeRecord:
+    def _first_record(self, state: identity.NodeState, device: Device) -> NodeRecord:
         settings = self.settings
         return NodeRecord(
             id=self.network.peer_id,
@@ -161,7 +161,7 @@ class Node:
     async def run(self, started: Callable[[Started], None]) -> None:
         """Serve until `stop` is called, then leave. Raises `StartupError` if a port is taken. If
         `is_copy` is set afterwards, this machine should continue as another node."""
-        await self._on_access(self.door.ring, self.door.bans.banned)
+        await self._on_access(self.access.ring, self.access.bans.banned)
         nursery = self._nursery
         try:
             await nursery.start(self.network.run)
@@ -171,19 +171,19 @@ class Node:
             self._http_url = await nursery.start(self._serve_http, server)
         except OSError as error:
             raise StartupError(str(error)) from error
-        nursery.start_soon(self.door.run)
+        nursery.start_soon(self.access.run)
         nursery.start_soon(self.data_plane.run)
         nursery.start_soon(self.plans.run)
-        self._tell_addresses()
+        self._publish_addresses()
         await nursery.start(self.gossip.run)
-        nursery.start_soon(self._follow_addresses)
+        nursery.start_soon(self._keep_addresses_published)
         nursery.start_soon(self.cluster.keep_state_saved)
         nursery.start_soon(self.planner.run)
         nursery.start_soon(self._selftest.run)
         nursery.start_soon(self._drafts.run)
         nursery.start_soon(audit, self.cluster)
-        nursery.start_soon(self._survey.run)
-        nursery.start_soon(self.choices.run)
+        nursery.start_soon(self._link_prober.run)
+        nursery.start_soon(self.served_models.run)
         nursery.start_soon(self._shelf.run)
         nursery.start_soon(self._end_as_copy)
         with announced(self.settings.files, self._http_url, self.control_token):
@@ -191,7 +191,7 @@ class Node:
             notify(f"READY=1\nSTATUS=API at {self._http_url}")
             await self._stop.wait()
             notify("STOPPING=1")
-            await self._departure.prepare(self.data_plane.stages.commit_offloaded)
+            await self._shutdown.prepare(self.data_plane.stages.commit_offloaded)
         self._closing.set()
         # Others would take a copy's goodbye for that of the original.
         if not self.network.copied.is_set():
@@ -219,7 +219,7 @@ class Node:
         self.is_copy = False
         self._stop.set()
         if now:
-            self._departure.hurry()
+            self._shutdown.hurry()
         return 0.0 if now else self.settings.leave_timeout
 
     @property
@@ -227,7 +227,7 @@ class Node:
         return self.data_plane.ingress
 
     def ticket(self) -> str:
-        ring, network = self.door.ring, self.network
+        ring, network = self.access.ring, self.network
         addresses = (*for_tickets(network.addresses()), *network.circuit_addresses())
         return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
 
@@ -241,15 +241,15 @@ class Node:
             better = "" if best.missing else best.name
         return Started(self._http_url, serves, better)
 
-    def invite(self) -> identity.Invited:
+    def invite(self) -> identity.InvitationStatus:
         return self.network.invite(self.ticket)
 
-    def invited(self) -> identity.Invited | None:
+    def invited(self) -> identity.InvitationStatus | None:
         return self.network.invited()
 
     async def join(self, ticket: identity.Ticket) -> None:
         alone = not has_met_others(self.settings.files.peers)
-        await self.door.move(ticket, alone=alone and not self.network.peers())
+        await self.access.move(ticket, alone=alone and not self.network.peers())
         self.network.join(ticket.addresses)
 
     def status(self) -> ClusterStatus:
@@ -283,7 +283,7 @@ class Node:
             ),
             added=self.added.views(),
             inspecting=self.models.looking,
-            waits_for=self._departure.waits_for,
+            waits_for=self._shutdown.waits_for,
         )
 
     async def status_with_forecasts(self) -> ClusterStatus:
@@ -305,11 +305,11 @@ class Node:
 
     def _on_event(self, _event: GossipEvent) -> None:
         """Tell all parts that depend on the view of the cluster that it has changed."""
-        self.choices.follow()
+        self.served_models.on_change()
         relays = {peer for peer, m in self.cluster.members.items() if m.live and m.record.relay}
         self.network.use_relays(frozenset(relays))
-        self.plans.follow()
-        self.door.follow()
+        self.plans.on_change()
+        self.access.on_change()
         self.data_plane.follow()
         self.cluster.changed.notify()
 
@@ -320,7 +320,7 @@ class Node:
         self.network.set_keys(ring)
         self.gossip.expel(banned)
         await self.network.shut_out(banned)
-        self.cluster.update(door=self.door.digest, keys=ring.generation)
+        self.cluster.update(access_digest=self.access.digest, keys=ring.generation)
 
     def _begin_anew(self) -> None:
         """Keep what was chosen and planned on this machine alone from replacing what its new
@@ -337,14 +337,14 @@ class Node:
     async def _persist(self, incarnation: int, term: int) -> None:
         await self.cluster.save(incarnation=incarnation, term=term)
 
-    async def _follow_addresses(self) -> None:
+    async def _keep_addresses_published(self) -> None:
         """Publish new addresses when they change, as laptops move between networks."""
         while True:
             with trio.move_on_after(ADDRESSES_EVERY_S):
                 await self.network.wait_moved()
-            self._tell_addresses()
+            self._publish_addresses()
 
-    def _tell_addresses(self) -> None:
+    def _publish_addresses(self) -> None:
         self.cluster.update(addresses=self.network.addresses()[:MAX_ADDRESSES])
 
     def _expects(self, peer: str, frame: Frame) -> bool:
@@ -354,7 +354,7 @@ class Node:
 
     async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         if isinstance(frame, Filler):
-            self._survey.meter.arrived(peer, frame)
+            self._link_prober.meter.arrived(peer, frame)
         elif isinstance(frame, Weights):
             self._shelf.arrivals.arrived(peer, frame, body)
         else:

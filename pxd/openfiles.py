@@ -17,20 +17,20 @@ def raise_limit() -> None:
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for limit in (WANTED, MACOS_MAX):
-        most = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
-        if soft == resource.RLIM_INFINITY or soft >= most:
+        wanted = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
+        if soft == resource.RLIM_INFINITY or soft >= wanted:
             return
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         except (OSError, ValueError):
             continue
         return
 
 
-def connections_allowed(most: int) -> int:
-    """How many connections of one kind are allowed, at most `most`. HTTP, libp2p and data channels
-    share what the limit leaves."""
+def connections_allowed(maximum: int) -> int:
+    """How many connections of one kind are allowed, at most `maximum`. HTTP, libp2p and data
+    channels share what the limit leaves."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return most
-    return min(most, max(8, (soft - RESERVED) // 3))
+        return maximum
+    return min(maximum, max(8, (soft - RESERVED) // 3))

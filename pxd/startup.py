@@ -20,7 +20,7 @@ from pxd.settings import Settings, StartupError
 log = logging.getLogger("pxd.node")
 
 
-class Identity(msgspec.Struct, frozen=True):
+class StoredIdentity(msgspec.Struct, frozen=True):
     """What identifies this node across restarts. `new_seed` means that no earlier life had it.
     `unsaved` says why `state` could not be stored; empty if it was."""
 
@@ -29,7 +29,7 @@ class Identity(msgspec.Struct, frozen=True):
     ring: identity.Keyring
     bans: BanTable
     api_keys: ApiKeyTable
-    state: identity.State
+    state: identity.NodeState
     join: tuple[str, ...]
     unsaved: str = ""
 
@@ -51,7 +51,7 @@ def memory_offer(settings: Settings, device: Device) -> int:
     return limit
 
 
-def identify(settings: Settings) -> Identity:
+def identify(settings: Settings) -> StoredIdentity:
     """Read the data directory and begin a new life. Raises `IdentityError`."""
     try:
         return _identify(settings)
@@ -63,7 +63,7 @@ def identify(settings: Settings) -> Identity:
         ) from error
 
 
-def identify_anew(settings: Settings) -> Identity:
+def identify_anew(settings: Settings) -> StoredIdentity:
     """Become another node of the same cluster, with the same settings and choices."""
     copied = peer_id_of(identity.node_key(settings.files.node_key))
     settings.files.node_key.unlink()
@@ -77,7 +77,7 @@ def identify_anew(settings: Settings) -> Identity:
     return who
 
 
-def _identify(settings: Settings) -> Identity:
+def _identify(settings: Settings) -> StoredIdentity:
     files = settings.files
     ticket = identity.Ticket.parse(settings.join) if settings.join else None
     alone = not has_met_others(files.peers)
@@ -97,7 +97,7 @@ def _identify(settings: Settings) -> Identity:
         unsaved = error.strerror or str(error)
         log.error("cannot write to %s: %s", settings.data_dir, unsaved)
     addresses = ticket.addresses if ticket else ()
-    return Identity(seed, new_seed, ring, bans, api_keys, state, addresses, unsaved)
+    return StoredIdentity(seed, new_seed, ring, bans, api_keys, state, addresses, unsaved)
 
 
 def tls_context(settings: Settings) -> ssl.SSLContext | None:

@@ -21,7 +21,7 @@ from pxd.p2p.network import (
     RequestT,
     ResponseT,
 )
-from pxd.p2p.rpc_calls import Services, decode_response, encode_message
+from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
 
 log = logging.getLogger("pxd.p2p")
 
@@ -131,7 +131,7 @@ class MemoryNetwork:
         self._hub = hub
         self._links: dict[str, _Link] = {}
         self._known: dict[str, tuple[str, ...]] = {}
-        self._services = Services()
+        self._services = RpcServer()
         self._peer_handlers: list[PeerHandler] = []
         self._vanished_handlers: list[Callable[[str], None]] = []
         self._lost_handlers: list[Callable[[str], None]] = []

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from pxd.chat.conversation import Message, Tool, ToolCall
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.chat.tool_calls import ToolCalls
+from pxd.chat.tool_calls import ToolCallParser
 from pxd.chat.tool_formats import PLAIN
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from scripts import clients
@@ -46,17 +46,19 @@ def answer(*chat: Message, tools: tuple[Tool, ...] = ()) -> str:
 def test_an_agent_is_told_to_call_its_own_tool_and_then_to_end(
     tools: tuple[Tool, ...], name: str, arguments: dict[str, str]
 ) -> None:
-    said, [call] = ToolCalls(PLAIN, tools).add(answer(ASKED, tools=tools))
+    said, [call] = ToolCallParser(PLAIN, tools).add(answer(ASKED, tools=tools))
     assert (said, call.name, json.loads(call.arguments)) == ("", name, arguments)
     called = Message("assistant", "", "", (ToolCall("1", call.name, call.arguments),))
-    done = Message("tool", "written", answers="1")
+    done = Message("tool", "written", tool_call_id="1")
     assert answer(ASKED, called, done, tools=tools) == "Done."
 
 
 def test_a_schema_is_filled_as_text_or_through_a_tool() -> None:
     asked = Message("user", PERSON.format(name="Ada", age=36))
     assert json.loads(answer(asked)) == {"name": "Ada", "age": 36}
-    _, [call] = ToolCalls(PLAIN, TOOLS).add(answer(asked, tools=(tool("result", "name", "age"),)))
+    _, [call] = ToolCallParser(PLAIN, TOOLS).add(
+        answer(asked, tools=(tool("result", "name", "age"),))
+    )
     assert json.loads(call.arguments) == {"name": "Ada", "age": 36}
 
 

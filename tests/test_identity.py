@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd import identity
-from pxd.identity import IdentityError, Keyring, State, Ticket
+from pxd.identity import IdentityError, Keyring, NodeState, Ticket
 from pxd.settings import DataFiles, parse_endpoint
 
 ADDRESS = "/ip4/192.168.1.5/tcp/8471/p2p/12D3KooWQYV9dGMFoRzNStwpXztXaBUjtPqi6aU76ZgUriHhKust"
@@ -141,8 +141,8 @@ def test_keyrings_merge_to_the_same_in_any_order(rotations: list[tuple[int, byte
 
 def test_state_survives_and_damage_is_not_guessed_around(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
-    assert identity.read_state(path) == State()
-    state = State(incarnation=3, term=9, choice=(2, "peer", "demo"))
+    assert identity.read_state(path) == NodeState()
+    state = NodeState(incarnation=3, term=9, choice=(2, "peer", "demo"))
     identity.write_state(path, state)
     assert identity.read_state(path) == state
     path.write_bytes(b"{")
@@ -152,15 +152,15 @@ def test_state_survives_and_damage_is_not_guessed_around(tmp_path: Path) -> None
 
 def test_a_failed_write_leaves_the_old_file(tmp_path: Path, monkeypatch) -> None:
     path = tmp_path / "state.json"
-    identity.write_state(path, State(incarnation=1))
+    identity.write_state(path, NodeState(incarnation=1))
 
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
-        identity.write_state(path, State(incarnation=2))
-    assert identity.read_state(path) == State(incarnation=1)
+        identity.write_state(path, NodeState(incarnation=2))
+    assert identity.read_state(path) == NodeState(incarnation=1)
     assert [entry.name for entry in tmp_path.iterdir()] == ["state.json"]
 
 

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from pxd.log_output import BURST, TextFormatter, Throttle
+from pxd.log_output import BURST, LogRateLimiter, TextFormatter
 
 PEER = "12D3KooWEN8YruX7Ya8GZhR7dPgWEKxEE5JDqKRfCfcbMB8XjN8s"
 
@@ -15,7 +15,7 @@ class Log:
         self.now = 0.0
         self._written = io.StringIO()
         handler = logging.StreamHandler(self._written)
-        handler.addFilter(Throttle(lambda: self.now))
+        handler.addFilter(LogRateLimiter(lambda: self.now))
         handler.setFormatter(TextFormatter())
         self.logger = logging.Logger("pxd.test")
         self.logger.addHandler(handler)

@@ -22,10 +22,10 @@ async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
     executors = ReadyExecutors("mlx", partial(open_executor, "mlx"), tmp_path, nursery)
     device = Device(executors=("mlx",))
     node = Node(settings, identify(settings), device, executors, nursery)
-    node.cluster.tell_problem("audit", "plan 1.1@x: it makes less of its objective")
+    node.cluster.report_problem("audit", "plan 1.1@x: it makes less of its objective")
     write = identity.write_state
 
-    def full(path: Path, state: identity.State) -> None:
+    def full(path: Path, state: identity.NodeState) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(identity, "write_state", full)

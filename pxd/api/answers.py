@@ -24,7 +24,7 @@ from pxd.api.callers import BYTE_S, REQUEST_S, Caller, caller_of, permitted
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError, from_request_error, json_response
 from pxd.api.request_body import read_json_body
-from pxd.serving.operations.leave import Clients
+from pxd.serving.operations.leave import ActiveRequests
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
     Delta,
@@ -45,15 +45,15 @@ BEGIN_S = 40.0
 REQUEST_ID = "x-request-id"
 """A response's header with the name that its first answer has in the daemon's log."""
 
-MAX_ANSWERS = 2048
+MAX_CHOICES = 2048
 """To one request."""
-ANSWER_BYTES, SCORE_BYTES, NUMBER_BYTES = 512, 160, 4
+CHOICE_BYTES, LOGPROB_BYTES, ELEMENT_BYTES = 512, 160, 4
 """What an empty answer, a log probability and a number of an embedding take until they are sent."""
 
 _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
 
-class Call(msgspec.Struct, frozen=True, kw_only=True):
+class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What a client asks for, in the words of the services."""
 
     model: str | None
@@ -61,7 +61,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     prompts: tuple[Prompt, ...]
     """Each is answered by itself."""
     generation: Generation
-    choices: int = 1
+    n: int = 1
     """Answers to each prompt."""
     session: str = ""
     """Calls of one session go to one pipeline, where their prompts are cached."""
@@ -72,7 +72,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """The size of what the request only refers to, such as a stored response."""
 
 
-class Answer:
+class Choice:
     """One answer as far as it is known. It exists before a pipeline has accepted it."""
 
     def __init__(self, index: int, model: str) -> None:
@@ -86,7 +86,7 @@ class Answer:
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
         self.embedding: Sequence[float] = ()
         """The prompt's, if that was asked for."""
-        self.text = self.thought = ""
+        self.text = self.reasoning = ""
         self.calls: list[ToolCall] = []
         self.logprobs: list[TokenLogprobs] = []
         self.tokens = self.reasoning_tokens = 0
@@ -105,9 +105,9 @@ class Answer:
         self.recovered = source.recoveries > self._recoveries
         self._recoveries = source.recoveries
         self.text += delta.text
-        self.thought += delta.thought
+        self.reasoning += delta.reasoning
         self.tokens += delta.tokens
-        self.reasoning_tokens += delta.tokens if delta.thought else 0
+        self.reasoning_tokens += delta.tokens if delta.reasoning else 0
         for piece in delta.calls:
             if piece.index == len(self.calls):
                 self.calls.append(ToolCall(piece.id, piece.name, piece.arguments))
@@ -130,25 +130,25 @@ class ResponseFormatter(ABC):
     """Whether a stream keeps log probabilities after it has sent them."""
 
     @abstractmethod
-    def whole(self, answers: Sequence[Answer]) -> Any:
+    def whole(self, choices: Sequence[Choice]) -> Any:
         """The body of a response in one piece, ready for JSON."""
 
-    def begin(self, answers: Sequence[Answer]) -> bytes:  # noqa: ARG002
+    def begin(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
         """What comes first in a stream."""
         return b""
 
-    def piece(self, answer: Answer, delta: Delta, /) -> bytes:  # noqa: ARG002
+    def piece(self, choice: Choice, delta: Delta, /) -> bytes:  # noqa: ARG002
         """The next piece of an answer, which has it already."""
         return b""
 
-    def keep_alive(self, answer: Answer, /) -> bytes:  # noqa: ARG002
+    def keep_alive(self, choice: Choice, /) -> bytes:  # noqa: ARG002
         """An event that adds nothing to an unfinished answer, for a stream that has been silent.
 
         A comment would not do: libraries drop it before their callers' idle timers see it.
         """
         return b""
 
-    def end(self, answers: Sequence[Answer]) -> bytes:  # noqa: ARG002
+    def end(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
         """What comes last, when all answers are complete."""
         return b""
 
@@ -157,13 +157,13 @@ class ResponseFormatter(ABC):
         return event(error.body())
 
 
-Reading = tuple[Call, ResponseFormatter | Callable[[int], Any]]
-Read = Callable[[bytes], Reading]
+Parsed = tuple[ApiRequest, ResponseFormatter | Callable[[int], Any]]
+Read = Callable[[bytes], Parsed]
 """Makes a call and its reply of a request's body. If the call only asks for the length of its
 prompt in tokens, it makes a function that puts that number into the dialect instead of a reply."""
 
 
-class Dialect(msgspec.Struct, frozen=True):
+class ApiDialect(msgspec.Struct, frozen=True):
     """What each file in `pxd.api.dialects` offers."""
 
     routes: dict[str, Read]
@@ -171,7 +171,7 @@ class Dialect(msgspec.Struct, frozen=True):
     begin: str = ""
     """How the paths begin whose errors `error_body` writes. Others have OpenAI's shape."""
     error_body: Callable[[ApiError], Any] = ApiError.body
-    private_routes: dict[str, Callable[[bytes, str], Reading]] = {}
+    private_routes: dict[str, Callable[[bytes, str], Parsed]] = {}
     """Routes that keep something for each API key. They get its id after the body."""
 
 
@@ -181,27 +181,32 @@ def event(content: object, name: str = "") -> bytes:
     return head + b"data: " + msgspec.json.encode(content) + b"\n\n"
 
 
-class _Work:
+class ChoiceRunner:
     """Computes the answers to one request, within the shares of its caller."""
 
     def __init__(
-        self, daemon: Daemon, caller: Caller, call: Call, reply: ResponseFormatter, client: str
+        self,
+        daemon: Daemon,
+        caller: Caller,
+        parsed: ApiRequest,
+        formatter: ResponseFormatter,
+        client: str,
     ) -> None:
-        self.reply, self.clients = reply, daemon.clients
-        self.answers = [
-            Answer(index, call.model or "") for index in range(len(call.prompts) * call.choices)
+        self.formatter, self.clients = formatter, daemon.clients
+        self.choices = [
+            Choice(index, parsed.model or "") for index in range(len(parsed.prompts) * parsed.n)
         ]
         self.request_id = ""
         """The first answer's name in the daemon's log."""
         self.is_named = False
         """Whether the client knows the answers' ids already."""
-        self._daemon, self._caller, self._call, self._client = daemon, caller, call, client
+        self._daemon, self._caller, self._parsed, self._client = daemon, caller, parsed, client
         self._slots = caller.sequences()
-        self._deadline = trio.current_time() + (call.generation.timeout or math.inf)
+        self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
         self._accepted = trio.Event()
         self._failure: RequestError | None = None
 
-    async def run(self, take: Callable[[Answer, Delta], Awaitable[None]]) -> None:
+    async def run(self, take: Callable[[Choice, Delta], Awaitable[None]]) -> None:
         """Run all answers to their ends. Raises the first `RequestError` of any.
 
         `take` gets no piece until all answers that may run at once are accepted, so that a bad
@@ -209,35 +214,35 @@ class _Work:
         """
         try:
             async with trio.open_nursery() as nursery:
-                for answer in self.answers:
-                    if answer.index and not self._slots.value:
+                for choice in self.choices:
+                    if choice.index and not self._slots.value:
                         self._accepted.set()
-                    await nursery.start(self._run_one, answer, take, nursery.cancel_scope)
+                    await nursery.start(self._run_one, choice, take, nursery.cancel_scope)
                 self._accepted.set()
         finally:
             if self._caller.key is not None:
-                tokens = sum(answer.prompt_tokens + answer.tokens for answer in self.answers)
+                tokens = sum(choice.prompt_tokens + choice.tokens for choice in self.choices)
                 self._daemon.api_keys.spend(self._caller.key, tokens)
         if self._failure is not None:
             raise self._failure
 
     async def _run_one(
         self,
-        answer: Answer,
-        take: Callable[[Answer, Delta], Awaitable[None]],
+        choice: Choice,
+        take: Callable[[Choice, Delta], Awaitable[None]],
         everything: trio.CancelScope,
         *,
         task_status: "trio.TaskStatus[None]",
     ) -> None:
         try:
-            async with self._slot(), await self._start(answer) as source:
-                self._note_start(answer, source)
+            async with self._slot(), await self._start(choice) as source:
+                self._note_start(choice, source)
                 task_status.started()
                 await self._accepted.wait()
                 async for delta in source:
-                    self._note_piece(answer, delta, source)
-                    await take(answer, delta)
-            if not answer.finish:
+                    self._note_piece(choice, delta, source)
+                    await take(choice, delta)
+            if not choice.finish:
                 raise GenerationFailed("the answer broke off")
         except RequestError as error:
             self._failure = self._failure or error
@@ -255,44 +260,44 @@ class _Work:
         finally:
             self._slots.release()
 
-    async def _start(self, answer: Answer) -> RequestStream:
-        await self._caller.compute(REQUEST_S if answer.index else 0)
-        call = self._call
-        prompt, choice = divmod(answer.index, call.choices)
-        generation = _seeded(call.generation, choice)
+    async def _start(self, choice: Choice) -> RequestStream:
+        await self._caller.compute(REQUEST_S if choice.index else 0)
+        parsed = self._parsed
+        prompt, sample = divmod(choice.index, parsed.n)
+        generation = _seeded(parsed.generation, sample)
         if generation.timeout is not None and (left := self._deadline - trio.current_time()) > 0:
             generation = msgspec.structs.replace(
                 generation, timeout=min(generation.timeout, math.ceil(left))
             )
         tenant = self._caller.tenant(generation.cache_salt)
         return await self._daemon.ingress.answer(
-            call.model, call.prompts[prompt], generation, self._client, call.session, tenant
+            parsed.model, parsed.prompts[prompt], generation, self._client, parsed.session, tenant
         )
 
-    def _note_start(self, answer: Answer, source: RequestStream) -> None:
+    def _note_start(self, choice: Choice, source: RequestStream) -> None:
         self.request_id = self.request_id or source.id
         if not self.is_named:
-            answer.id = source.id
-        answer.model, answer.prompt_tokens = source.model, source.prompt_tokens
-        if self.reply.echoes:
-            answer.prompt = source.prompt
-            self._caller.hold(len(answer.prompt))
-        if self._call.generation.score_prompt:
-            self._hold_logprobs(answer.prompt_tokens)
+            choice.id = source.id
+        choice.model, choice.prompt_tokens = source.model, source.prompt_tokens
+        if self.formatter.echoes:
+            choice.prompt = source.prompt
+            self._caller.hold(len(choice.prompt))
+        if self._parsed.generation.score_prompt:
+            self._hold_logprobs(choice.prompt_tokens)
 
-    def _note_piece(self, answer: Answer, delta: Delta, source: RequestStream) -> None:
-        self._caller.hold(NUMBER_BYTES * (len(source.embedding) - len(answer.embedding)))
-        answer.add(delta, source)
-        if delta.logprobs and (self.reply.keeps_logprobs or not self._call.stream):
+    def _note_piece(self, choice: Choice, delta: Delta, source: RequestStream) -> None:
+        self._caller.hold(ELEMENT_BYTES * (len(source.embedding) - len(choice.embedding)))
+        choice.add(delta, source)
+        if delta.logprobs and (self.formatter.keeps_logprobs or not self._parsed.stream):
             self._hold_logprobs(len(delta.logprobs))
-            answer.logprobs += delta.logprobs
+            choice.logprobs += delta.logprobs
 
     def _hold_logprobs(self, tokens: int) -> None:
-        self._caller.hold(tokens * (1 + (self._call.generation.logprobs or 0)) * SCORE_BYTES)
+        self._caller.hold(tokens * (1 + (self._parsed.generation.logprobs or 0)) * LOGPROB_BYTES)
 
 
 async def _while_connected(
-    clients: Clients,
+    clients: ActiveRequests,
     receive: Receive,
     work: Callable[[], Awaitable[None]],
     writing: trio.Lock | None = None,
@@ -333,72 +338,72 @@ async def _while_connected(
     return ended
 
 
-class _Whole(Response):
+class BufferedResponse(Response):
     """Answers in one piece once everything is there."""
 
-    def __init__(self, work: _Work) -> None:
+    def __init__(self, runner: ChoiceRunner) -> None:
         super().__init__()
-        self._work = work
+        self._runner = runner
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def nothing(*_: object) -> None:
             pass
 
-        work = self._work
+        runner = self._runner
         # The response is sent outside: at its end the server says "disconnect", too.
-        if await _while_connected(work.clients, receive, partial(work.run, nothing)):
+        if await _while_connected(runner.clients, receive, partial(runner.run, nothing)):
             whole = json_response(
-                work.reply.whole(work.answers), headers={REQUEST_ID: work.request_id}
+                runner.formatter.whole(runner.choices), headers={REQUEST_ID: runner.request_id}
             )
             # Bytes take far less while they wait for the client than what they are made from.
-            work.answers.clear()
+            runner.choices.clear()
             await whole(scope, receive, send)
 
 
-class _Stream(Response):
+class EventStreamResponse(Response):
     """Answers piece by piece."""
 
-    def __init__(self, work: _Work) -> None:
+    def __init__(self, runner: ChoiceRunner) -> None:
         super().__init__()
-        self._work, self._reply = work, work.reply
+        self._runner, self._formatter = runner, runner.formatter
 
     async def __call__(self, _: Scope, receive: Receive, send: Send) -> None:
-        body = _Body(send, self._reply.media_type)
+        body = _BodyWriter(send, self._formatter.media_type)
         relay = partial(
             body.keep_alive, partial(self._keep_alive, body), partial(self._relay, body)
         )
         try:
-            if not await _while_connected(self._work.clients, receive, relay, body.turn):
+            if not await _while_connected(self._runner.clients, receive, relay, body.turn):
                 return
         except RequestError as error:
             if not body.began:
                 raise
-            await body.write(self._reply.failure(from_request_error(error)))
+            await body.write(self._formatter.failure(from_request_error(error)))
         await body.end()
 
-    def _opening(self, body: "_Body") -> bytes:
+    def _preamble(self, body: "_BodyWriter") -> bytes:
         """What comes first, unless it was sent. It waits for a piece or a keep-alive event: until
         then a failure can be an HTTP error, and nobody knows how much of the prompt was cached."""
-        if self._work.is_named:
+        if self._runner.is_named:
             return b""
-        self._work.is_named = True
-        if self._work.request_id:
-            body.headers[REQUEST_ID] = self._work.request_id
-        return self._reply.begin(self._work.answers)
+        self._runner.is_named = True
+        if self._runner.request_id:
+            body.headers[REQUEST_ID] = self._runner.request_id
+        return self._formatter.begin(self._runner.choices)
 
-    def _keep_alive(self, body: "_Body") -> bytes:
-        answer = next((answer for answer in self._work.answers if not answer.finish), None)
-        return self._opening(body) + self._reply.keep_alive(answer) if answer else b""
+    def _keep_alive(self, body: "_BodyWriter") -> bytes:
+        choice = next((choice for choice in self._runner.choices if not choice.finish), None)
+        return self._preamble(body) + self._formatter.keep_alive(choice) if choice else b""
 
-    async def _relay(self, body: "_Body") -> None:
-        async def take(answer: Answer, delta: Delta) -> None:
-            await body.write(self._opening(body) + self._reply.piece(answer, delta))
+    async def _relay(self, body: "_BodyWriter") -> None:
+        async def take(choice: Choice, delta: Delta) -> None:
+            await body.write(self._preamble(body) + self._formatter.piece(choice, delta))
 
-        await self._work.run(take)
-        await body.write(self._reply.end(self._work.answers))
+        await self._runner.run(take)
+        await body.write(self._formatter.end(self._runner.choices))
 
 
-class _Body:
+class _BodyWriter:
     """Writes a response's body in pieces. The response begins with the first of them."""
 
     def __init__(self, send: Send, media_type: str) -> None:
@@ -432,12 +437,13 @@ class _Body:
             self.turn.release()
 
     async def keep_alive(
-        self, sign: Callable[[], bytes], work: Callable[[], Awaitable[None]]
+        self, keep_alive_event: Callable[[], bytes], work: Callable[[], Awaitable[None]]
     ) -> None:
-        """Run `work`; whenever it has been silent for long, write what `sign` returns."""
+        """Run `work`; whenever it has been silent for long, write what `keep_alive_event`
+        returns."""
         failure: RequestError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._break_silence, sign)
+            nursery.start_soon(self._break_silence, keep_alive_event)
             try:
                 await work()
             except RequestError as error:
@@ -448,12 +454,12 @@ class _Body:
         if failure is not None:
             raise failure
 
-    async def _break_silence(self, sign: Callable[[], bytes]) -> None:
+    async def _break_silence(self, keep_alive_event: Callable[[], bytes]) -> None:
         while True:
             due = self._last + (KEEP_ALIVE_S if self.began else BEGIN_S)
             if trio.current_time() >= due:
                 self._last = trio.current_time()
-                await self.write(sign())
+                await self.write(keep_alive_event())
             else:
                 await trio.sleep_until(min(due, trio.current_time() + KEEP_ALIVE_S))
 
@@ -461,34 +467,36 @@ class _Body:
         await self._send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-class Answering:
+class InferenceEndpoint:
     """The endpoint of one route of a dialect."""
 
-    def __init__(self, daemon: Daemon, dialect: Dialect, path: str, salt: bytes) -> None:
+    def __init__(self, daemon: Daemon, dialect: ApiDialect, path: str, salt: bytes) -> None:
         self._daemon, self._dialect, self._path, self._salt = daemon, dialect, path, salt
 
     async def __call__(self, request: Request) -> Response:
         caller = caller_of(request)
-        call, reply = self._read(await read_json_body(request), caller)
-        caller.hold(call.referenced_bytes)
-        await caller.compute(call.referenced_bytes * BYTE_S)
-        model = permitted(request, self._daemon, call.model)
-        if not isinstance(reply, ResponseFormatter):
-            [prompt] = call.prompts
+        parsed, formatter = self._read(await read_json_body(request), caller)
+        caller.hold(parsed.referenced_bytes)
+        await caller.compute(parsed.referenced_bytes * BYTE_S)
+        model = permitted(request, self._daemon, parsed.model)
+        if not isinstance(formatter, ResponseFormatter):
+            [prompt] = parsed.prompts
             tokens = await self._daemon.ingress.count(
-                model, prompt, call.generation, caller.tenant()
+                model, prompt, parsed.generation, caller.tenant()
             )
-            return json_response(reply(tokens))
-        if (answers := len(call.prompts) * call.choices) > MAX_ANSWERS:
-            raise InvalidRequest(f"One request gets {MAX_ANSWERS} answers at most")
-        caller.hold(answers * ANSWER_BYTES)
+            return json_response(formatter(tokens))
+        if (count := len(parsed.prompts) * parsed.n) > MAX_CHOICES:
+            raise InvalidRequest(f"One request gets {MAX_CHOICES} answers at most")
+        caller.hold(count * CHOICE_BYTES)
         headers = (request.headers.get(name, "") for name in _SESSIONS)
-        session = next(filter(None, headers), "") or call.session or call.user
-        call = msgspec.structs.replace(call, model=model, session=session)
-        work = _Work(self._daemon, caller, call, reply, self._client(request, call.user))
-        return _Stream(work) if call.stream else _Whole(work)
+        session = next(filter(None, headers), "") or parsed.session or parsed.user
+        parsed = msgspec.structs.replace(parsed, model=model, session=session)
+        runner = ChoiceRunner(
+            self._daemon, caller, parsed, formatter, self._client(request, parsed.user)
+        )
+        return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
 
-    def _read(self, body: bytes, caller: Caller) -> Reading:
+    def _read(self, body: bytes, caller: Caller) -> Parsed:
         if read := self._dialect.private_routes.get(self._path):
             return read(body, caller.tenant().id)
         return self._dialect.routes[self._path](body)
@@ -497,12 +505,12 @@ class Answering:
         """A name for whoever takes turns with others; other nodes learn nothing else from it."""
         address = request.client.host if request.client else ""
         key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
-        told = "\0".join((address, key, user))
-        return hashlib.blake2b(told.encode(), digest_size=8, key=self._salt).hexdigest()
+        identity = "\0".join((address, key, user))
+        return hashlib.blake2b(identity.encode(), digest_size=8, key=self._salt).hexdigest()
 
 
-def _seeded(generation: Generation, choice: int) -> Generation:
+def _seeded(generation: Generation, sample: int) -> Generation:
     """Several answers to one prompt must not be the same."""
-    if generation.seed is None or choice == 0:
+    if generation.seed is None or sample == 0:
         return generation
-    return msgspec.structs.replace(generation, seed=(generation.seed + choice) % (1 << 63))
+    return msgspec.structs.replace(generation, seed=(generation.seed + sample) % (1 << 63))

@@ -8,16 +8,16 @@ from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from pxd.api.answers import Answering
-from pxd.api.callers import Identify
+from pxd.api.answers import InferenceEndpoint
+from pxd.api.callers import IdentifyCaller
 from pxd.api.control_routes import control_routes
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import chat_completions, completions, embeddings, messages, ollama, responses
-from pxd.api.dialects.models import Models
-from pxd.api.errors import HANDLERS, Boundary
+from pxd.api.dialects.models import ModelRoutes
+from pxd.api.errors import HANDLERS, CatchExceptions
 from pxd.api.known_hosts import KnownHosts, known_names
-from pxd.api.pull import Pull
-from pxd.api.request_body import UnreadBody
+from pxd.api.pull import PullEndpoint
+from pxd.api.request_body import DiscardUnreadBody
 from pxd.api.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn
 from pxd.api.status_routes import StatusRoutes
@@ -34,12 +34,14 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     status, sign_in = StatusRoutes(daemon), SignIn(daemon.control_token)
     routes = [
         *(
-            RuledRoute(path, Answering(daemon, dialect, path, salt).__call__, GENERATE, "POST")
+            RuledRoute(
+                path, InferenceEndpoint(daemon, dialect, path, salt).__call__, GENERATE, "POST"
+            )
             for dialect in dialects
             for path in (*dialect.routes, *dialect.private_routes)
         ),
-        *Models(daemon).routes(),
-        RuledRoute("/api/pull", Pull(daemon).__call__, PULL, "POST"),
+        *ModelRoutes(daemon).routes(),
+        RuledRoute("/api/pull", PullEndpoint(daemon).__call__, PULL, "POST"),
         *(page(daemon, sign_in, status.healthz) if page else ()),
         RuledRoute("/health", status.healthz, PUBLIC),
         RuledRoute("/healthz", status.healthz, READ),
@@ -58,10 +60,10 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     app = Starlette(
         routes=routes,
         middleware=[
-            Middleware(Identify, daemon=daemon, sign_in=sign_in),
-            Middleware(UnreadBody),
-            Middleware(Boundary),
-            Middleware(AnyBase, below_v1=below_v1),
+            Middleware(IdentifyCaller, daemon=daemon, sign_in=sign_in),
+            Middleware(DiscardUnreadBody),
+            Middleware(CatchExceptions),
+            Middleware(NormalizePath, below_v1=below_v1),
             *([cors] if origins else []),
             *([] if asks else [Middleware(KnownHosts, names=known_names(daemon.settings))]),
         ],
@@ -75,7 +77,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     return app
 
 
-class AnyBase:
+class NormalizePath:
     """Middleware that finds a route whether or not the client's base URL ends with `/v1`, and
     however many slashes its path has."""
 

@@ -17,7 +17,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
-from pxd.api.http_connection import MAX_CONNECTIONS, Usage
+from pxd.api.http_connection import MAX_CONNECTIONS, ConnectionUsage
 from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.token_bucket import TokenBucket
@@ -41,7 +41,7 @@ MAX_CHARGE_S = 0.25
 """The process's time includes the work of others, so one request is charged this much at most."""
 
 
-class Shares:
+class CallerQuotas:
     """What the callers of this node use of it."""
 
     def __init__(self) -> None:
@@ -70,20 +70,20 @@ class Caller:
     """
 
     def __init__(
-        self, name: str, key: ApiKey | None, shares: Shares, *, owner: bool, asks: bool
+        self, name: str, key: ApiKey | None, quotas: CallerQuotas, *, owner: bool, asks: bool
     ) -> None:
         self.name, self.key, self.is_owner = name, key, owner
         self.is_client = owner or key is not None or not asks
-        self.is_admitted = owner or (self.is_client and shares.connections.take(name, 1))
-        self._shares = shares
+        self.is_admitted = owner or (self.is_client and quotas.connections.take(name, 1))
+        self._quotas = quotas
         self._held = 0
 
     def close(self) -> None:
         """Give back all that the request holds."""
         if self.is_admitted and not self.is_owner:
-            self._shares.connections.give_back(self.name, 1)
+            self._quotas.connections.give_back(self.name, 1)
         if self._held:
-            self._shares.memory.give_back(self.name, self._held)
+            self._quotas.memory.give_back(self.name, self._held)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
         """Who it is to the cluster. A request's own `cache_salt` divides the cache further."""
@@ -94,12 +94,12 @@ class Caller:
 
     async def compute(self, seconds: float) -> None:
         """Wait until it may keep the event loop busy for so long."""
-        if self.is_owner or (due := self._shares.charge(self.name, seconds)) <= trio.current_time():
+        if self.is_owner or (due := self._quotas.charge(self.name, seconds)) <= trio.current_time():
             return
         try:
             await trio.sleep_until(due)
         except trio.Cancelled:
-            self._shares.charge(self.name, -seconds)
+            self._quotas.charge(self.name, -seconds)
             raise
 
     @asynccontextmanager
@@ -108,13 +108,13 @@ class Caller:
         if self.is_owner:
             yield
             return
-        async with self._shares.locks.setdefault(self.name, trio.Lock()):
+        async with self._quotas.locks.setdefault(self.name, trio.Lock()):
             await self.compute(0)
             began = time.process_time()
             try:
                 yield
             finally:
-                self._shares.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
+                self._quotas.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
 
     def hold(self, size: int) -> None:
         """Count `size` bytes until the request ends. Raises `Overloaded`, or `InvalidRequest` if
@@ -126,7 +126,7 @@ class Caller:
                 f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
                 "fewer prompts, ask for fewer log probabilities, or stream them"
             )
-        if not self._shares.memory.take(self.name, size):
+        if not self._quotas.memory.take(self.name, size):
             raise Overloaded(
                 "your requests hold their share of this node's memory; send fewer at once, or ask "
                 "for fewer answers, embeddings or log probabilities"
@@ -136,7 +136,7 @@ class Caller:
     def sequences(self) -> trio.Semaphore:
         """Limits the answers that run at once: those of a key, or else of this request."""
         limit = trio.Semaphore((self.key.parallel if self.key else 0) or MAX_SEQUENCES)
-        return self._shares.sequences.setdefault(self.name, limit) if self.key else limit
+        return self._quotas.sequences.setdefault(self.name, limit) if self.key else limit
 
 
 def caller_of(request: Request) -> Caller:
@@ -144,7 +144,7 @@ def caller_of(request: Request) -> Caller:
     return caller
 
 
-class Identify:
+class IdentifyCaller:
     """Middleware that finds the caller of each request, for `caller_of`, and slows down one that
     sends more than its share. It refuses nothing: the rules of the routes do.
 
@@ -153,7 +153,7 @@ class Identify:
 
     def __init__(self, app: ASGIApp, daemon: Daemon, sign_in: SignIn) -> None:
         self._app, self._daemon, self._sign_in = app, daemon, sign_in
-        self._shares, self._asks = Shares(), daemon.settings.asks_for_key
+        self._quotas, self._asks = CallerQuotas(), daemon.settings.asks_for_key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -161,7 +161,7 @@ class Identify:
             return
         request = Request(scope)
         caller = request.state.caller = self._caller(request)
-        usage: Usage = scope["state"].get("usage") or Usage()
+        usage: ConnectionUsage = scope["state"].get("usage") or ConnectionUsage()
         usage.key, usage.is_admitted = caller.name if caller.key else "", caller.is_admitted
 
         async def paced() -> Message:
@@ -177,17 +177,17 @@ class Identify:
     def _caller(self, request: Request) -> Caller:
         key, owner = self._key(request), self._sign_in.controls(request)
         name = key.hash[:16].hex() if key else f"@{request.client.host if request.client else ''}"
-        return Caller(name, key, self._shares, owner=owner, asks=self._asks)
+        return Caller(name, key, self._quotas, owner=owner, asks=self._asks)
 
     def _key(self, request: Request) -> ApiKey | None:
-        scheme, _, told = request.headers.get("authorization", "").partition(" ")
-        told = told.strip()
+        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+        credentials = credentials.strip()
         if scheme.lower() == "basic":
             # A browser asks for a name and a password. The password is the key.
             with suppress(ValueError):
-                told = base64.b64decode(told).decode().partition(":")[2]
+                credentials = base64.b64decode(credentials).decode().partition(":")[2]
         shown = (
-            told if scheme.lower() in ("basic", "bearer") else "",
+            credentials if scheme.lower() in ("basic", "bearer") else "",
             request.headers.get("x-api-key", ""),
         )
         found = (self._daemon.api_keys.find(secret) for secret in shown if secret)

@@ -89,21 +89,21 @@ class StopBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
-    def read(path: str, answer: Callable[[], Awaitable[object]]) -> RuledRoute:
+    def read(path: str, handler: Callable[[], Awaitable[object]]) -> RuledRoute:
         async def respond(_: Request) -> Response:
-            return json_response(await answer(), headers=NOT_STORED)
+            return json_response(await handler(), headers=NOT_STORED)
 
         return RuledRoute(f"/cluster/{path}", respond, CONTROL)
 
     def change(
         path: str,
         kind: type[BodyT],
-        answer: Callable[[BodyT], Awaitable[object]],
+        handler: Callable[[BodyT], Awaitable[object]],
         status: int = 200,
     ) -> RuledRoute:
         async def respond(request: Request) -> Response:
             body = parse_body(await read_json_body(request) or b"{}", kind)
-            return json_response(await answer(body), status, NOT_STORED)
+            return json_response(await handler(body), status, NOT_STORED)
 
         return RuledRoute(f"/cluster/{path}", respond, CONTROL, "POST")
 
@@ -130,7 +130,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         return {}
 
     async def bans() -> object:
-        banned = daemon.door.banned()
+        banned = daemon.access.banned()
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
 
     async def create_key(body: CreateKeyBody) -> object:
@@ -139,7 +139,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         )
 
     async def use(body: UseBody) -> object:
-        return await daemon.choices.use(
+        return await daemon.served_models.use(
             body.model,
             only=body.only,
             wanted=body.name,
@@ -165,16 +165,16 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         read("bans", bans),
         change("sign-in", EmptyBody, link),
         change("stop", StopBody, stop, status=202),
-        change("key/rotate", RotateBody, lambda body: daemon.door.rotate(body.grace)),
+        change("key/rotate", RotateBody, lambda body: daemon.access.rotate(body.grace)),
         read("api-keys", lambda: daemon.api_keys.views()),
         change("api-keys/create", CreateKeyBody, create_key),
         change("api-keys/revoke", KeyBody, lambda body: daemon.api_keys.revoke(body.name)),
-        change("kick", KickBody, lambda body: daemon.door.kick(body.node, rotate=body.rotate)),
-        change("pardon", NodeBody, lambda body: daemon.door.pardon(body.node)),
+        change("kick", KickBody, lambda body: daemon.access.kick(body.node, rotate=body.rotate)),
+        change("pardon", NodeBody, lambda body: daemon.access.pardon(body.node)),
         change("drain", NodeBody, lambda body: daemon.drains.set(body.node, drained=True)),
         change("resume", NodeBody, lambda body: daemon.drains.set(body.node, drained=False)),
         change("models/use", UseBody, use),
-        change("models/stop", ModelBody, lambda body: daemon.choices.stop(body.model)),
+        change("models/stop", ModelBody, lambda body: daemon.served_models.stop(body.model)),
         change("models/add", NamedBody, add),
         change("models/remove", ModelBody, lambda body: daemon.added.remove(body.model)),
     ]

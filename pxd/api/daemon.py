@@ -3,13 +3,13 @@
 from typing import Protocol
 
 from pxd.doctor.findings import Report
-from pxd.identity import Invited, Ticket
+from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
-from pxd.serving.operations.leave import Clients
-from pxd.serving.operations.served_models import Choices
+from pxd.serving.operations.leave import ActiveRequests
+from pxd.serving.operations.served_models import ServedModels
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.status.view import Planning
 from pxd.serving.status_types import ClusterStatus, Recommendation, Started
@@ -20,13 +20,13 @@ class Daemon(Protocol):
     settings: Settings
     api_keys: ApiKeys
     """The keys of clients."""
-    clients: Clients
+    clients: ActiveRequests
     """Counts the requests of this node's clients."""
-    door: AccessControl
+    access: AccessControl
     """The cluster's own key, and the bans."""
     drains: Drains
     """Which nodes are drained and take no part in plans."""
-    choices: Choices
+    served_models: ServedModels
     """Which models the cluster should serve."""
     added: Downloads
     """Which models were added to this node."""
@@ -60,10 +60,10 @@ class Daemon(Protocol):
     async def started(self) -> Started:
         """What a person needs to know once this node is up."""
 
-    def invite(self) -> Invited:
+    def invite(self) -> InvitationStatus:
         """Make a code with which one machine can join."""
 
-    def invited(self) -> Invited | None:
+    def invited(self) -> InvitationStatus | None:
         """How the code stands that was made last; None if there was none."""
 
     async def join(self, ticket: Ticket) -> None:

@@ -155,7 +155,7 @@ HANDLERS: dict[Any, ExceptionHandler] = dict.fromkeys(
 )
 
 
-class Boundary:
+class CatchExceptions:
     """Middleware that logs an unexpected exception and fails only the request that raised it.
 
     If the response has begun, it ends without its terminator, so that the client notices.

@@ -16,7 +16,7 @@ from pxd.wire import MAX_BIASES, Name, Priority, Timeout, TokenId
 
 _MAX_ERROR = 1000
 _SEED_BITS = 63
-_PLACE = re.compile(r" - at `\$\.?(?P<path>[^`]*)`$")
+_ERROR_PATH = re.compile(r" - at `\$\.?(?P<path>[^`]*)`$")
 # No leading zeros: one token has one name, so no two keys mean the same.
 _TOKEN_ID = re.compile(r"0|[1-9][0-9]{0,8}")
 _MISSING = re.compile(r"missing required field `(?P<field>[^`]*)`")
@@ -117,16 +117,16 @@ def _refuse_unsupported(fields: Mapping[str, msgspec.Raw], kind: type[Any], with
             raise refused(within + name, "pxd does not support this")
 
 
-def refused(place: str, why: str) -> InvalidRequest:
-    return InvalidRequest(f"{place}: {why}", param=place, code="unsupported_parameter")
+def refused(param: str, why: str) -> InvalidRequest:
+    return InvalidRequest(f"{param}: {why}", param=param, code="unsupported_parameter")
 
 
-def text_only(kind: str, place: str) -> InvalidRequest:
+def text_only(kind: str, param: str) -> InvalidRequest:
     """What to say to a part of a message that is not text."""
     return InvalidRequest(
-        f"{place}: pxd reads text only, no parts of type {kind[:64]!r}: it cannot see pictures, "
+        f"{param}: pxd reads text only, no parts of type {kind[:64]!r}: it cannot see pictures, "
         "hear sounds or open files yet",
-        param=place,
+        param=param,
         code="unsupported_content",
     )
 
@@ -134,10 +134,10 @@ def text_only(kind: str, place: str) -> InvalidRequest:
 def _invalid(error: msgspec.ValidationError, within: str) -> InvalidRequest:
     """msgspec's message, with the place it names as the error's `param`."""
     text = str(error)
-    place = _PLACE.search(text)
+    found = _ERROR_PATH.search(text)
     # An entry of a map has no name of its own there.
-    path = place["path"].removesuffix("[...]") if place else ""
-    text = _PLACE.sub("", text)[:_MAX_ERROR]
+    path = found["path"].removesuffix("[...]") if found else ""
+    text = _ERROR_PATH.sub("", text)[:_MAX_ERROR]
     if missing := _MISSING.search(text):
         path = f"{path}.{missing['field']}" if path else missing["field"]
     path = within + path if path else within.rstrip(".")
@@ -208,20 +208,20 @@ class SamplingFields(msgspec.Struct, kw_only=True):
         A dialect's own `max_tokens` comes first, and its `options` of the chat template last.
         """
         limits = (max_tokens, self.max_tokens, self.n_predict)
-        most = next((limit for limit in limits if limit is not None), -1)
-        if most == 0:
+        limit = next((limit for limit in limits if limit is not None), -1)
+        if limit == 0:
             names = ("max_completion_tokens", "max_output_tokens", "n_predict")
             name = next((name for name in names if getattr(self, name, None) == 0), "max_tokens")
             raise InvalidRequest(f"{name}: it must be at least 1", param=name)
         min_tokens = self.min_tokens or 0
-        if 0 < most < min_tokens:
+        if 0 < limit < min_tokens:
             raise InvalidRequest(
-                f"min_tokens: {min_tokens} is more than max_tokens, which is {most}",
+                f"min_tokens: {min_tokens} is more than max_tokens, which is {limit}",
                 param="min_tokens",
             )
         seed = self.seed
         return Generation(
-            max_tokens=None if most == -1 else most,
+            max_tokens=None if limit == -1 else limit,
             temperature=self.temperature,
             default_temperature=1.0
             if self.default_temperature is None
@@ -308,8 +308,8 @@ class ResponseFormat(msgspec.Struct):
     schema: dict[str, Any] | None = None
     name: str = "answer"
 
-    def constraint(self, place: str) -> Constraint | None:
-        """Raises `InvalidRequest`, which names `place`."""
+    def constraint(self, param: str) -> Constraint | None:
+        """Raises `InvalidRequest`, which names `param`."""
         if self.type == "text":
             return None
         given = self.json_schema or {}
@@ -318,7 +318,7 @@ class ResponseFormat(msgspec.Struct):
         if self.schema is not None:
             return json_schema(self.schema)
         if self.type == "json_schema" and self.json_schema is None:
-            raise InvalidRequest(f"{place}: the type is json_schema, but no schema is given", place)
+            raise InvalidRequest(f"{param}: the type is json_schema, but no schema is given", param)
         return ANY_OBJECT
 
 
@@ -342,15 +342,15 @@ _EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}
 """Levels that few chat templates know."""
 
 
-def thinking_options(wish: str | bool | None) -> dict[str, Any]:
+def thinking_options(effort: str | bool | None) -> dict[str, Any]:
     """Variables of chat templates for whether and how much to think; most know one of them."""
-    if wish is None:
+    if effort is None:
         return {}
-    thinks = wish not in (False, "none")
+    thinks = effort not in (False, "none")
     switches = {"enable_thinking": thinks, "thinking": thinks}
-    if not thinks or not isinstance(wish, str):
+    if not thinks or not isinstance(effort, str):
         return switches
-    return switches | {"reasoning_effort": _EFFORTS.get(wish, wish)}
+    return switches | {"reasoning_effort": _EFFORTS.get(effort, effort)}
 
 
 def offered(
@@ -427,17 +427,17 @@ def joined(parts: Iterable[str]) -> str:
     return "\n".join(filter(None, parts))
 
 
-def content_text(content: str | Sequence[ContentPart] | None, place: str) -> str:
+def content_text(content: str | Sequence[ContentPart] | None, param: str) -> str:
     """What a string or a list of parts says. Raises `InvalidRequest` for parts that are no text."""
     if content is None or isinstance(content, str):
         return content or ""
     said = []
     for number, part in enumerate(content):
         if part.type not in _TEXTS:
-            raise text_only(part.type, f"{place}[{number}]")
+            raise text_only(part.type, f"{param}[{number}]")
         text = part.refusal if part.type == "refusal" else part.text
         if text is None:
-            where = f"{place}[{number}].text"
+            where = f"{param}[{number}].text"
             raise InvalidRequest(f"{where}: this part has no text", param=where)
         said.append(text)
     return joined(said)

@@ -23,7 +23,7 @@ RECEIVE_BYTES = 8 << 10
 
 
 @dataclass
-class Usage:
+class ConnectionUsage:
     """What the app says of a connection's latest request, in `scope["state"]["usage"]`."""
 
     key: str = ""
@@ -42,7 +42,7 @@ def _over_tls(stream: trio.SocketStream, tls: ssl.SSLContext) -> trio.SSLStream[
     return trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
 
 
-class Connection(TCPServer):
+class HttpConnection(TCPServer):
     """Overrides private methods of hypercorn 0.18, the version that pyproject.toml pins."""
 
     stream: trio.SocketStream | trio.SSLStream[trio.SocketStream]  # type: ignore[assignment]
@@ -56,7 +56,7 @@ class Connection(TCPServer):
         tls: ssl.SSLContext | None = None,
     ) -> None:
         spoken = stream if tls is None else _over_tls(stream, tls)
-        self.usage = Usage()
+        self.usage = ConnectionUsage()
         self.cancel_scope = trio.CancelScope()
         state = ConnectionState({"usage": self.usage})
         super().__init__(app, config, context, state, spoken)  # type: ignore[arg-type]

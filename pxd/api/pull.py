@@ -18,14 +18,14 @@ from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError, forbidden, json_response
 from pxd.api.fields import decode_body
 from pxd.api.request_body import read_json_body
-from pxd.cluster.model_names import without_marks
+from pxd.cluster.model_names import without_affixes
 from pxd.models.catalogue import repository_of
 from pxd.models.hugging_face import DEMO, is_hub_id
 from pxd.wire import Name
 
-LOOK_S = 0.5
+POLL_S = 0.5
 """How often it looks how far the model is."""
-LONGEST_S = 3600.0
+TIMEOUT_S = 3600.0
 SETTLES_S = 5.0
 """How long the plan may take to follow a choice."""
 
@@ -36,7 +36,7 @@ class PullRequest(msgspec.Struct):
     stream: bool | None = None
 
 
-class Pull:
+class PullEndpoint:
     def __init__(self, daemon: Daemon) -> None:
         self._daemon = daemon
 
@@ -45,7 +45,7 @@ class Pull:
         if "origin" in request.headers:
             raise forbidden("a web page may not choose models")
         asked = decode_body(await read_json_body(request), PullRequest)
-        name = without_marks(asked.model or asked.name)
+        name = without_affixes(asked.model or asked.name)
         permitted(request, self._daemon, name)
         hub_only = not caller_of(request).is_owner
         if hub_only and not self._is_public(name):
@@ -53,7 +53,7 @@ class Pull:
                 "without the control token, pull takes only the hub's models, as OWNER/NAME or "
                 "OWNER/NAME:QUANTISATION; choose files on this machine with `pxd models use`"
             )
-        chosen = await self._daemon.choices.use(name, hub_only=hub_only)
+        chosen = await self._daemon.served_models.use(name, hub_only=hub_only)
         if asked.stream is False:
             async for _ in self._progress(chosen.model):
                 pass
@@ -77,8 +77,8 @@ class Pull:
 
     async def _progress(self, name: str) -> AsyncIterator[str]:
         """Say what happens, until the model is served. Raises `ApiError` if it cannot be."""
-        told, began = "", trio.current_time()
-        while trio.current_time() < began + LONGEST_S:
+        reported, began = "", trio.current_time()
+        while trio.current_time() < began + TIMEOUT_S:
             models = self._daemon.status().models
             if (model := next((each for each in models if each.name == name), None)) is not None:
                 if model.state == "serving":
@@ -86,8 +86,8 @@ class Pull:
                 if model.is_stuck(models) and trio.current_time() > began + SETTLES_S:
                     raise ApiError(500, f"{name} cannot be served: {model.reason}")
                 status = f"{model.state}: {model.reason}" if model.reason else model.state
-                if status != told:
+                if status != reported:
                     yield status
-                told = status
-            await trio.sleep(LOOK_S)
-        raise ApiError(504, f"{name} was not served within {LONGEST_S:g} s; it still may be later")
+                reported = status
+            await trio.sleep(POLL_S)
+        raise ApiError(504, f"{name} was not served within {TIMEOUT_S:g} s; it still may be later")

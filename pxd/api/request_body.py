@@ -47,7 +47,7 @@ def decoded_size(body: bytes) -> int:
     `[[],[],…]` grows twentyfold, and one emoji makes all characters of its string four bytes wide.
     Time is charged by this size, too, so exponents and very long numbers count for more.
     """
-    wide = any(mark in body for mark in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD"))
+    wide = any(prefix in body for prefix in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD"))
     width = 4 if wide else 1 if body.isascii() and b"\\u" not in body else 2
     text, quoted = body.replace(b"\\\\", b"").replace(b'\\"', b""), False
     counts, exponents = np.zeros(256, np.int64), 0
@@ -97,7 +97,7 @@ async def read_json_body(request: Request) -> bytes:
     return body
 
 
-class UnreadBody:
+class DiscardUnreadBody:
     """Middleware that reads the rest of a body that the app did not read, before the response ends.
 
     hypercorn queues a body's pieces for the app. To close a connection it queues one more item,

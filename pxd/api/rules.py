@@ -77,7 +77,7 @@ class RuledRoute(Route):
             return
         # The browser itself asks for the page and its files, without the page's header.
         page = request.method == "GET" and (self.path == "/" or self.path.startswith("/page/"))
-        if not (caller.is_client or (page and sign_in.may_look(request))):
+        if not (caller.is_client or (page and sign_in.is_signed_in(request))):
             raise _needs_key(request)
         if self.rule.who == "owner" and request.method in (self.methods or ()):
             sign_in.require(request)

@@ -13,7 +13,7 @@ from hypercorn.config import Config
 from hypercorn.trio.worker_context import WorkerContext
 from starlette.types import ASGIApp
 
-from pxd.api.http_connection import MAX_CONNECTIONS, Connection
+from pxd.api.http_connection import MAX_CONNECTIONS, HttpConnection
 from pxd.openfiles import connections_allowed
 from pxd.p2p.transport.tcp import COMMON, limit_segments
 
@@ -74,11 +74,11 @@ class _Server:
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]
         self._config = _config()
         self.context = WorkerContext(None)
-        self._connections: set[Connection] = set()
+        self._connections: set[HttpConnection] = set()
 
     async def handle(self, stream: trio.SocketStream) -> None:
         """Serve one connection. Its errors must not reach the others or the daemon."""
-        connection = Connection(self._app, self._config, self.context, stream, self._tls)
+        connection = HttpConnection(self._app, self._config, self.context, stream, self._tls)
         self._connections.add(connection)
         if len(self._connections) > connections_allowed(MAX_CONNECTIONS):
             victim = _gives_way(self._connections)
@@ -93,7 +93,7 @@ class _Server:
             self._connections.discard(connection)
 
 
-def _gives_way(connections: Iterable[Connection]) -> Connection:
+def _gives_way(connections: Iterable[HttpConnection]) -> HttpConnection:
     """The connection to close when there are too many; at least one must be new.
 
     Those without a key go first. But every connection begins as one of them, so the last few are

@@ -21,7 +21,7 @@ UNUSED_S = 86400.0
 """A sign-in ends when it was not used for so long."""
 
 
-class Session(msgspec.Struct):
+class BrowserSession(msgspec.Struct):
     ends: float
     cookie: str
     key: str
@@ -29,7 +29,7 @@ class Session(msgspec.Struct):
 
 class _Link(msgspec.Struct):
     ends: float
-    session: Session | None = None
+    session: BrowserSession | None = None
 
 
 def cookie_name(request: Request) -> str:
@@ -41,7 +41,7 @@ class SignIn:
     def __init__(self, token: str) -> None:
         self._token = token
         self._links: dict[str, _Link] = {}
-        self._sessions: dict[str, Session] = {}
+        self._sessions: dict[str, BrowserSession] = {}
 
     def link(self) -> str:
         """The code of a new link."""
@@ -51,7 +51,7 @@ class SignIn:
         self._links[code] = _Link(now + LINK_S)
         return code
 
-    def enter(self, request: Request, code: str) -> Session:
+    def enter(self, request: Request, code: str) -> BrowserSession:
         """Raises `ApiError` 403 if the link does not work, or no longer."""
         _require_private(request)
         now = trio.current_time()
@@ -66,11 +66,13 @@ class SignIn:
                 "`pxd open` makes a new one"
             )
         self._sessions = {key: each for key, each in self._sessions.items() if each.ends > now}
-        session = Session(now + UNUSED_S, secrets.token_urlsafe(32), secrets.token_urlsafe(32))
+        session = BrowserSession(
+            now + UNUSED_S, secrets.token_urlsafe(32), secrets.token_urlsafe(32)
+        )
         link.session = self._sessions[session.cookie] = session
         return session
 
-    def may_look(self, request: Request) -> bool:
+    def is_signed_in(self, request: Request) -> bool:
         """Whether the request comes from a browser that is signed in."""
         return self._session(request) is not None
 
@@ -97,7 +99,7 @@ class SignIn:
         if site != "same-origin" or request.headers.get("origin", own) != own:
             raise forbidden("only the node's own page may do this")
 
-    def _session(self, request: Request) -> Session | None:
+    def _session(self, request: Request) -> BrowserSession | None:
         now = trio.current_time()
         session = self._sessions.get(request.cookies.get(cookie_name(request), ""))
         if session is None or session.ends <= now:

@@ -15,10 +15,10 @@ class ToolCall(msgspec.Struct, frozen=True):
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     role: Literal["system", "developer", "user", "assistant", "tool"]
     content: str
-    thought: str = ""
+    reasoning: str = ""
     """What an assistant thought before it answered."""
     calls: tuple[ToolCall, ...] = ()
-    answers: str = ""
+    tool_call_id: str = ""
     """The id of the call whose result a tool's message has."""
     name: str = ""
     """Who speaks: the tool, or one of several participants."""

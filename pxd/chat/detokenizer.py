@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from pxd.chat.reasoning import THINK, Markers, ReasoningParser
+from pxd.chat.reasoning import THINK, ReasoningMarkers, ReasoningParser
 from pxd.chat.tool_formats import PLAIN
 from pxd.models.config import Defaults
 from pxd.models.pooling import Embedding
@@ -29,7 +29,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
 
     pieces: list[bytes | None]
     drops_space: bool = False
-    markers: Markers | None = None
+    markers: ReasoningMarkers | None = None
     tool_format: str = PLAIN
     eos: tuple[int, ...] = ()
     stops: tuple[str, ...] = ()
@@ -51,7 +51,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
         """The bytes that a token adds in the middle of a text; none for an unknown id."""
         return (self.pieces[token] if token < len(self.pieces) else None) or b""
 
-    def thoughts(self, prompt: Sequence[int]) -> ReasoningParser:
+    def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
         """Make a separator for the answer to `prompt`, which may end inside a thought."""
         return ReasoningParser(self.markers, begun=self.thinks(prompt))
 

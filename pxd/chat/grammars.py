@@ -23,7 +23,7 @@ from llguidance import (
 from pxd.chat.conversation import Constraint, Tool
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.schemas import PARTS_BY_NAME, for_grammar
-from pxd.chat.tool_formats import FORMATS, PLAIN, Form
+from pxd.chat.tool_formats import FORMATS, PLAIN, CallSyntax
 from pxd.models.errors import ModelError
 from pxd.wire import MAX_GRAMMAR
 
@@ -53,7 +53,7 @@ class GrammarRefused(ModelError):
     """A schema, regular expression or grammar that is wrong or cannot be enforced."""
 
 
-class Calls(msgspec.Struct, frozen=True):
+class ToolConstraint(msgspec.Struct, frozen=True):
     """Which functions an answer may call. `needed` allows no other answer, and `one` no second
     call.
 
@@ -66,7 +66,11 @@ class Calls(msgspec.Struct, frozen=True):
 
 
 def write_grammar(
-    vocabulary: Vocabulary, constraint: Constraint | None, calls: Calls | None, *, thinks: bool
+    vocabulary: Vocabulary,
+    constraint: Constraint | None,
+    calls: ToolConstraint | None,
+    *,
+    thinks: bool,
 ) -> bytes:
     """Write the grammar of an answer that fits `constraint` or calls a function. Without a
     constraint, any text may come before calls, or instead of them if none is `needed`.
@@ -76,20 +80,20 @@ def write_grammar(
     if not vocabulary.eos:
         raise GrammarRefused("this model has no token that ends an answer")
     control = {vocabulary.piece(t).decode(errors="replace"): t for t in vocabulary.control}
-    rules, parts, answers = [_HEAD], [], list[str]()
+    rules, parts, outputs = [_HEAD], [], list[str]()
     if calls is None or not calls.needed:
-        answers.append("PROSE" if constraint is None else "@constraint")
+        outputs.append("PROSE" if constraint is None else "@constraint")
         parts += [] if constraint is None else [_constraint(constraint)]
     if calls is not None:
         own, plain = FORMATS[vocabulary.tool_format], FORMATS[PLAIN]
         # Models that mark where their text begins call something in another part.
         parted = vocabulary.markers is not None and bool(vocabulary.markers.plain)
         forms = own.forms if parted else tuple(dict.fromkeys((*own.forms, *plain.forms)))
-        amid_text = "PROSE" in answers and not parted
+        amid_text = "PROSE" in outputs and not parted
         rules += _calls(calls, forms, control, amid_text=amid_text)
-        parts += [_function(place, each) for place, each in enumerate(calls.functions)]
+        parts += [_function(index, each) for index, each in enumerate(calls.functions)]
         rules.append(_prose(vocabulary, bare=own.bare))
-    rules.append(_start(vocabulary, control, answers, calls, thinks=thinks))
+    rules.append(_start(vocabulary, control, outputs, calls, thinks=thinks))
     text = json.dumps({"grammars": [{"lark_grammar": "\n".join(rules)}, *parts]}).encode()
     if len(text) > MAX_GRAMMAR:
         raise GrammarRefused(f"it takes {len(text)} bytes, and {MAX_GRAMMAR} are allowed")
@@ -158,25 +162,29 @@ def _prose(vocabulary: Vocabulary, *, bare: bool) -> str:
 
 
 def _calls(
-    calls: Calls, forms: Sequence[Form], control: Mapping[str, int], *, amid_text: bool
+    calls: ToolConstraint,
+    forms: Sequence[CallSyntax],
+    control: Mapping[str, int],
+    *,
+    amid_text: bool,
 ) -> Iterator[str]:
     """Rules for calls, the first of which may come `amid_text`."""
     ways = []
-    for place, form in enumerate(forms):
+    for index, form in enumerate(forms):
         begin, end = _exactly(form.begin, control), _exactly(form.end, control)
         bodies = [
             _body(form.call, function.name, number, control)
             for number, function in enumerate(calls.functions)
         ]
-        yield f"body{place}: {' | '.join(bodies)}"
+        yield f"body{index}: {' | '.join(bodies)}"
         several = "+" if form.several and not calls.one else ""
-        yield f"rest{place}: body{place}{several} {end} SPACE"
+        yield f"rest{index}: body{index}{several} {end} SPACE"
         first = begin
         if amid_text and begin:
-            yield _up_to(f"first{place}", begin, "PROSE")
-            first = f"first{place}"
-        more = "" if calls.one else f" ({begin} rest{place})*"
-        ways.append(f"{first} rest{place}{more}")
+            yield _up_to(f"first{index}", begin, "PROSE")
+            first = f"first{index}"
+        more = "" if calls.one else f" ({begin} rest{index})*"
+        ways.append(f"{first} rest{index}{more}")
     yield f"calls: {' | '.join(ways)}"
 
 
@@ -193,15 +201,15 @@ def _body(text: str, name: str, number: int, control: Mapping[str, int]) -> str:
 def _start(
     vocabulary: Vocabulary,
     control: Mapping[str, int],
-    answers: Sequence[str],
-    calls: Calls | None,
+    outputs: Sequence[str],
+    calls: ToolConstraint | None,
     *,
     thinks: bool,
 ) -> str:
     """The rule for thoughts and answer together."""
 
     def rest(before_text: str, before_calls: str) -> str:
-        ways = [f"{before_text} {answer}" for answer in answers]
+        ways = [f"{before_text} {output}" for output in outputs]
         return " | ".join([*ways, f"{before_calls} calls"] if calls else ways)
 
     # Of an answer's first token, a leading space may be no part of the text.
@@ -211,10 +219,10 @@ def _start(
     begin, end, plain, after = (_exactly(marker, control) for marker in vocabulary.markers)
     # What comes after thoughts, whether the model goes on with text or with a call.
     turn = after.removesuffix(plain) if plain else ""
-    thoughts = f"{_up_to('thoughts', end)}\nthought: thoughts SPACE ({rest(after, turn)})\n"
+    rules = f"{_up_to('reasoning', end)}\nreasoned: reasoning SPACE ({rest(after, turn)})\n"
     if thinks:
-        return f"{thoughts}start: thought"
-    return f"{thoughts}start: {space}({begin} thought | {rest(plain, '')})"
+        return f"{rules}start: reasoned"
+    return f"{rules}start: {space}({begin} reasoned | {rest(plain, '')})"
 
 
 def _up_to(name: str, marker: str, text: str = "TEXT") -> str:
@@ -248,8 +256,8 @@ def _constraint(constraint: Constraint) -> Part:
     return part
 
 
-def _function(place: int, function: Tool) -> Part:
-    name = f"arguments{place}"
+def _function(index: int, function: Tool) -> Part:
+    name = f"arguments{index}"
     try:
         schema = json.dumps({"type": "object", **function.parameters})
         return _json(name, schema, lenient=not function.strict)
@@ -272,11 +280,11 @@ def _json(name: str, text: str, *, lenient: bool) -> Part:
     options = {"whitespace_pattern": _WHITESPACE, "lenient": lenient, "coerce_one_of": True}
     part = {"name": name, "json_schema": {**schema, "x-guidance": options}}
     if wrong := _error_in(part):
-        raise GrammarRefused(f"{_place(schema, wrong)}{wrong}")
+        raise GrammarRefused(f"{_error_path(schema, wrong)}{wrong}")
     return part
 
 
-def _place(schema: dict[str, Any], error: str) -> str:
+def _error_path(schema: dict[str, Any], error: str) -> str:
     """Where in the schema the innermost part is that causes the error by itself."""
     shared = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
     path: list[str] = []
@@ -297,7 +305,7 @@ def _parts(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
         if keyword in PARTS_BY_NAME and isinstance(value, dict):
             found += ((f"{keyword}.{name}", part) for name, part in value.items())
         elif isinstance(value, list):
-            found += ((f"{keyword}[{place}]", part) for place, part in enumerate(value))
+            found += ((f"{keyword}[{index}]", part) for index, part in enumerate(value))
         else:
             found.append((keyword, value))
     return [(step, part) for step, part in found if isinstance(part, dict)]

@@ -92,13 +92,13 @@ class _Results:
         """Sort results by their calls. Where that is not enough, because a result is missing or
         late, its text names the call."""
         # Those with an id choose first.
-        results = sorted(results, key=lambda result: result.answers not in self._by_id)
+        results = sorted(results, key=lambda result: result.tool_call_id not in self._by_id)
         matched = [(self._match(result), result) for result in results]
         first, ordered = self._next, []
         for number, result in sorted(matched, key=lambda pair: (pair[0] < first, pair[0])):
             if number >= 0:
                 call = self._calls[number]
-                result = replace(result, answers=call.id)
+                result = replace(result, tool_call_id=call.id)
                 if number != self._next:
                     called = f"{call.name}({call.arguments[:_QUOTED_ARGUMENTS]})"
                     label = f"Result of call {self._positions[number]}, {called}:"
@@ -111,9 +111,9 @@ class _Results:
         """The number of a result's call; -1 if there is none. Without a known id, it is a call of
         the tool that the result names, or else of any: the first unanswered one, or the latest."""
         calls, unanswered = self._calls, self._unanswered
-        if result.answers in self._by_id:
-            fitting = (number for number in unanswered if calls[number].id == result.answers)
-            number = next(fitting, self._by_id[result.answers])
+        if result.tool_call_id in self._by_id:
+            fitting = (number for number in unanswered if calls[number].id == result.tool_call_id)
+            number = next(fitting, self._by_id[result.tool_call_id])
         elif result.name in self._by_name:
             fitting = (number for number in unanswered if calls[number].name == result.name)
             number = next(fitting, self._by_name[result.name])
@@ -149,41 +149,41 @@ def calls_apart(chat: Chat) -> list[Message]:
         if message.calls:
             if message.content:
                 apart.append(Message("assistant", message.content))
-            thoughts = [message.thought, *[""] * len(message.calls)]
+            reasonings = [message.reasoning, *[""] * len(message.calls)]
             apart += [
-                Message("assistant", "", thought, (call,))
-                for thought, call in zip(thoughts, message.calls, strict=False)
+                Message("assistant", "", reasoning, (call,))
+                for reasoning, call in zip(reasonings, message.calls, strict=False)
             ]
         elif message.role == "tool":
-            apart.insert(_behind_call(apart, message.answers), message)
+            apart.insert(_behind_call(apart, message.tool_call_id), message)
         else:
             apart.append(message)
     return apart
 
 
 def _behind_call(chat: Chat, name: str) -> int:
-    for place in range(len(chat) - 1, -1, -1):
-        if any(call.id == name for call in chat[place].calls):
-            return place + 1
-        if chat[place].role == "user":
+    for index in range(len(chat) - 1, -1, -1):
+        if any(call.id == name for call in chat[index].calls):
+            return index + 1
+        if chat[index].role == "user":
             break
     return len(chat)
 
 
-def calls_told(chat: Chat) -> list[Message]:
+def calls_as_text(chat: Chat) -> list[Message]:
     """Write calls and their results as text, as `with_tools` asks for it."""
-    told = []
+    as_text = []
     for message in chat:
         if message.role == "tool":
             message = Message("user", f"<tool_response>\n{message.content}\n</tool_response>")
         elif message.calls:
-            texts = filter(None, (message.content, *map(_told, message.calls)))
-            message = Message(message.role, "\n".join(texts), message.thought)
-        told.append(message)
-    return told
+            texts = filter(None, (message.content, *map(_call_text, message.calls)))
+            message = Message(message.role, "\n".join(texts), message.reasoning)
+        as_text.append(message)
+    return as_text
 
 
-def _told(call: ToolCall) -> str:
+def _call_text(call: ToolCall) -> str:
     name = msgspec.json.encode(call.name).decode()
     return f'<tool_call>\n{{"name": {name}, "arguments": {call.arguments}}}\n</tool_call>'
 
@@ -206,7 +206,7 @@ def taking_turns(chat: Chat, *, system: bool) -> list[Message]:
         turns[-1] = Message(
             message.role,
             "\n\n".join(filter(None, (before.content, message.content))),
-            "\n\n".join(filter(None, (before.thought, message.thought))),
+            "\n\n".join(filter(None, (before.reasoning, message.reasoning))),
             before.calls + message.calls,
         )
     return turns

@@ -30,19 +30,21 @@ QUESTIONS = (
 """For models that only know chats, like the bundled one."""
 
 
-class Probe(msgspec.Struct, frozen=True, array_like=True):
+class ProbePrompt(msgspec.Struct, frozen=True, array_like=True):
     """Tokens, and the one that should follow them."""
 
     before: tuple[int, ...]
     token: int
 
 
-class Probes(msgspec.Struct, frozen=True, array_like=True):
-    sentences: tuple[Probe, ...]
-    answers: tuple[Probe, ...]
+class ProbePrompts(msgspec.Struct, frozen=True, array_like=True):
+    sentences: tuple[ProbePrompt, ...]
+    answers: tuple[ProbePrompt, ...]
 
 
-def probes_of(tokenizer: Any, encode_chat: Callable[[Sequence[Message]], list[int]]) -> Probes:
+def probes_of(
+    tokenizer: Any, encode_chat: Callable[[Sequence[Message]], list[int]]
+) -> ProbePrompts:
     """Raises `ModelError` if a question does not survive the chat template and tokenizer."""
     sentences = [list(tokenizer.encode(sentence)) for sentence in SENTENCES]
     end = tokenizer.eos_token_id
@@ -54,7 +56,7 @@ def probes_of(tokenizer: Any, encode_chat: Callable[[Sequence[Message]], list[in
         _check(tokenizer, question, prompt)
         ids = list(tokenizer.encode(answer, add_special_tokens=False))
         answers.append([*prompt, *ids[:1]])
-    return Probes(_probes(sentences), _probes(answers))
+    return ProbePrompts(_probes(sentences), _probes(answers))
 
 
 def _check(tokenizer: Any, question: str, prompt: list[int]) -> None:
@@ -71,5 +73,5 @@ def _letters(text: str) -> str:
     return "".join(text.split()).casefold()
 
 
-def _probes(texts: Sequence[Sequence[int]]) -> tuple[Probe, ...]:
-    return tuple(Probe(tuple(ids[:-1]), ids[-1]) for ids in texts if len(ids) > 1)
+def _probes(texts: Sequence[Sequence[int]]) -> tuple[ProbePrompt, ...]:
+    return tuple(ProbePrompt(tuple(ids[:-1]), ids[-1]) for ids in texts if len(ids) > 1)

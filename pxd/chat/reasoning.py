@@ -7,7 +7,7 @@ import re
 from typing import Any, Literal, NamedTuple
 
 
-class Markers(NamedTuple):
+class ReasoningMarkers(NamedTuple):
     """The text before and after a model's thoughts.
 
     `plain` comes before an answer without any, and `after` may come between thoughts and answer.
@@ -19,27 +19,27 @@ class Markers(NamedTuple):
     after: str = ""
 
 
-THINK = Markers("<think>", "</think>")
+THINK = ReasoningMarkers("<think>", "</think>")
 KNOWN = (
     THINK,
-    Markers("<seed:think>", "</seed:think>"),
-    Markers("<longcat_think>", "</longcat_think>"),
-    Markers("<|think:start|>", "<|think:end|>"),
+    ReasoningMarkers("<seed:think>", "</seed:think>"),
+    ReasoningMarkers("<longcat_think>", "</longcat_think>"),
+    ReasoningMarkers("<|think:start|>", "<|think:end|>"),
     # Gemma 4.
-    Markers("<|channel>thought", "<channel|>"),
+    ReasoningMarkers("<|channel>thought", "<channel|>"),
     # Harmony, the format of gpt-oss.
-    Markers(
+    ReasoningMarkers(
         "<|channel|>analysis<|message|>",
         "<|end|>",
         "<|channel|>final<|message|>",
         "<|start|>assistant<|channel|>final<|message|>",
     ),
     # Cohere.
-    Markers("<|START_THINKING|>", "<|END_THINKING|>", after="<|START_RESPONSE|>"),
+    ReasoningMarkers("<|START_THINKING|>", "<|END_THINKING|>", after="<|START_RESPONSE|>"),
     # Mistral.
-    Markers("[THINK]", "[/THINK]"),
+    ReasoningMarkers("[THINK]", "[/THINK]"),
     # Kimi K3.
-    Markers(
+    ReasoningMarkers(
         "<|open|>think<|sep|>",
         "<|close|>think<|sep|>",
         "<|open|>response<|sep|>",
@@ -49,14 +49,14 @@ KNOWN = (
 _SPELLED = (
     *(markers for markers in KNOWN if not markers.after),
     # EXAONE Deep and Kimi-VL.
-    Markers("<thought>", "</thought>"),
-    Markers("◁think▷", "◁/think▷"),
+    ReasoningMarkers("<thought>", "</thought>"),
+    ReasoningMarkers("◁think▷", "◁/think▷"),
 )
 """Those that a model may write with ordinary tokens."""
 _TOKEN = re.compile(r"<[^<>]+>|\[[^\[\]]+\]")
 
 
-def markers_of(tokenizer: Any) -> Markers | None:
+def markers_of(tokenizer: Any) -> ReasoningMarkers | None:
     """The markers whose tokens a transformers tokenizer has, or else those that its chat
     template spells out; None if there are none."""
     vocabulary = tokenizer.get_vocab()
@@ -73,11 +73,13 @@ class ReasoningParser:
     Thoughts can only come first. White space around the markers belongs to them.
     """
 
-    def __init__(self, markers: Markers | None, *, begun: bool = False) -> None:
+    def __init__(self, markers: ReasoningMarkers | None, *, begun: bool = False) -> None:
         """`begun` says that the prompt already ends with the first marker."""
-        self._markers = markers or Markers("", "")
+        self._markers = markers or ReasoningMarkers("", "")
         self._held = ""
-        self._at: Literal["start", "thought", "gap", "said"] = "start" if markers else "said"
+        self._at: Literal["start", "reasoning", "gap", "content"] = (
+            "start" if markers else "content"
+        )
         self._begun, self._thinks = begun, False
         self.call = "", ""
         """The markers around calls. One that ends the answer inside a thought counts as said,
@@ -86,63 +88,63 @@ class ReasoningParser:
     def add(self, text: str) -> tuple[str, str]:
         self._held += text
         if self._at == "start":
-            self._look_for_the_beginning()
-        thought = self._take_reasoning() if self._at == "thought" else ""
+            self._find_start()
+        reasoning = self._take_reasoning() if self._at == "reasoning" else ""
         if self._at == "gap":
             self._held = self._held.lstrip()
             after = self._markers.after
             if self._held and (self._held == after or not after.startswith(self._held)):
-                self._held, self._at = self._held.removeprefix(after), "said"
-        return thought, self._take(len(self._held)) if self._at == "said" else ""
+                self._held, self._at = self._held.removeprefix(after), "content"
+        return reasoning, self._take(len(self._held)) if self._at == "content" else ""
 
     def finish(self) -> tuple[str, str]:
         """Return the text that was held back; the text has ended."""
         rest = self._take(len(self._held))
-        if self._at == "thought" or (self._at == "start" and self._begun):
+        if self._at == "reasoning" or (self._at == "start" and self._begun):
             begin, end = self.call
             called = len(rest)
             if end and rest.rstrip().endswith(end):
                 called = rest.find(begin)
-            thought = rest[:called].rstrip()
-            return thought if self._thinks else thought.lstrip(), rest[called:]
+            reasoning = rest[:called].rstrip()
+            return reasoning if self._thinks else reasoning.lstrip(), rest[called:]
         return "", rest
 
     def _take(self, end: int) -> str:
         taken, self._held = self._held[:end], self._held[end:]
         return taken
 
-    def _look_for_the_beginning(self) -> None:
+    def _find_start(self) -> None:
         begin, _, plain, _ = self._markers
         text = self._held.lstrip()
         if text.startswith(begin):
-            self._held, self._at = text[len(begin) :], "thought"
+            self._held, self._at = text[len(begin) :], "reasoning"
         elif plain and text.startswith(plain):
             self._held, self._at = text[len(plain) :], "gap"
         elif not begin.startswith(text) and not plain.startswith(text):
-            self._at = "thought" if self._begun else "said"
+            self._at = "reasoning" if self._begun else "content"
 
     def _take_reasoning(self) -> str:
         if not self._thinks:
             self._held = self._held.lstrip()
         end = self._markers.end
-        place = self._held.find(end)
-        certain = place if place >= 0 else self._certain(end, self.call[0])
-        thought = self._held[:certain].rstrip()
-        if place >= 0:
-            self._held, self._at = self._held[place + len(end) :], "gap"
+        index = self._held.find(end)
+        certain = index if index >= 0 else self._certain(end, self.call[0])
+        reasoning = self._held[:certain].rstrip()
+        if index >= 0:
+            self._held, self._at = self._held[index + len(end) :], "gap"
         else:
-            self._held = self._held[len(thought) :]
-        self._thinks = self._thinks or bool(thought)
-        return thought
+            self._held = self._held[len(reasoning) :]
+        self._thinks = self._thinks or bool(reasoning)
+        return reasoning
 
     def _certain(self, end: str, call: str) -> int:
         """Where the end of a thought, or a call, may begin."""
-        if call and (place := self._held.find(call)) >= 0:
-            return place
+        if call and (index := self._held.find(call)) >= 0:
+            return index
         return len(self._held) - max(_begun(end, self._held), _begun(call, self._held))
 
 
 def _begun(marker: str, text: str) -> int:
     """How many characters of the beginning of `marker` the text ends with."""
-    most = min(len(marker) - 1, len(text))
-    return next((n for n in range(most, 0, -1) if text.endswith(marker[:n])), 0)
+    max_length = min(len(marker) - 1, len(text))
+    return next((n for n in range(max_length, 0, -1) if text.endswith(marker[:n])), 0)

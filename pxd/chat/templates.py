@@ -17,7 +17,7 @@ from pxd.chat.message_forms import (
     SYSTEM,
     as_function,
     calls_apart,
-    calls_told,
+    calls_as_text,
     canonical,
     taking_turns,
     with_tools,
@@ -45,15 +45,15 @@ class ChatTemplate:
         self._in_parts: frozenset[str] = frozenset()
         self._calls_as_text = self._short_names = False
         for roles in _TRIED:
-            chat = _marked(roles)
+            chat = _sentinel_chat(roles)
             if not self._prints(chat):
                 self._try_parts(chat)
-        if not self._prints(_marked(("developer", "user"))):
+        if not self._prints(_sentinel_chat(("developer", "user"))):
             self._developer = "system"
-        self._takes_system = self._prints(_marked(("system", "user")))
+        self._takes_system = self._prints(_sentinel_chat(("system", "user")))
         # Without a system message, and with one.
         self._takes_tools = tuple(
-            self._prints(_marked(roles), _TOOLS) for roles in (("user",), ("system", "user"))
+            self._prints(_sentinel_chat(roles), _TOOLS) for roles in (("user",), ("system", "user"))
         )
         self._try_calls()
 
@@ -68,9 +68,11 @@ class ChatTemplate:
 
     def _try_calls(self) -> None:
         """Find out whether the template wants a call's arguments as text, and short names."""
-        call = ToolCall("functions.any:0", _mark(0, "name"), json.dumps({_mark(0, "key"): "x"}))
-        result = Message("tool", _mark(2), answers=call.id)
-        chat = [*_marked(("user",)), Message("assistant", "", "", (call,)), result]
+        call = ToolCall(
+            "functions.any:0", _sentinel(0, "name"), json.dumps({_sentinel(0, "key"): "x"})
+        )
+        result = Message("tool", _sentinel(2), tool_call_id=call.id)
+        chat = [*_sentinel_chat(("user",)), Message("assistant", "", "", (call,)), result]
         for as_text, short in product((False, True), repeat=2):
             self._calls_as_text, self._short_names = as_text, short
             if self._prints(chat):
@@ -108,38 +110,38 @@ class ChatTemplate:
     ) -> Iterator[tuple[list[Message], Sequence[Tool]]]:
         """The chat with what it takes for the tools to be in the prompt, and the tools that the
         template is to print itself."""
-        told = chat[0].role in SYSTEM
-        if not tools or self._takes_tools[told]:
+        has_system = chat[0].role in SYSTEM
+        if not tools or self._takes_tools[has_system]:
             yield chat, tools
         elif self._takes_tools[True]:
             yield [Message("system", ""), *chat], tools
         if tools:
             # The calls are text then, too, or the model would see two ways to write them.
-            yield calls_told(with_tools(chat, tools)), ()
+            yield calls_as_text(with_tools(chat, tools)), ()
 
     def _forms(self, chat: list[Message]) -> Iterator[list[Message]]:
         """The chat as it is, and in other forms, beginning with the most similar."""
-        told = calls_told(chat)
-        forms = [chat, calls_apart(chat), told]
-        forms += [taking_turns(each, system=self._takes_system) for each in (chat, told)]
-        return (form for place, form in enumerate(forms) if form and form not in forms[:place])
+        as_text = calls_as_text(chat)
+        forms = [chat, calls_apart(chat), as_text]
+        forms += [taking_turns(each, system=self._takes_system) for each in (chat, as_text)]
+        return (form for index, form in enumerate(forms) if form and form not in forms[:index])
 
     def _write_all(
         self, chat: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
     ) -> str:
         text = self._write(chat, options, tools)
-        marked = [_with_marks(place, message) for place, message in enumerate(chat)]
+        sentinels = [_with_sentinels(index, message) for index, message in enumerate(chat)]
         try:
             # A prompt may contain a short text by chance, but a mark only if it was printed.
-            marks = self._write(marked, options, tools)
+            printed = self._write(sentinels, options, tools)
         except Exception:  # noqa: BLE001 - a template may need texts of a certain form
-            marks = "".join(part for message in marked for part in _parts(message))
+            printed = "".join(part for message in sentinels for part in _parts(message))
         at = 0
-        for place, message in enumerate(chat):
+        for index, message in enumerate(chat):
             at = _find(message, text, at)
-            if at < 0 or not all(part in marks for part in _parts(marked[place])):
+            if at < 0 or not all(part in printed for part in _parts(sentinels[index])):
                 raise ModelError(
-                    f"messages[{place}]: the model's chat template leaves out all or part "
+                    f"messages[{index}]: the model's chat template leaves out all or part "
                     f"of what the {message.role} says here; say it in another message"
                 )
         return text
@@ -161,16 +163,16 @@ class ChatTemplate:
         in_parts = role in self._in_parts
         content = [{"type": "text", "text": message.content}] if in_parts else message.content
         form: dict[str, Any] = {"role": role, "content": content}
-        if message.thought:
-            form["reasoning_content"] = message.thought
+        if message.reasoning:
+            form["reasoning_content"] = message.reasoning
             if message.calls and not message.content:
                 # What gpt-oss calls it, which refuses both together.
-                form["thinking"] = message.thought
+                form["thinking"] = message.reasoning
         if message.calls:
             form["tool_calls"] = [self._call(call) for call in message.calls]
         if message.role == "tool":
-            form["tool_call_id"] = self._id(message.answers)
-            form["name"] = names.get(message.answers, message.name)
+            form["tool_call_id"] = self._id(message.tool_call_id)
+            form["name"] = names.get(message.tool_call_id, message.name)
         return form
 
     def _call(self, call: ToolCall) -> dict[str, Any]:
@@ -189,24 +191,28 @@ class ChatTemplate:
         return hashlib.blake2b(name.encode(errors="replace"), digest_size=5).hexdigest()[:9]
 
 
-def _mark(place: int, kind: str = "word") -> str:
-    return f"{kind}{place}{kind}"
+def _sentinel(index: int, kind: str = "word") -> str:
+    return f"{kind}{index}{kind}"
 
 
-_TOOLS = (Tool(_mark(0, "tool"), "x", {"type": "object", "properties": {"x": {"type": "string"}}}),)
+_TOOLS = (
+    Tool(_sentinel(0, "tool"), "x", {"type": "object", "properties": {"x": {"type": "string"}}}),
+)
 
 
-def _marked(roles: Sequence[Any]) -> list[Message]:
-    return [Message(role, _mark(place)) for place, role in enumerate(roles)]
+def _sentinel_chat(roles: Sequence[Any]) -> list[Message]:
+    return [Message(role, _sentinel(index)) for index, role in enumerate(roles)]
 
 
-def _with_marks(place: int, message: Message) -> Message:
+def _with_sentinels(index: int, message: Message) -> Message:
     calls = tuple(
-        ToolCall(call.id, _mark(place, f"name{number}of"), json.dumps({_mark(place, "key"): "x"}))
+        ToolCall(
+            call.id, _sentinel(index, f"name{number}of"), json.dumps({_sentinel(index, "key"): "x"})
+        )
         for number, call in enumerate(message.calls)
     )
-    content = _mark(place) if message.content.strip() else ""
-    return Message(message.role, content, "", calls, message.answers)
+    content = _sentinel(index) if message.content.strip() else ""
+    return Message(message.role, content, "", calls, message.tool_call_id)
 
 
 def _parts(message: Message) -> list[str]:

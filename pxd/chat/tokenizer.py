@@ -10,7 +10,7 @@ from typing import Any
 
 from pxd.chat.conversation import Message, Tool
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.probes import Probes, probes_of
+from pxd.chat.probes import ProbePrompts, probes_of
 from pxd.chat.reasoning import markers_of
 from pxd.chat.templates import (
     PLAIN_STOPS,
@@ -129,7 +129,7 @@ class ChatTokenizer:
             )
         return ours
 
-    def probes(self) -> Probes:
+    def probes(self) -> ProbePrompts:
         """Prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
         return probes_of(self._tokenizer, self.encode_chat)
 
@@ -137,14 +137,14 @@ class ChatTokenizer:
         self,
         messages: Sequence[Message],
         options: Mapping[str, Any] | None = None,
-        most: int = MAX_TOKENS,
+        max_tokens: int = MAX_TOKENS,
         tools: Sequence[Tool] = (),
     ) -> list[int]:
         """Token ids of the templated chat, up to where the assistant's answer begins. If the last
         message is the assistant's, the answer goes on with it.
 
         `options` are variables of the template. Raises `OptionRefused` for options that are not
-        allowed, `PromptTooLong` for more than `most` tokens, and `ModelError` if the template
+        allowed, `PromptTooLong` for more than `max_tokens` tokens, and `ModelError` if the template
         refuses the messages.
         """
         options, begun = options or {}, ""
@@ -168,11 +168,13 @@ class ChatTokenizer:
                 ) from error
             raise ModelError(f"the model's chat template refuses this chat: {error}") from error
         if begun:
-            text = self._before_answer(text) + begun
+            text = self._before_content(text) + begun
         # Templates write special tokens at the beginning themselves.
-        return self.encode_text(text, most) if self._is_plain else self._encode(text, most)
+        return (
+            self.encode_text(text, max_tokens) if self._is_plain else self._encode(text, max_tokens)
+        )
 
-    def _before_answer(self, text: str) -> str:
+    def _before_content(self, text: str) -> str:
         """Let a prompt end where the answer itself begins, after any thoughts."""
         if self.vocabulary.markers is None:
             return text
@@ -182,10 +184,12 @@ class ChatTokenizer:
             return text + end + (after or "\n\n")
         return text.removesuffix(plain) + plain
 
-    def encode_text(self, text: str, most: int = MAX_TOKENS, *, whole: bool = False) -> list[int]:
+    def encode_text(
+        self, text: str, max_tokens: int = MAX_TOKENS, *, whole: bool = False
+    ) -> list[int]:
         """Token ids of a text, after the special tokens with which the model's texts begin. Unless
         it is `whole`, the model is to continue it. Raises `PromptTooLong`."""
-        ids = self._encode(text, most, special=True)
+        ids = self._encode(text, max_tokens, special=True)
         if whole:
             return ids
         end = self._tokenizer.eos_token_id
@@ -193,18 +197,18 @@ class ChatTokenizer:
         appended = len(ids) > 1 and ids[-1] == end and not text.endswith(self._tokenizer.eos_token)
         return ids[:-1] if appended else ids
 
-    def _encode(self, text: str, most: int, *, special: bool = False) -> list[int]:
+    def _encode(self, text: str, max_tokens: int, *, special: bool = False) -> list[int]:
         """Encode a long text's beginning first, so that one far too long is not read whole."""
-        end = CHARACTERS_PER_TOKEN * (most + AT_A_CUT)
+        end = CHARACTERS_PER_TOKEN * (max_tokens + AT_A_CUT)
         while True:
             ids = list(self._tokenizer.encode(text[:end], add_special_tokens=special))
             if end >= len(text):
                 break
             # Only tokens near the cut differ from those of the whole text.
-            if len(ids) - AT_A_CUT > most:
+            if len(ids) - AT_A_CUT > max_tokens:
                 raise PromptTooLong(len(ids) - AT_A_CUT)
             end *= 4
-        if len(ids) > most:
+        if len(ids) > max_tokens:
             raise PromptTooLong(len(ids))
         return ids
 

@@ -15,7 +15,7 @@ from typing import Literal
 import psutil
 import trio
 
-from pxd.chat.tokenizer_worker import LIMITS, Job, ResponseFormatter, reply_decoder
+from pxd.chat.tokenizer_worker import LIMITS, Job, JobResult, reply_decoder
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.wire import WireError, encode, read_frame
 
@@ -81,7 +81,7 @@ class _Queue:
             trio.lowlevel.notify_closing(worker.stream.socket)
             worker.stream.socket.close()
 
-    async def run(self, fork: Fork, job: Job, memory: int) -> ResponseFormatter:
+    async def run(self, fork: Fork, job: Job, memory: int) -> JobResult:
         await trio.sleep_until(self._bytes.ready_at(0))
         # Only now, so that jobs that wait hold no copies.
         frame, reply = encode(job, 0, LIMITS), None
@@ -123,9 +123,7 @@ class _Queue:
         worker.seconds = seconds
         return int(worker.process.memory_info().rss - worker.base)
 
-    async def _ask(
-        self, worker: _Worker, frame: bytes, seconds: float, memory: int
-    ) -> ResponseFormatter:
+    async def _ask(self, worker: _Worker, frame: bytes, seconds: float, memory: int) -> JobResult:
         exceeded, reply, until = "", None, worker.seconds + seconds
 
         async def watch() -> None:
@@ -165,7 +163,7 @@ class TokenizerPool:
         self._queues: defaultdict[tuple[str, Kind], _Queue] = defaultdict(_Queue)
         self._large = trio.Semaphore(MAX_LARGE)
 
-    async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> ResponseFormatter:
+    async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> JobResult:
         """Have a worker do a job, for which it may grow by `memory` bytes.
 
         Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.

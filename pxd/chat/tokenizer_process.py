@@ -20,8 +20,8 @@ import trio
 
 from pxd.chat.conversation import Constraint, Message, Tool
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.grammars import TOO_COMPLEX, Calls, GrammarRefused
-from pxd.chat.probes import Probes
+from pxd.chat.grammars import TOO_COMPLEX, GrammarRefused, ToolConstraint
+from pxd.chat.probes import ProbePrompts
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_pool import (
     POLL_S,
@@ -35,20 +35,20 @@ from pxd.chat.tokenizer_worker import (
     CHAT_S,
     LIMITS,
     Command,
+    CompiledGrammar,
     Counted,
     Encode,
     Encoded,
     Job,
-    Loaded,
+    JobRefused,
+    JobResult,
     LoadTokenizer,
     Probed,
     ReadProbes,
-    Refused,
-    ResponseFormatter,
+    TokenizerLoaded,
     TooLong,
     Validate,
     WriteGrammar,
-    Written,
     reply_decoder,
 )
 from pxd.models.errors import ModelError
@@ -104,7 +104,7 @@ class TokenizerProcess:
         self,
         prompt: tuple[Message, ...] | str,
         options: Mapping[str, Any],
-        most: int,
+        max_tokens: int,
         tools: tuple[Tool, ...] = (),
         *,
         whole: bool = False,
@@ -112,7 +112,7 @@ class TokenizerProcess:
     ) -> list[int]:
         """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
         raise `TokenizerStopped` too."""
-        reply = await self._encode(Encode(prompt, dict(options), most, tools, whole), tenant)
+        reply = await self._encode(Encode(prompt, dict(options), max_tokens, tools, whole), tenant)
         assert isinstance(reply, Encoded)
         return reply.tokens
 
@@ -130,7 +130,7 @@ class TokenizerProcess:
         assert isinstance(reply, Counted)
         return reply.tokens
 
-    async def _encode(self, command: Encode, tenant: str) -> ResponseFormatter:
+    async def _encode(self, command: Encode, tenant: str) -> JobResult:
         try:
             size = len(encode(command, 0, LIMITS))
         except (OverflowError, RecursionError, WireError) as error:
@@ -141,12 +141,12 @@ class TokenizerProcess:
     async def write_grammar(
         self,
         constraint: Constraint | None,
-        calls: Calls | None,
+        calls: ToolConstraint | None,
         prompt: Sequence[int],
         *,
         is_chat: bool,
         tenant: str = "",
-    ) -> Written:
+    ) -> CompiledGrammar:
         """See `write_grammar` and `try_grammar` in `pxd.chat.grammars`, also for their errors;
         may raise `TokenizerStopped`, too."""
         if self._run_code:
@@ -158,22 +158,20 @@ class TokenizerProcess:
             constraint, calls, is_chat and self.vocabulary.thinks(prompt), is_chat
         )
         reply = await self._run(tenant, "grammar", command, GRAMMAR_S)
-        assert isinstance(reply, Written)
+        assert isinstance(reply, CompiledGrammar)
         return reply
 
     async def validate(self, schema: str, text: str, *, tenant: str = "") -> None:
         """Raises `ModelError` if the JSON `text` violates the schema, or cannot be checked."""
         await self._run(tenant, "long", Validate(schema, text), CHAT_S)
 
-    async def probes(self) -> Probes:
+    async def probes(self) -> ProbePrompts:
         """See `ChatTokenizer.probes`."""
         reply = await self._run("", "short", ReadProbes(), CHAT_S)
         assert isinstance(reply, Probed)
         return reply.probes
 
-    async def _run(
-        self, tenant: str, kind: Kind, command: Command, seconds: float
-    ) -> ResponseFormatter:
+    async def _run(self, tenant: str, kind: Kind, command: Command, seconds: float) -> JobResult:
         """Have a worker carry out a command. Raises `ModelError` for a refusal."""
         memory = GRAMMAR_MEMORY if kind == "grammar" else MEMORY
         try:
@@ -191,7 +189,7 @@ class TokenizerProcess:
         match reply:
             case TooLong(tokens):
                 raise PromptTooLong(tokens)
-            case Refused(reason, options):
+            case JobRefused(reason, options):
                 raise OptionRefused(reason) if options else ModelError(reason)
         return reply
 
@@ -307,9 +305,9 @@ class TokenizerProcess:
                 await child.stream.send_all(encode(load, 0, LIMITS))
                 reply, _ = await read_frame(child.read_exactly, reply_decoder, LIMITS)
             nursery.cancel_scope.cancel()
-        if isinstance(reply, Loaded):
+        if isinstance(reply, TokenizerLoaded):
             return reply.vocabulary
-        if isinstance(reply, Refused):
+        if isinstance(reply, JobRefused):
             raise ModelError(reply.reason)
         await child.reap()
         if child.signal == signal.SIGXCPU:

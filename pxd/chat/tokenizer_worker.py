@@ -18,8 +18,8 @@ from llguidance import LLTokenizer
 
 from pxd.chat.conversation import Constraint, Message, Tool
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.grammars import Calls, trial_table, try_grammar, write_grammar
-from pxd.chat.probes import Probes
+from pxd.chat.grammars import ToolConstraint, trial_table, try_grammar, write_grammar
+from pxd.chat.probes import ProbePrompts
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.lean_imports import index_transformers, without_torch
@@ -55,7 +55,7 @@ class Encode(msgspec.Struct, frozen=True, tag="encode"):
 
     prompt: tuple[Message, ...] | str
     options: dict[str, Any]
-    most: int
+    max_tokens: int
     tools: tuple[Tool, ...] = ()
     whole: bool = False
     count: bool = False
@@ -65,7 +65,7 @@ class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
     """See `pxd.chat.grammars.write_grammar`."""
 
     constraint: Constraint | None
-    calls: Calls | None
+    calls: ToolConstraint | None
     thinks: bool
     chat: bool
 
@@ -81,7 +81,7 @@ class ReadProbes(msgspec.Struct, frozen=True, tag="read-probes"):
     pass
 
 
-class Loaded(msgspec.Struct, frozen=True, tag="loaded"):
+class TokenizerLoaded(msgspec.Struct, frozen=True, tag="loaded"):
     vocabulary: Vocabulary
 
 
@@ -89,7 +89,7 @@ class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
     tokens: list[int]
 
 
-class Written(msgspec.Struct, frozen=True, tag="written"):
+class CompiledGrammar(msgspec.Struct, frozen=True, tag="written"):
     grammar: bytes
     seconds: float
     """The processor time that its matcher took to build."""
@@ -104,20 +104,22 @@ class Valid(msgspec.Struct, frozen=True, tag="valid"):
 
 
 class Probed(msgspec.Struct, frozen=True, tag="probed"):
-    probes: Probes
+    probes: ProbePrompts
 
 
 class TooLong(msgspec.Struct, frozen=True, tag="too-long"):
     tokens: int
 
 
-class Refused(msgspec.Struct, frozen=True, tag="refused"):
+class JobRefused(msgspec.Struct, frozen=True, tag="refused"):
     reason: str
     options: bool = False
 
 
 Command = Encode | WriteGrammar | Validate | ReadProbes
-ResponseFormatter = Loaded | Encoded | Counted | Written | Valid | Probed | TooLong | Refused
+JobResult = (
+    TokenizerLoaded | Encoded | Counted | CompiledGrammar | Valid | Probed | TooLong | JobRefused
+)
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -126,21 +128,19 @@ class Job(msgspec.Struct, frozen=True):
     """Of processor time. The daemon enforces it; the worker does so later, if that is gone."""
 
 
-reply_decoder: msgspec.msgpack.Decoder[ResponseFormatter] = msgspec.msgpack.Decoder(
-    ResponseFormatter
-)
+reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobResult)
 
 
-def _refusal(error: Exception) -> ResponseFormatter:
+def _refusal(error: Exception) -> JobResult:
     if isinstance(error, PromptTooLong):
         return TooLong(error.tokens)
     if isinstance(error, ModelError):
-        return Refused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
+        return JobRefused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
     log.error("a job failed", exc_info=error)
-    return Refused(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
+    return JobRefused(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
 
 
-class Worker:
+class TokenizerWorker:
     def __init__(self, load: LoadTokenizer) -> None:
         limit_time(LOAD_S)
         if not load.run_code:
@@ -166,12 +166,12 @@ class Worker:
     def _table(self) -> LLTokenizer:
         return trial_table(self.tokenizer.vocabulary)
 
-    def _carry_out(self, command: Command) -> ResponseFormatter:
+    def _carry_out(self, command: Command) -> JobResult:
         if isinstance(command, ReadProbes):
             return Probed(self.tokenizer.probes())
         if isinstance(command, Validate):
             wrong = violation(command.schema, command.text)
-            return Refused(wrong[:REASON_CHARACTERS]) if wrong else Valid()
+            return JobRefused(wrong[:REASON_CHARACTERS]) if wrong else Valid()
         if isinstance(command, WriteGrammar):
             vocabulary = self.tokenizer.vocabulary
             if not command.chat:
@@ -179,12 +179,12 @@ class Worker:
             text = write_grammar(
                 vocabulary, command.constraint, command.calls, thinks=command.thinks
             )
-            return Written(text, try_grammar(self._table, text))
-        prompt, most = command.prompt, command.most
+            return CompiledGrammar(text, try_grammar(self._table, text))
+        prompt, max_tokens = command.prompt, command.max_tokens
         if isinstance(prompt, str):
-            tokens = self.tokenizer.encode_text(prompt, most, whole=command.whole)
+            tokens = self.tokenizer.encode_text(prompt, max_tokens, whole=command.whole)
         else:
-            tokens = self.tokenizer.encode_chat(prompt, command.options, most, command.tools)
+            tokens = self.tokenizer.encode_chat(prompt, command.options, max_tokens, command.tools)
         return Counted(len(tokens)) if command.count else Encoded(tokens)
 
 
@@ -200,11 +200,11 @@ def main(descriptor: int) -> None:
     with suppress(EOFError, ConnectionError):
         load, _ = frames.receive()
         try:
-            worker = Worker(load)
+            worker = TokenizerWorker(load)
         except Exception as error:  # noqa: BLE001 - whatever a model contains
             frames.send(_refusal(error))
             return
-        frames.send(Loaded(worker.tokenizer.vocabulary))
+        frames.send(TokenizerLoaded(worker.tokenizer.vocabulary))
         serve_forks(connection, worker.work)
 
 

@@ -11,11 +11,11 @@ from pxd.chat.conversation import Tool
 from pxd.chat.python_calls import Unfinished
 from pxd.chat.tool_formats import FORMATS, NEVER, PLAIN
 
-LONGEST = 1 << 20
+MAX_CALL_LENGTH = 1 << 20
 MAX_ENDS = 64
 """A longer call is text, and so is one with more end markers in its arguments."""
 
-_LONGEST_MARKER = 256
+_MAX_MARKER_LENGTH = 256
 _MARKER = regex.compile(r"[<\[]| (?=t|$)|(?<=\n)t")
 """How every marker begins."""
 _ID_CHARACTERS = 9
@@ -38,7 +38,7 @@ def format_of(tokenizer: Any) -> str:
     return next(iter(keys or [key for key in FORMATS if key in vocabulary]), PLAIN)
 
 
-class ToolCalls:
+class ToolCallParser:
     """Divides what a model says into (text, calls); returned text is final.
 
     Each call comes whole. One that is broken or cut stays text. Calls of tools that were not
@@ -69,21 +69,21 @@ class ToolCalls:
         Clients would take what was cut off behind complete calls for something said.
         """
         self._cut = cut
-        said, calls = self._divide(final=True)
-        return said if said.strip() or not self._calls else "", calls
+        content, calls = self._divide(final=True)
+        return content if content.strip() or not self._calls else "", calls
 
     def _divide(self, *, final: bool) -> tuple[str, tuple[CallDelta, ...]]:
-        said, calls = "", list[CallDelta]()
+        content, calls = "", list[CallDelta]()
         while True:
             if not self._calling:
-                said += self._take_text(final=final)
+                content += self._take_text(final=final)
             if not self._calling:
-                return said, tuple(calls)
+                return content, tuple(calls)
             found = regex.compile(self._format.end).search(self._held, self._searched)
-            too_long = len(self._held) > LONGEST or self._ends == MAX_ENDS
+            too_long = len(self._held) > MAX_CALL_LENGTH or self._ends == MAX_ENDS
             if found is None and not final and not too_long:
-                self._searched = max(self._searched, len(self._held) - _LONGEST_MARKER)
-                return said, tuple(calls)
+                self._searched = max(self._searched, len(self._held) - _MAX_MARKER_LENGTH)
+                return content, tuple(calls)
             end = found.end() if found else len(self._held)
             read, rest, unfinished = self._read(self._held[:end])
             if found and unfinished and not too_long:
@@ -94,7 +94,7 @@ class ToolCalls:
                 self._calls_begin()
             calls += read
             self._calls += len(read)
-            said += "" if found is None and self._cut and self._calls else rest
+            content += "" if found is None and self._cut and self._calls else rest
             self._held = self._held[end:]
             self._calling, self._searched, self._ends = False, 0, 0
 
@@ -108,24 +108,24 @@ class ToolCalls:
             if self._calling:
                 self._format = self._own
                 return ""
-        said = ""
+        content = ""
         while found := self._begin.search(self._held):
             before = self._held[: found.start()].rstrip("\n")
-            said += before
+            content += before
             if found.lastgroup is not None:
                 self._format = FORMATS[PLAIN] if found["plain"] else self._own
                 self._calling, self._held = True, self._held[len(before) :]
-                return said
+                return content
             self._held = self._held[found.end() :]
         everything = final and not (self._cut and self._calls)
         certain = self._held if everything else self._held[: self._first_open()].rstrip("\n")
         self._held = self._held[len(certain) :]
-        return said + certain
+        return content + certain
 
     def _first_open(self) -> int:
         """Where the first possible beginning of an unfinished marker is."""
         # A search for partial matches everywhere would take a hundred times as long.
-        for found in _MARKER.finditer(self._held, max(0, len(self._held) - _LONGEST_MARKER)):
+        for found in _MARKER.finditer(self._held, max(0, len(self._held) - _MAX_MARKER_LENGTH)):
             if self._begin.match(self._held, found.start(), partial=True):
                 return int(found.start())
         return len(self._held)
@@ -134,8 +134,8 @@ class ToolCalls:
         """Return the calls, the text after them, and whether that ends within an argument."""
         calls, end, unfinished = list[CallDelta](), 0, False
         try:
-            for call, place in self._format.read(text, self._schemas):
-                end = place
+            for call, offset in self._format.read(text, self._schemas):
+                end = offset
                 id = call.id or secrets.token_hex(_ID_CHARACTERS)[:_ID_CHARACTERS]
                 index = self._calls + len(calls)
                 calls.append(CallDelta(index, call.arguments, id, call.name))

@@ -28,7 +28,7 @@ NEVER = "(?!)"
 """Matches nothing."""
 
 
-class Form(NamedTuple):
+class CallSyntax(NamedTuple):
     """What an answer held to a grammar writes for calls: `begin`, `call` and `end`.
 
     In `call`, {name} is the function's name, {arguments} are JSON, and {number} is any number.
@@ -41,7 +41,7 @@ class Form(NamedTuple):
     several: bool = False
 
 
-class Format(NamedTuple):
+class ToolCallFormat(NamedTuple):
     """How a family writes calls. `begin`, `end` and `drop` are regular expressions.
 
     Calls lie between `begin` and `end`, or the end of the answer; `read` gets both, too. `drop`
@@ -52,7 +52,7 @@ class Format(NamedTuple):
     begin: str
     end: str
     read: Read
-    forms: tuple[Form, ...] = ()
+    forms: tuple[CallSyntax, ...] = ()
     drop: str = NEVER
     bare: bool = False
 
@@ -161,7 +161,7 @@ def _read_tags(call: str, key: str, value_end: str, call_end: str) -> Read:
 _OBJECT = '\n{"name": "{name}", "arguments": {arguments}}\n'
 
 
-def _or_json(own: Read, *markers: tuple[str, str], drop: str = NEVER) -> Format:
+def _or_json(own: Read, *markers: tuple[str, str], drop: str = NEVER) -> ToolCallFormat:
     """The format of calls that `own` reads between one of these pairs of markers.
 
     They may be JSON, too: no grammar can hold arguments in other notations to their schema.
@@ -173,15 +173,15 @@ def _or_json(own: Read, *markers: tuple[str, str], drop: str = NEVER) -> Format:
     def read(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
         return (read_json if is_json.match(text) else own)(text, schemas)
 
-    forms = tuple(Form(first, _OBJECT, last) for first, last in markers)
-    return Format(begin, end, read, forms, drop)
+    forms = tuple(CallSyntax(first, _OBJECT, last) for first, last in markers)
+    return ToolCallFormat(begin, end, read, forms, drop)
 
 
 def _read_unquoted(quote: str) -> Read:
     """Reads `call:name{key:value}`, where `quote` stands before and after strings."""
     head = regex.compile(r"<[^>]*>\s*+call:([^\s{]+)\s*+(?=\{)")
-    mark = regex.escape(quote)
-    part = regex.compile(rf"{mark}(.*?){mark}|([^{{}}\[\],:<]+)(:?)", regex.DOTALL)
+    escaped = regex.escape(quote)
+    part = regex.compile(rf"{escaped}(.*?){escaped}|([^{{}}\[\],:<]+)(:?)", regex.DOTALL)
 
     def as_json(found: regex.Match[str]) -> str:
         if found[1] is not None:
@@ -227,7 +227,7 @@ def _read_llama(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
         yield call, end
 
 
-def _named_tags(call: str, key: str, *outer: str) -> Format:
+def _named_tags(call: str, key: str, *outer: str) -> ToolCallFormat:
     """Tags with an attribute `name`; one of `outer` encloses all calls."""
     read = _read_tags(
         rf'(?:<(?:{"|".join(outer)})>\s*+)?<{call} name="?(?P<name>[^">]+)"?/?>',
@@ -238,7 +238,7 @@ def _named_tags(call: str, key: str, *outer: str) -> Format:
     return _or_json(read, *((f"<{name}>", f"</{name}>") for name in outer))
 
 
-def _keys_and_values(prefix: str) -> Format:
+def _keys_and_values(prefix: str) -> ToolCallFormat:
     begin, end = f"<{prefix}tool_call>", f"</{prefix}tool_call>"
     key, value = f"{prefix}arg_key>", f"{prefix}arg_value>"
     read = _read_tags(
@@ -267,7 +267,7 @@ FORMATS = {
         "｜DSML｜tool_calls",
         "｜DSML｜ calls",
     ),
-    "<｜tool▁calls▁begin｜>": Format(
+    "<｜tool▁calls▁begin｜>": ToolCallFormat(
         "<｜tool▁calls▁begin｜>",
         "<｜tool▁calls▁end｜>",
         _read_json(
@@ -276,7 +276,7 @@ FORMATS = {
             r"(?:```\s*+)?<｜tool▁call▁end｜>",
         ),
         tuple(
-            Form(
+            CallSyntax(
                 "<｜tool▁calls▁begin｜>",
                 f"<｜tool▁call▁begin｜>{call}<｜tool▁call▁end｜>",
                 "<｜tool▁calls▁end｜>",
@@ -288,7 +288,7 @@ FORMATS = {
             )
         ),
     ),
-    "<|tool_calls_section_begin|>": Format(
+    "<|tool_calls_section_begin|>": ToolCallFormat(
         r"<\|tool_calls_section_begin\|>",
         r"<\|tool_calls_section_end\|>",
         _read_json(
@@ -297,7 +297,7 @@ FORMATS = {
             r"<\|tool_call_end\|>",
         ),
         (
-            Form(
+            CallSyntax(
                 "<|tool_calls_section_begin|>",
                 "<|tool_call_begin|>functions.{name}:{number}<|tool_call_argument_begin|>"
                 "{arguments}<|tool_call_end|>",
@@ -318,12 +318,12 @@ FORMATS = {
         drop=r"<\|(?:open|close)\|>(?:response|message)<\|sep\|>",
     ),
     # gpt-oss. What has no recipient among the functions is text.
-    "<|constrain|>": Format(
+    "<|constrain|>": ToolCallFormat(
         _HARMONY,
         r"<\|(?:call|end|return)\|>",
         _read_json(_HARMONY),
         (
-            Form(
+            CallSyntax(
                 "<|channel|>commentary to=functions.",
                 "{name} <|constrain|>json<|message|>{arguments}",
             ),
@@ -332,12 +332,12 @@ FORMATS = {
         r"|<\|(?:call|end|return)\|>",
     ),
     # Cohere's, from Command R7B on.
-    "<|START_ACTION|>": Format(
+    "<|START_ACTION|>": ToolCallFormat(
         r"<\|START_ACTION\|>",
         r"<\|END_ACTION\|>",
         _read_json(r"(?:<\|START_ACTION\|>)?", r"<\|END_ACTION\|>"),
         (
-            Form(
+            CallSyntax(
                 "<|START_ACTION|>",
                 '[\n    {"tool_call_id": "{number}", "tool_name": "{name}", '
                 '"parameters": {arguments}}\n]',
@@ -347,11 +347,11 @@ FORMATS = {
         drop=r"<\|(?:START|END)_(?:RESPONSE|TEXT)\|>",
     ),
     # Granite 3 and Phi-4-mini.
-    "<|tool_call|>": Format(
+    "<|tool_call|>": ToolCallFormat(
         r"<\|tool_call\|>",
         r"<\|/tool_call\|>",
         _read_json(r"(?:<\|tool_call\|>)?", r"<\|/tool_call\|>"),
-        (Form("<|tool_call|>", f"[{_OBJECT.strip()}]"),),
+        (CallSyntax("<|tool_call|>", f"[{_OBJECT.strip()}]"),),
     ),
     # OLMo 3.
     "<function_calls>": _or_json(_read_python, ("<function_calls>", "</function_calls>")),
@@ -385,7 +385,7 @@ FORMATS = {
         ("<tool_call>", "</tool_call>"),
         ("<function=", "</tool_call>"),
     ),
-    "[TOOL_CALLS]": Format(
+    "[TOOL_CALLS]": ToolCallFormat(
         r"\[TOOL_CALLS\]",
         NEVER,
         _read_json(
@@ -393,24 +393,24 @@ FORMATS = {
             r"(?:\[CALL_ID\](?P<id>[^\s\[]+))?\s*+(?:\[ARGS\])?)?"
         ),
         (
-            Form("[TOOL_CALLS]", "{name}[ARGS]{arguments}"),
-            Form("[TOOL_CALLS]", f"[{_OBJECT.strip()}]"),
+            CallSyntax("[TOOL_CALLS]", "{name}[ARGS]{arguments}"),
+            CallSyntax("[TOOL_CALLS]", f"[{_OBJECT.strip()}]"),
         ),
     ),
-    PLAIN: Format(
+    PLAIN: ToolCallFormat(
         "<tool_call>",
         "</tool_call>",
         _read_json("(?:<tool_call>)?", "</tool_call>"),
-        (Form("<tool_call>", _OBJECT, "</tool_call>"),),
+        (CallSyntax("<tool_call>", _OBJECT, "</tool_call>"),),
     ),
     **dict.fromkeys(
         # Llama 3 and 4.
         ("<|python_tag|>", "<|python_start|>"),
-        Format(
+        ToolCallFormat(
             r"<\|python_(?:tag|start)\|>",
             r"<\|python_end\|>",
             _read_llama,
-            (Form("", '{"name": "{name}", "parameters": {arguments}}'),),
+            (CallSyntax("", '{"name": "{name}", "parameters": {arguments}}'),),
             bare=True,
         ),
     ),

@@ -9,7 +9,7 @@ import typer
 from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, fail, say, with_examples
-from pxd.serving.operations.types import Kick, Rotation, Told
+from pxd.serving.operations.types import Confirmations, KeyRotation, KickResult
 from pxd.settings import DataFiles, data_dir_option
 from pxd.views.formats import clean, plural, seconds
 
@@ -78,11 +78,11 @@ def rotate(
     as_json: Json = False,
 ) -> None:
     body = {"grace": parse_duration(grace)}
-    result = Client(node, data_dir).control("key/rotate", Rotation, body)
+    result = Client(node, data_dir).control("key/rotate", KeyRotation, body)
     say(result, _rotated(result), as_json=as_json)
 
 
-def _rotated(rotation: Rotation) -> str:
+def _rotated(rotation: KeyRotation) -> str:
     """Say what a rotation changes."""
     if rotation.grace:
         old = f"The old key still works for {seconds(rotation.grace)}."
@@ -101,11 +101,12 @@ def _rotated(rotation: Rotation) -> str:
             "The key before that one no longer works either: nodes that have been off since then "
             "need a new ticket."
         )
-    return "\n".join([*lines, told(rotation.told, remedy)])
+    return "\n".join([*lines, told(rotation.confirmations, remedy)])
 
 
 def told(
-    result: Told, remedy: str = "They learn of it as soon as they meet a member that knows."
+    result: Confirmations,
+    remedy: str = "They learn of it as soon as they meet a member that knows.",
 ) -> str:
     """Say which members know. `remedy` says how the others will learn of it."""
     if not (result.confirmed or result.unconfirmed):
@@ -141,9 +142,9 @@ def kick(
         say(bans, _listed(bans["bans"]), as_json=as_json)
         return
     if undo:
-        result = client.control("pardon", Kick, {"node": who})
+        result = client.control("pardon", KickResult, {"node": who})
     else:
-        result = client.control("kick", Kick, {"node": who, "rotate": rotate})
+        result = client.control("kick", KickResult, {"node": who, "rotate": rotate})
     say(result, _kicked(result), as_json=as_json)
 
 
@@ -155,13 +156,13 @@ def _listed(bans: list[dict[str, str]]) -> str:
     return "\n".join(lines) or "Nobody is banned."
 
 
-def _kicked(result: Kick) -> str:
+def _kicked(result: KickResult) -> str:
     name = f"{clean(result.node.name) or 'The node'} ({clean(result.node.id)})"
     if result.banned:
         lines = [f"{name} is banned from the cluster."]
     else:
         lines = [f"{name} may come in again; it tries by itself within two minutes."]
-    lines.append(told(result.told))
+    lines.append(told(result.confirmations))
     if result.rotation:
         lines.append(_rotated(result.rotation))
     elif result.banned:

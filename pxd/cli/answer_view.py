@@ -149,9 +149,9 @@ class AnswerView:
     def wait(self, reason: str) -> None:
         self._words = f"waiting: {reason}"
 
-    def think(self, thought: str) -> None:
+    def think(self, reasoning: str) -> None:
         self._thinks_since = self._thinks_since or time.monotonic()
-        self._thoughts = (self._thoughts + thought)[-REASONING_LINES:]
+        self._thoughts = (self._thoughts + reasoning)[-REASONING_LINES:]
 
     def add(self, piece: str) -> None:
         self._fold_reasoning()

@@ -69,7 +69,7 @@ def create(
     body = {"name": name, "expires_in": lasts, "models": chosen, "parallel": parallel}
     body["shares_cache"] = share_cache
     made = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
-    words = f"{made.key}\n\nKeep it: it is not shown again. {told(made.told)}"
+    words = f"{made.key}\n\nKeep it: it is not shown again. {told(made.confirmations)}"
     say(made, words, as_json=as_json)
 
 
@@ -99,7 +99,7 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
 @key.command("revoke", help=REVOKE_HELP, short_help="End a key.")
 def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
-    words = f"The key {clean(revoked.name)} no longer works. {told(revoked.told)}"
+    words = f"The key {clean(revoked.name)} no longer works. {told(revoked.confirmations)}"
     say(revoked, words, as_json=as_json)
 
 

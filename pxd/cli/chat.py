@@ -75,9 +75,9 @@ def _say(conversation: Conversation, question: str, patience: float) -> None:
     with ExitStack() as waiting:
         show = waiting.enter_context(progress.shown())
 
-        def think(thought: str) -> None:
+        def think(reasoning: str) -> None:
             nonlocal thoughts
-            thoughts = (thoughts + thought)[-REASONING_LINES:]
+            thoughts = (thoughts + reasoning)[-REASONING_LINES:]
             show(f"thinking: {' '.join(thoughts.split())}")
 
         if sys.stderr.isatty():

@@ -96,15 +96,15 @@ class Conversation:
         summary.total = time.monotonic() - began
         if usage := chunk.get("usage"):
             summary.tokens = int(usage["completion_tokens"])
-        text = thought = ""
+        text = reasoning = ""
         for choice in chunk.get("choices", ()):
-            thought += choice["delta"].get("reasoning_content") or ""
+            reasoning += choice["delta"].get("reasoning_content") or ""
             text += choice["delta"].get("content") or ""
             summary.finish = choice.get("finish_reason") or summary.finish
-        if (thought or text) and not summary.until_first:
+        if (reasoning or text) and not summary.until_first:
             summary.until_first = summary.total
-        if thought:
-            self.on_reasoning(clean_answer(thought))
+        if reasoning:
+            self.on_reasoning(clean_answer(reasoning))
         return clean_answer(text)
 
     def ask_patiently(

@@ -7,7 +7,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, say, with_examples
-from pxd.serving.operations.types import Drained
+from pxd.serving.operations.types import DrainResult
 from pxd.serving.status_types import ClusterStatus, NodeView
 from pxd.views.formats import clean, layers
 
@@ -33,7 +33,7 @@ def drain(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    result = client.control("drain", Drained, {"node": who})
+    result = client.control("drain", DrainResult, {"node": who})
     name = clean(result.node.name or result.node.id)
     say(result, f"{name} is drained; `pxd resume {name}` undoes that.", as_json=as_json)
     if not no_wait:
@@ -43,7 +43,7 @@ def drain(
 
 
 def resume(who: Who, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
-    result = Client(node, data_dir).control("resume", Drained, {"node": who})
+    result = Client(node, data_dir).control("resume", DrainResult, {"node": who})
     done = "takes part again" if result.changed else "was not drained"
     say(result, f"{clean(result.node.name or result.node.id)} {done}.", as_json=as_json)
 

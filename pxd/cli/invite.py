@@ -7,7 +7,7 @@ from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
 from pxd.cli.join import start_here
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
-from pxd.identity import Invited
+from pxd.identity import InvitationStatus
 from pxd.serving.status_types import ClusterStatus
 from pxd.views.formats import clean, listed, plural, spelled
 
@@ -24,10 +24,10 @@ ARRIVES_S = 300.0
 def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     client = Client(node, data_dir)
     try:
-        code = client.control("invite", Invited, {})
+        code = client.control("invite", InvitationStatus, {})
     except NotRunning:
         start_here(data_dir, None)
-        code = client.control("invite", Invited, {})
+        code = client.control("invite", InvitationStatus, {})
     if as_json:
         print_json(code)
         return
@@ -38,14 +38,14 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
         status = progress.wait(client, _arrival(before, caller), quiet=False)
         new = ", ".join(clean(name) for peer, name in _alive(status).items() if peer not in before)
         print(f"{new} has joined: the cluster has {plural(len(_alive(status)), 'machine')}.\n")
-        code = client.control("invite", Invited, {})
+        code = client.control("invite", InvitationStatus, {})
 
 
 def _used_by(client: Client, code: str) -> str:
     """Wait until somebody has used the code; ends the command if nobody can any more."""
     with progress.leaving_at_ctrl_c(), progress.shown() as show:
         while True:
-            now = client.control("invited", Invited)
+            now = client.control("invited", InvitationStatus)
             if now.code != code:
                 fail("this code no longer works: the node has restarted, or made another one")
             if now.state == "used":

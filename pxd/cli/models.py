@@ -15,7 +15,7 @@ from pxd.cli.recommendations import propose
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_names import with_adapter
-from pxd.serving.operations.types import BITS, Chosen
+from pxd.serving.operations.types import BITS, ModelChoiceResult
 from pxd.serving.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.formats import clean, gib
 from pxd.views.status import Overview
@@ -188,7 +188,7 @@ def use(
         "draft": draft,
         "quantize": _bits(quantize),
     }
-    result = _ask_patiently(client, "use", Chosen, body, quiet=as_json)
+    result = _ask_patiently(client, "use", ModelChoiceResult, body, quiet=as_json)
     say(result, _chosen(result), as_json=as_json)
     if no_wait:
         return
@@ -214,7 +214,7 @@ def stop(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    result = client.control("models/stop", Chosen, {"model": _known(name)})
+    result = client.control("models/stop", ModelChoiceResult, {"model": _known(name)})
     say(result, _chosen(result), as_json=as_json)
     if no_wait:
         return
@@ -314,7 +314,7 @@ def _until_here(status: ClusterStatus, name: str) -> str:
     return f"{clean(name)} {view.progress:.0%} here{where}"
 
 
-def _chosen(result: Chosen) -> str:
+def _chosen(result: ModelChoiceResult) -> str:
     names = ", ".join(map(clean, result.names)) or "no model"
     ending = ", ".join(map(clean, result.outgoing))
     words = f"The cluster will serve {names}" + (f", and {ending} until then." if ending else ".")

@@ -8,7 +8,7 @@ import typer
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, with_examples
 from pxd.cli.output import show
-from pxd.planning.machines import MACHINES, Machine, find_machine
+from pxd.planning.machines import MACHINES, MachineSpec, find_machine
 from pxd.planning.result import Strategy
 from pxd.views.tables import Column, table
 
@@ -94,7 +94,7 @@ def plan(
         raise typer.Exit(1)
 
 
-def _wanted(names: list[str]) -> list[Machine]:
+def _wanted(names: list[str]) -> list[MachineSpec]:
     if len(names) > MAX_WHAT_IF:
         raise BadUse(f"--what-if: at most {MAX_WHAT_IF} machines at once")
     try:

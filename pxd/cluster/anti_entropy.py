@@ -8,9 +8,9 @@ from itertools import pairwise
 
 import msgspec
 
-from pxd.cluster.dissemination import NEWS_BUDGET, encoded_size
+from pxd.cluster.dissemination import UPDATES_BUDGET, encoded_size
 from pxd.cluster.member_list import MemberTable, standing
-from pxd.cluster.messages import Claim, Delta, Digest, DigestEntry, News, SignedRecord
+from pxd.cluster.messages import Claim, Digest, DigestEntry, GossipDelta, SignedRecord, Updates
 
 ENTRIES = 100
 """Digest entries, or claims and wanted ids, per message. One of each takes at most 600 bytes."""
@@ -48,14 +48,14 @@ def _entry(table: MemberTable, node: str) -> DigestEntry:
 def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
     """Compare a digest with the table. Neither side learns of dead nodes that it does not know."""
     found = Difference()
-    told: list[str] = []
+    to_claim: list[str] = []
     for entry in digest.entries:
         member = table.members.get(entry.node)
         if member is None:
             if entry.state in ("dead", "left"):
                 continue
             if table.is_buried(entry.node, entry.record[0]):
-                told.append(entry.node)
+                to_claim.append(entry.node)
             elif not table.is_full:
                 found.wants.append(entry.node)
             continue
@@ -64,7 +64,7 @@ def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
                 Claim(entry.node, entry.state, entry.incarnation, sender, entry.proof)
             )
         if standing(member) > standing(entry):
-            told.append(entry.node)
+            to_claim.append(entry.node)
         if entry.record > member.record.order:
             # Also for this node itself: the signature shows whether it has to contradict.
             found.wants.append(entry.node)
@@ -74,8 +74,8 @@ def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
     for node, member in table.members.items():
         if node not in listed and member.live and _covers(digest, node):
             found.records.append(table.signed[node])
-            told.append(node)
-    found.claims = [claim for node in told if (claim := table.claim_about(node))]
+            to_claim.append(node)
+    found.claims = [claim for node in to_claim if (claim := table.claim_about(node))]
     return found
 
 
@@ -86,14 +86,18 @@ def _covers(digest: Digest, node: str) -> bool:
 
 def deltas(
     records: Iterable[SignedRecord], claims: list[Claim], wants: list[str]
-) -> Iterator[Delta]:
+) -> Iterator[GossipDelta]:
     """Pack news into deltas within the size limit; always yields at least one."""
     # A receiver ignores claims about a node whose record it does not have yet.
-    parts = [Delta(news=News(records=batch), answer=True) for batch in _batches(records)]
-    least = 0 if parts else 1
-    for start in range(0, max(len(claims), len(wants), least), ENTRIES):
-        news = News(claims=tuple(claims[start : start + ENTRIES]))
-        parts.append(Delta(news=news, wants=tuple(wants[start : start + ENTRIES]), answer=True))
+    parts = [
+        GossipDelta(updates=Updates(records=batch), is_reply=True) for batch in _batches(records)
+    ]
+    min_parts = 0 if parts else 1
+    for start in range(0, max(len(claims), len(wants), min_parts), ENTRIES):
+        updates = Updates(claims=tuple(claims[start : start + ENTRIES]))
+        parts.append(
+            GossipDelta(updates=updates, wants=tuple(wants[start : start + ENTRIES]), is_reply=True)
+        )
     yield from parts
 
 
@@ -102,7 +106,7 @@ def _batches(records: Iterable[SignedRecord]) -> Iterator[tuple[SignedRecord, ..
     size = 0
     for record in records:
         more = encoded_size(record)
-        if batch and size + more > NEWS_BUDGET:
+        if batch and size + more > UPDATES_BUDGET:
             yield tuple(batch)
             batch, size = [], 0
         batch.append(record)

@@ -6,12 +6,12 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from pxd.cluster.messages import MAX_MESSAGE, Claim, News, SignedRecord
+from pxd.cluster.messages import MAX_MESSAGE, Claim, SignedRecord, Updates
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.wire import LAST_COUNT
 
-NEWS_BUDGET = MAX_MESSAGE - 512
+UPDATES_BUDGET = MAX_MESSAGE - 512
 """Bytes of news in one message. The rest is for the message's other fields."""
 RETRANSMISSIONS = 4
 """Tell each piece of news to this many members, times log10(members)."""
@@ -77,16 +77,16 @@ class BroadcastQueue:
         self._records.clear()
         self._claims.clear()
 
-    def take(self, peer: str, others: Sequence[str]) -> News:
+    def take(self, peer: str, others: Sequence[str]) -> Updates:
         """News for one message to `peer`. `others` are all members that news should reach."""
         # Claims are small and urgent, so records get what they leave of the budget.
-        claims, room = _take(self._claims, peer, others, NEWS_BUDGET)
-        records, _ = _take(self._records, peer, others, room)
-        return News(tuple(records), tuple(claims))
+        claims, budget = _take(self._claims, peer, others, UPDATES_BUDGET)
+        records, _ = _take(self._records, peer, others, budget)
+        return Updates(tuple(records), tuple(claims))
 
 
 def _take(
-    items: dict[str, _Item[ItemT]], peer: str, others: Sequence[str], room: int
+    items: dict[str, _Item[ItemT]], peer: str, others: Sequence[str], budget: int
 ) -> tuple[list[ItemT], int]:
     """Choose items for `peer`; also return the room left. Forgets items sent often enough.
 
@@ -96,21 +96,21 @@ def _take(
     limit = RETRANSMISSIONS * math.ceil(math.log10(len(others) + 2))
     latest_first = list(items.items())[::-1]
     for node, item in sorted(latest_first, key=lambda entry: entry[1].sent):
-        if peer not in item.known_to and item.size <= room:
-            room -= item.size
+        if peer not in item.known_to and item.size <= budget:
+            budget -= item.size
             taken.append(item.content)
             item.sent += 1
             item.known_to.add(peer)
         if item.sent >= limit or item.known_to.issuperset(others):
             del items[node]
-    return taken, room
+    return taken, budget
 
 
-class OwnNews:
+class OwnUpdates:
     """Limits how often this node spreads changes and contradicts reports that it is gone."""
 
     def __init__(self) -> None:
-        self._untold: set[str] = set()
+        self._unpublished: set[str] = set()
         self._changes = TokenBucket(RECORD_RATE, RECORD_BURST)
         self._reported = -1
         self._denials = TokenBucket(_DENIAL_RATE, _DENIAL_BURST)
@@ -119,15 +119,15 @@ class OwnNews:
         """Note changes of this node's record, now `own`, that others do not know yet."""
         planned = own.plan is not None and own.plan.leader == own.id
         if planned or members <= FLAT_MEMBERS or not fields <= _ECHO:
-            self._untold |= fields
+            self._unpublished |= fields
 
     def take_due(self, now: float, members: int) -> bool:
         """Whether to spread the record now. If so, the changes count as told."""
         self._changes.rate = RECORD_RATE / max(1.0, members / FLAT_MEMBERS)
-        due = bool(self._untold) and self._changes.has(now, self._needed)
+        due = bool(self._unpublished) and self._changes.has(now, self._needed)
         if due:
             self._changes.take(now)
-            self._untold.clear()
+            self._unpublished.clear()
         return due
 
     def reported_gone(self, incarnation: int) -> None:
@@ -148,11 +148,11 @@ class OwnNews:
 
     def next_wakeup(self, own: NodeRecord) -> float:
         return min(
-            self._changes.ready_at(self._needed) if self._untold else math.inf,
+            self._changes.ready_at(self._needed) if self._unpublished else math.inf,
             self._denials.ready_at() if self._reported >= own.incarnation else math.inf,
         )
 
     @property
     def _needed(self) -> float:
         """Tokens needed to spread the changes. Mere load leaves half of them for other changes."""
-        return 1 + RECORD_BURST / 2 if self._untold <= _LOAD else 1.0
+        return 1 + RECORD_BURST / 2 if self._unpublished <= _LOAD else 1.0

@@ -24,7 +24,7 @@ _MAX_PEERS = 1024
 T = TypeVar("T")
 
 
-class IgnoredNews(msgspec.Struct, frozen=True):
+class IgnoredUpdate(msgspec.Struct, frozen=True):
     """News about `node` that came from `peer` and was ignored.
 
     `forged`: the signature is false or the record invalid. `full`: this node knows as many nodes as
@@ -40,7 +40,7 @@ class IgnoredNews(msgspec.Struct, frozen=True):
 class _Peer:
     def __init__(self) -> None:
         self.allowance = TokenBucket(PEER_RATE, PEER_BURST)
-        self.told: set[IgnoredReason] = set()
+        self.reported: set[IgnoredReason] = set()
 
 
 class GossipFilter:
@@ -51,7 +51,7 @@ class GossipFilter:
         self._signer = signer
         self._peers: dict[str, _Peer] = {}
         self._changes: dict[str, TokenBucket] = {}
-        self._ignored: list[IgnoredNews] = []
+        self._ignored: list[IgnoredUpdate] = []
         self._full = TokenBucket(1 / 60, 1.0)
 
     def open(self, now: float, peer: str, signed: SignedRecord) -> NodeRecord | None:
@@ -61,7 +61,7 @@ class GossipFilter:
             return None
         if member is None and self._table.is_full:
             if self._full.take(now):
-                self._ignored.append(IgnoredNews("full", peer, signed.node))
+                self._ignored.append(IgnoredUpdate("full", peer, signed.node))
             return None
         changes = self._changes.get(signed.node)
         if changes is not None and not changes.has(now):
@@ -90,7 +90,7 @@ class GossipFilter:
             return False
         return self._judge(now, peer, claim.node, is_proven(claim, self._signer))
 
-    def answer(self, now: float, peer: str, items: list[T]) -> list[T]:
+    def within_limit(self, now: float, peer: str, items: list[T]) -> list[T]:
         """The requested items that the peer's limit allows."""
         return items[: self._peer(peer).allowance.take_up_to(now, len(items))]
 
@@ -98,7 +98,7 @@ class GossipFilter:
         """Forget a node that is no longer in the table."""
         self._changes.pop(node, None)
 
-    def take_ignored(self) -> list[IgnoredNews]:
+    def take_ignored(self) -> list[IgnoredUpdate]:
         """Ignored news that people should know about: the first per peer and reason, and `full`
         once a minute."""
         ignored, self._ignored = self._ignored, []
@@ -118,10 +118,10 @@ class GossipFilter:
         return genuine
 
     def _ignore(self, reason: IgnoredReason, peer: str, node: str) -> None:
-        told = self._peer(peer).told
-        if reason not in told:
-            told.add(reason)
-            self._ignored.append(IgnoredNews(reason, peer, node))
+        reported = self._peer(peer).reported
+        if reason not in reported:
+            reported.add(reason)
+            self._ignored.append(IgnoredUpdate(reason, peer, node))
 
     def _peer(self, peer: str) -> _Peer:
         if peer not in self._peers:

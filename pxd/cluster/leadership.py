@@ -28,12 +28,12 @@ SETTLE_LONELY_S = 6.0
 """A node takes its place this long after its start even if the expected members stay away."""
 STABLE_S = 1.0
 """How long a node must be the derived leader before it takes office."""
-PATIENCE_S = 5.0
+LEADER_TIMEOUT_S = 5.0
 """How long the others wait for a leader that went silent before the next one leads."""
-LONG_PATIENCE_S = 12.0
+UNSTABLE_TIMEOUT_S = 12.0
 """The same if the network is unstable: leaders changed, or another member went silent, within the
 last `CALM_S` seconds."""
-DEAF_PATIENCE_S = 20.0
+ISOLATED_TIMEOUT_S = 20.0
 """The same, for a node that hears none of several members: it is probably cut off itself."""
 CALM_S = 60.0
 
@@ -76,7 +76,7 @@ class Leadership:
         self._office_at = math.inf
         self._changed_at = -math.inf
         self._silent_since: float | None = None
-        self._patience = 0.0
+        self._timeout = 0.0
         self._contested = False
 
     @property
@@ -98,17 +98,17 @@ class Leadership:
         members: Mapping[str, Member],
         *,
         synced: bool,
-        most: int = LAST_COUNT,
+        max_term: int = LAST_COUNT,
     ) -> list[LeadershipEvent]:
         """Update the leader from a view; `synced` as in `Membership`.
 
-        Ignores terms above `most`, see `greatest_count`: one absurd record must not use up all
+        Ignores terms above `max_term`, see `greatest_count`: one absurd record must not use up all
         terms, nor make this node count up to them.
         """
-        told = (term for member in members.values() for term in _terms(member.record))
-        self.term = max((self.term, *(term for term in told if term <= most)))
+        terms = (term for member in members.values() for term in _terms(member.record))
+        self.term = max((self.term, *(term for term in terms if term <= max_term)))
         self._settle(now, members, synced)
-        events = self._follow(now, members)
+        events = self._derive_leader(now, members)
         events += self._govern(now, members)
         self.next_wakeup = self._wakeup(members)
         return events
@@ -127,14 +127,14 @@ class Leadership:
         alone = not self._expects_peers
         return self._started + (SETTLE_ALONE_S if alone else SETTLE_LONELY_S)
 
-    def _follow(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
+    def _derive_leader(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
         ratings = (self._rating(member) for member in members.values())
         _, leader = min((rating for rating in ratings if rating), default=(None, None))
         if leader == self.leader:
             self._silent_since = None
             return []
         before = members.get(self.leader) if self.leader is not None else None
-        if self._is_patient(now, before, members):
+        if self._waits_for_leader(now, before, members):
             return []
         self._silent_since = None
         if before is not None and before.record.leads:
@@ -145,22 +145,24 @@ class Leadership:
         self.leader = leader
         return [LeaderChanged(leader, self.term)]
 
-    def _is_patient(self, now: float, leader: Member | None, members: Mapping[str, Member]) -> bool:
+    def _waits_for_leader(
+        self, now: float, leader: Member | None, members: Mapping[str, Member]
+    ) -> bool:
         if leader is None or leader.state != "dead" or leader.vanished or not leader.record.leads:
             return False
         if self._silent_since is None:
-            self._silent_since, self._patience = now, 0.0
+            self._silent_since, self._timeout = now, 0.0
         # The longest patience called for since the silence began counts.
-        self._patience = max(self._patience, self._patience_with(now, leader, members))
-        return now < self._silent_since + self._patience
+        self._timeout = max(self._timeout, self._timeout_for(now, leader, members))
+        return now < self._silent_since + self._timeout
 
-    def _patience_with(self, now: float, leader: Member, members: Mapping[str, Member]) -> float:
+    def _timeout_for(self, now: float, leader: Member, members: Mapping[str, Member]) -> float:
         calm = now - CALM_S
         others = [m for m in members.values() if m is not leader and m.record.id != self._node]
         unrest = any(_is_silent(member, calm) for member in others)
         if unrest and not any(member.state == "alive" for member in others):
-            return DEAF_PATIENCE_S
-        return LONG_PATIENCE_S if unrest or self._changed_at > calm else PATIENCE_S
+            return ISOLATED_TIMEOUT_S
+        return UNSTABLE_TIMEOUT_S if unrest or self._changed_at > calm else LEADER_TIMEOUT_S
 
     def _govern(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
         if self.leader != self._node:
@@ -216,7 +218,7 @@ class Leadership:
         if self.seniority == 0:
             return self._settle_at
         if self._silent_since is not None:
-            return self._silent_since + self._patience
+            return self._silent_since + self._timeout
         waits = self.leader == self._node and (not self.in_office or self._is_contested(members))
         return self._office_at if waits else math.inf
 

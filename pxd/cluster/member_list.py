@@ -134,7 +134,7 @@ class MemberTable:
         elif record.order <= member.record.order:
             return False
         if member is None or record.incarnation > member.incarnation:
-            self._begin_life(now, member, record)
+            self._begin_incarnation(now, member, record)
         else:
             self._set(node, record=record)
             if member.live:
@@ -144,7 +144,7 @@ class MemberTable:
             self._drop_replaced(now)
         return True
 
-    def _begin_life(self, now: float, member: Member | None, record: NodeRecord) -> None:
+    def _begin_incarnation(self, now: float, member: Member | None, record: NodeRecord) -> None:
         """Record a life of the node that nobody has questioned yet."""
         kind: EventKind = "joined"
         since, rtt = now, None
@@ -229,9 +229,11 @@ class MemberTable:
     def _drop_replaced(self, now: float) -> None:
         """Drop dead nodes whose address a live node now uses: that machine has a new identity."""
         if dead := self.dead():
-            taken = set[str]().union(*(_places(m.record) for m in self.members.values() if m.live))
+            taken = set[str]().union(
+                *(_listen_addresses(m.record) for m in self.members.values() if m.live)
+            )
             for node in dead:
-                if taken & _places(self.members[node].record):
+                if taken & _listen_addresses(self.members[node].record):
                     self._drop(now, node)
 
     def _drop(self, now: float, node: str) -> None:
@@ -255,7 +257,7 @@ class MemberTable:
         self.members[node] = msgspec.structs.replace(self.members[node], **changes)
 
 
-def _places(record: NodeRecord) -> set[str]:
+def _listen_addresses(record: NodeRecord) -> set[str]:
     """The addresses on which a node itself listens, such as /ip4/10.0.0.1/tcp/4001; no relays."""
     end = f"/p2p/{record.id}"
     direct = (address for address in record.addresses if "/p2p-circuit/" not in address)

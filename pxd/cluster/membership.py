@@ -19,20 +19,20 @@ import msgspec
 import numpy as np
 
 from pxd.cluster.anti_entropy import ENTRIES, compare, deltas, digests
-from pxd.cluster.dissemination import FLAT_MEMBERS, BroadcastQueue, OwnNews
-from pxd.cluster.gossip_filter import GossipFilter, IgnoredNews
+from pxd.cluster.dissemination import FLAT_MEMBERS, BroadcastQueue, OwnUpdates
+from pxd.cluster.gossip_filter import GossipFilter, IgnoredUpdate
 from pxd.cluster.member_list import EventKind, Member, MemberEvent, MemberTable, standing
 from pxd.cluster.messages import (
     Ack,
     Claim,
-    Delta,
     Digest,
+    GossipDelta,
     GossipMessage,
-    Nack,
-    News,
     Ping,
+    PingNack,
     PingRequest,
     SignedRecord,
+    Updates,
 )
 from pxd.cluster.probing import PROBE_TIMEOUT_S, Prober, sample
 from pxd.cluster.records import NodeRecord
@@ -70,12 +70,12 @@ class Membership:
         self.id = record.id
         self.synced = False
         """Whether a member has answered with all it knew."""
-        self._dice = np.random.default_rng(seed)
+        self._rng = np.random.default_rng(seed)
         self._signer = signer
         self._table = MemberTable(record, seal(record, signer))
         self._queue = BroadcastQueue()
-        self._prober = Prober(self._dice)
-        self._own_news = OwnNews()
+        self._prober = Prober(self._rng)
+        self._own_updates = OwnUpdates()
         self._filter = GossipFilter(self._table, signer)
         self._suspicions: dict[str, Suspicion] = {}
         # Nodes whose ports are closed, with the time at which that ends a suspicion.
@@ -104,8 +104,8 @@ class Membership:
         self._running = True
         self._called_at = now
         self._table.begin(now)
-        self._probe_at = now + self._prober.interval * self._dice.random()
-        self._sync_at = now + SYNC_EVERY_S * self._dice.random()
+        self._probe_at = now + self._prober.interval * self._rng.random()
+        self._sync_at = now + SYNC_EVERY_S * self._rng.random()
         self._reconnect_at = now + RECONNECT_EVERY_S
         self._gossip_at = now
         self._promised = self.next_wakeup
@@ -169,7 +169,7 @@ class Membership:
             version = min(old.version + 1, LAST_COUNT)
             record = msgspec.structs.replace(old, **changes, **fixed, version=version)
             self._set_own(record, "updated")
-            self._own_news.changed(changed, record, self._live)
+            self._own_updates.changed(changed, record, self._live)
 
     def expel(self, now: float, nodes: frozenset[str]) -> None:
         """Exclude exactly these nodes from now on: drop them, and ignore all news from or about
@@ -192,8 +192,8 @@ class Membership:
         others = self._table.live_others
         peers = [peer for peer in others if peer in self._connected]
         self._outbox = []
-        for peer in peers or sample(self._dice, others, GOSSIP_FANOUT):
-            self._tell(peer, self.id)
+        for peer in peers or sample(self._rng, others, GOSSIP_FANOUT):
+            self._send_claim(peer, self.id)
 
     def take_outbox(self) -> list[tuple[str, GossipMessage]]:
         """Messages to send, with their receivers; none of them may block the others."""
@@ -203,7 +203,7 @@ class Membership:
     def take_events(self) -> list[MemberEvent]:
         return self._table.take_events()
 
-    def take_ignored(self) -> list[IgnoredNews]:
+    def take_ignored(self) -> list[IgnoredUpdate]:
         """Ignored news that people should know about."""
         return self._filter.take_ignored()
 
@@ -216,7 +216,7 @@ class Membership:
             self._sync_at,
             self._reconnect_at,
             self._gossip_at if self._queue else math.inf,
-            self._own_news.next_wakeup(self._table.own),
+            self._own_updates.next_wakeup(self._table.own),
             self._prober.next_wakeup,
             self._table.next_expiry,
             *(self._deadline(node) for node in self._suspicions),
@@ -229,7 +229,9 @@ class Membership:
         self._forgive_freeze(now)
         self._deny(now)
         for requester, seq in self._prober.due_nacks(now):
-            self._outbox.append((requester, Nack(seq=seq, news=self._news_for(requester))))
+            self._outbox.append(
+                (requester, PingNack(seq=seq, updates=self._updates_for(requester)))
+            )
         self._ask_helpers(now)
         for target in self._prober.take_failed(now):
             self._accuse(now, target)
@@ -244,12 +246,12 @@ class Membership:
         if now >= self._sync_at:
             crowd = math.ceil(math.log2(max(1.0, self._live / FLAT_MEMBERS)))
             self._sync_at = now + SYNC_EVERY_S * (1 + crowd)
-            for peer in sample(self._dice, self._table.live_others, 1):
+            for peer in sample(self._rng, self._table.live_others, 1):
                 self.join(peer)
         if now >= self._reconnect_at:
             self._reconnect_at = now + RECONNECT_EVERY_S
             self._seek_lost()
-        if self._own_news.take_due(now, self._live):
+        if self._own_updates.take_due(now, self._live):
             self._queue.push_record(self._table.signed[self.id])
         if self._queue and now >= self._gossip_at:
             self._gossip_at = now + GOSSIP_EVERY_S
@@ -262,23 +264,23 @@ class Membership:
             return
         self._forgive_freeze(now)
         if not isinstance(message, Digest):
-            answer = isinstance(message, Delta) and message.answer
-            self._absorb(now, peer, message.news, answer=answer)
+            is_reply = isinstance(message, GossipDelta) and message.is_reply
+            self._absorb(now, peer, message.updates, is_reply=is_reply)
         match message:
             case Ping():
-                self._outbox.append((peer, Ack(seq=message.seq, news=self._news_for(peer))))
+                self._outbox.append((peer, Ack(seq=message.seq, updates=self._updates_for(peer))))
                 if peer not in self._table.members and peer not in self._asked:
                     self.join(peer)
             case Ack():
                 self._acknowledged(now, peer, message.seq)
             case PingRequest():
                 self._ping_for(now, peer, message)
-            case Nack():
+            case PingNack():
                 self._prober.deny(peer, message.seq)
             case Digest():
-                self._answer_digest(now, peer, message)
-            case Delta():
-                self._answer_delta(now, peer, message)
+                self._on_digest(now, peer, message)
+            case GossipDelta():
+                self._on_delta(now, peer, message)
         self._finish()
 
     @property
@@ -313,18 +315,18 @@ class Membership:
 
     # Incoming news
 
-    def _absorb(self, now: float, peer: str, news: News, *, answer: bool = False) -> None:
+    def _absorb(self, now: float, peer: str, updates: Updates, *, is_reply: bool = False) -> None:
         """Take in news, and tell the peer which of its records are about nodes that have gone."""
-        heard = [self._hear_record(now, peer, record, answer) for record in news.records]
+        heard = [self._hear_record(now, peer, record, is_reply) for record in updates.records]
         corrections = {claim.node: claim for claim in heard if claim is not None}
         if corrections:
-            told = list(corrections.values())[:ENTRIES]
-            self._outbox.extend((peer, delta) for delta in deltas((), told, []))
-        for claim in news.claims:
+            claims = list(corrections.values())[:ENTRIES]
+            self._outbox.extend((peer, delta) for delta in deltas((), claims, []))
+        for claim in updates.claims:
             self._hear_claim(now, peer, claim)
 
     def _hear_record(
-        self, now: float, peer: str, signed: SignedRecord, answer: bool
+        self, now: float, peer: str, signed: SignedRecord, is_reply: bool
     ) -> Claim | None:
         """Take in a record. If the node has gone since, return the claim that says so."""
         table, node = self._table, signed.node
@@ -336,7 +338,7 @@ class Membership:
         if node == self.id:
             if self._filter.is_genuine(now, peer, signed):
                 # This node has lost its counters: an earlier life had a greater incarnation.
-                self._own_news.reported_gone(signed.incarnation)
+                self._own_updates.reported_gone(signed.incarnation)
                 self._deny(now)
             return None
         if table.is_buried(node, signed.incarnation):
@@ -347,8 +349,8 @@ class Membership:
                 self._suspicions.pop(node, None)
                 self._vanished.pop(node, None)
             # In a large cluster the others synchronise, too, and a newcomer hears only old news.
-            new_life = held is None or signed.incarnation > held.incarnation
-            if not answer or self._live <= FLAT_MEMBERS or (self.synced and new_life):
+            new_incarnation = held is None or signed.incarnation > held.incarnation
+            if not is_reply or self._live <= FLAT_MEMBERS or (self.synced and new_incarnation):
                 self._queue.push_record(signed, peer)
         return None
 
@@ -375,13 +377,13 @@ class Membership:
         own = self._table.own.incarnation
         if claim.incarnation < own:
             return
-        doubted = claim.incarnation == own and claim.state != "left"
-        if doubted or self._filter.is_proven(now, peer, claim):
-            self._own_news.reported_gone(claim.incarnation)
+        suspected = claim.incarnation == own and claim.state != "left"
+        if suspected or self._filter.is_proven(now, peer, claim):
+            self._own_updates.reported_gone(claim.incarnation)
             self._deny(now)
 
     def _deny(self, now: float) -> None:
-        record = self._own_news.denial(now, self._table.own)
+        record = self._own_updates.denial(now, self._table.own)
         if record is not None:
             self._prober.worsen()
             self._set_own(record, "refuted")
@@ -425,7 +427,7 @@ class Membership:
             self._prober.improve()
 
     def _ping(self, target: str, seq: int) -> None:
-        self._outbox.append((target, Ping(seq=seq, news=self._news_for(target))))
+        self._outbox.append((target, Ping(seq=seq, updates=self._updates_for(target))))
 
     def _ask_helpers(self, now: float) -> None:
         """Ask other members to ping the nodes that do not answer this one."""
@@ -434,24 +436,28 @@ class Membership:
             # Connected members can answer soonest.
             near = [peer for peer in others if peer in self._connected]
             far = [peer for peer in others if peer not in self._connected]
-            helpers = sample(self._dice, near, HELPERS)
-            helpers += sample(self._dice, far, HELPERS - len(helpers))
+            helpers = sample(self._rng, near, HELPERS)
+            helpers += sample(self._rng, far, HELPERS - len(helpers))
             self._prober.ask(probe, helpers, self._connected)
             for peer in helpers:
-                request = PingRequest(seq=seq, target=probe.target, news=self._news_for(peer))
+                request = PingRequest(seq=seq, target=probe.target, updates=self._updates_for(peer))
                 self._outbox.append((peer, request))
 
     def _ping_for(self, now: float, requester: str, request: PingRequest) -> None:
         """Ping a node for another member, and pass its answer, or the lack of one, on later."""
         if request.target == self.id:
-            self._outbox.append((requester, Ack(seq=request.seq, news=self._news_for(requester))))
+            self._outbox.append(
+                (requester, Ack(seq=request.seq, updates=self._updates_for(requester)))
+            )
         elif request.target in self._table.members:
             seq = self._prober.relay(now, request.target, requester, request.seq)
             if seq is not None:
                 self._ping(request.target, seq)
         else:
             # A missing reply would count against the requester's own health.
-            self._outbox.append((requester, Nack(seq=request.seq, news=self._news_for(requester))))
+            self._outbox.append(
+                (requester, PingNack(seq=request.seq, updates=self._updates_for(requester)))
+            )
 
     def _acknowledged(self, now: float, peer: str, seq: int) -> None:
         probe = self._prober.acknowledge(peer, seq)
@@ -460,37 +466,39 @@ class Membership:
                 self._table.measure(peer, now - probe.sent)
         elif (relay := self._prober.relayed(peer, seq)) is not None:
             requester, their_seq = relay
-            self._outbox.append((requester, Ack(seq=their_seq, news=self._news_for(requester))))
+            self._outbox.append(
+                (requester, Ack(seq=their_seq, updates=self._updates_for(requester)))
+            )
 
     def _accuse(self, now: float, target: str) -> None:
         """Suspect a node that did not answer, and tell it, so that it can contradict."""
         member = self._table.members.get(target)
         if member is not None and member.live:
             self._suspect(now, member, self.id)
-            self._tell(target, target)
+            self._send_claim(target, target)
 
     # Outgoing news
 
     def _gossip(self) -> None:
-        peers = sample(self._dice, self._table.live_others, GOSSIP_FANOUT)
+        peers = sample(self._rng, self._table.live_others, GOSSIP_FANOUT)
         if not peers:
             # A member that joins later learns everything from a digest.
             self._queue.clear()
         for peer in peers:
-            news = self._queue.take(peer, self._table.live_others)
-            if news.records or news.claims:
-                self._outbox.append((peer, Delta(news=news)))
+            updates = self._queue.take(peer, self._table.live_others)
+            if updates.records or updates.claims:
+                self._outbox.append((peer, GossipDelta(updates=updates)))
 
-    def _tell(self, peer: str, node: str) -> None:
+    def _send_claim(self, peer: str, node: str) -> None:
         """Send a peer the claim about a node that is not alive."""
         if claim := self._table.claim_about(node):
-            self._outbox.append((peer, Delta(news=News(claims=(claim,)))))
+            self._outbox.append((peer, GossipDelta(updates=Updates(claims=(claim,)))))
 
-    def _news_for(self, peer: str) -> News:
+    def _updates_for(self, peer: str) -> Updates:
         """Queued news, and any claim that `peer` itself is not alive."""
-        news = self._queue.take(peer, self._table.live_others)
+        updates = self._queue.take(peer, self._table.live_others)
         claim = self._table.claim_about(peer)
-        return News(news.records, (*news.claims, claim)) if claim else news
+        return Updates(updates.records, (*updates.claims, claim)) if claim else updates
 
     def _greet_strangers(self) -> None:
         """Synchronise with connected peers that are not live members.
@@ -500,7 +508,7 @@ class Membership:
         members = self._table.members
         strangers = {peer for peer in self._connected if peer not in members}
         strangers.update(self._connected.intersection(self._table.dead()))
-        for peer in sample(self._dice, sorted(strangers), GOSSIP_FANOUT):
+        for peer in sample(self._rng, sorted(strangers), GOSSIP_FANOUT):
             self.join(peer)
 
     def _seek_lost(self) -> None:
@@ -509,24 +517,24 @@ class Membership:
         This heals a partition in which each side took the other for dead.
         """
         lost = self._table.lost()
-        if lost and self._dice.random() * len(self._table.live_others) < len(lost):
-            self.join(sample(self._dice, lost, 1)[0])
+        if lost and self._rng.random() * len(self._table.live_others) < len(lost):
+            self.join(sample(self._rng, lost, 1)[0])
 
-    def _answer_digest(self, now: float, peer: str, digest: Digest) -> None:
+    def _on_digest(self, now: float, peer: str, digest: Digest) -> None:
         entries = tuple(entry for entry in digest.entries if entry.node not in self._expelled)
         found = compare(self._table, peer, msgspec.structs.replace(digest, entries=entries))
-        self._absorb(now, peer, News(claims=tuple(found.heard)))
-        records = self._filter.answer(now, peer, found.records)
-        answers = deltas(records, found.claims, found.wants)
-        self._outbox.extend((peer, answer) for answer in answers)
+        self._absorb(now, peer, Updates(claims=tuple(found.heard)))
+        records = self._filter.within_limit(now, peer, found.records)
+        replies = deltas(records, found.claims, found.wants)
+        self._outbox.extend((peer, reply) for reply in replies)
 
-    def _answer_delta(self, now: float, peer: str, delta: Delta) -> None:
-        if delta.answer and peer in self._asked:
+    def _on_delta(self, now: float, peer: str, delta: GossipDelta) -> None:
+        if delta.is_reply and peer in self._asked:
             self._asked.discard(peer)
             self.synced = True
         wanted = dict.fromkeys(node for node in delta.wants if node in self._table.members)
         if wanted:
             held = [self._table.signed[node] for node in wanted]
-            records = self._filter.answer(now, peer, held)
+            records = self._filter.within_limit(now, peer, held)
             claims = [claim for node in wanted if (claim := self._table.claim_about(node))]
-            self._outbox.extend((peer, answer) for answer in deltas(records, claims, []))
+            self._outbox.extend((peer, reply) for reply in deltas(records, claims, []))

@@ -53,7 +53,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     carries proof of that incarnation, for a node that has forgotten it."""
 
 
-class News(msgspec.Struct, frozen=True, array_like=True):
+class Updates(msgspec.Struct, frozen=True, array_like=True):
     """Records and claims, which every message carries."""
 
     records: Annotated[tuple[SignedRecord, ...], msgspec.Meta(max_length=4096)] = ()
@@ -64,14 +64,14 @@ class Ping(msgspec.Struct, frozen=True, tag="ping", kw_only=True):
     """Asks for an `Ack` with the same `seq`."""
 
     seq: Count
-    news: News
+    updates: Updates
 
 
 class Ack(msgspec.Struct, frozen=True, tag="ack", kw_only=True):
     """Answers the `Ping` or `PingRequest` with the same `seq`."""
 
     seq: Count
-    news: News
+    updates: Updates
 
 
 class PingRequest(msgspec.Struct, frozen=True, tag="ping-request", kw_only=True):
@@ -79,14 +79,14 @@ class PingRequest(msgspec.Struct, frozen=True, tag="ping-request", kw_only=True)
 
     seq: Count
     target: Identifier
-    news: News
+    updates: Updates
 
 
-class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
+class PingNack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
     """Answers a `PingRequest` whose target was silent. It shows that the helper can be reached."""
 
     seq: Count
-    news: News
+    updates: Updates
 
 
 class DigestEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -103,7 +103,8 @@ class DigestEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Digest(msgspec.Struct, frozen=True, tag="digest", kw_only=True):
-    """Lists every node that the sender knows with `after` < id <= `until`; asks for a `Delta`.
+    """Lists every node that the sender knows with `after` < id <= `until`; asks for a
+    `GossipDelta`.
 
     None stands for no bound. The bounds show the receiver which nodes the sender does not know.
     """
@@ -113,14 +114,14 @@ class Digest(msgspec.Struct, frozen=True, tag="digest", kw_only=True):
     entries: Annotated[tuple[DigestEntry, ...], msgspec.Meta(max_length=4096)]
 
 
-class Delta(msgspec.Struct, frozen=True, tag="delta", kw_only=True):
+class GossipDelta(msgspec.Struct, frozen=True, tag="delta", kw_only=True):
     """News that needs no answer: plain gossip, or the answer to a digest or another delta."""
 
-    news: News
+    updates: Updates
     wants: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=4096)] = ()
     """Nodes whose records the receiver should send back."""
-    answer: bool = False
+    is_reply: bool = False
     """Whether the receiver has asked for this news."""
 
 
-GossipMessage = Ping | Ack | PingRequest | Nack | Digest | Delta
+GossipMessage = Ping | Ack | PingRequest | PingNack | Digest | GossipDelta

@@ -26,7 +26,7 @@ _HUB = re.compile(r"^(https?://)?(hf\.co|huggingface\.co)/|:latest$")
 """How Ollama's clients mark a model of the hub, and its usual version."""
 
 
-def without_marks(asked: str) -> str:
+def without_affixes(asked: str) -> str:
     """The name of a model as Ollama's clients write it, without what pxd need not know."""
     return _HUB.sub("", asked)
 
@@ -85,7 +85,7 @@ def called(asked: str, models: Mapping[str, str]) -> str | None:
     another owner's model is another model. A model that needs more than its last part to be told
     apart is never found by that part alone: it may have meant another model before.
     """
-    wanted = without_marks(asked.rstrip("/"))
+    wanted = without_affixes(asked.rstrip("/"))
     if wanted in models:
         return wanted
     found = [name for name, source in models.items() if is_same_source(source, wanted)]
@@ -100,7 +100,7 @@ def called(asked: str, models: Mapping[str, str]) -> str | None:
 
 def may_mean(asked: str, names: Iterable[str]) -> list[str]:
     """The names that end like `asked`."""
-    return [name for name in names if _last(name) == _last(without_marks(asked))]
+    return [name for name in names if _last(name) == _last(without_affixes(asked))]
 
 
 def others(asked: str, names: Collection[str]) -> str:
@@ -130,7 +130,7 @@ def _parts(source: str) -> list[str]:
         return [owner, f"{name}:{quantization_of(found[2] + GGUF)}"]
     if found := _OLLAMA.fullmatch(source):
         owner, name, version = found.groups()
-        return [owner, without_marks(f"{name}:{version}")]
+        return [owner, without_affixes(f"{name}:{version}")]
     source = _FILE_END.sub("", source.rstrip("/"))
     if found := _SNAPSHOT.fullmatch(source):
         return found[1].split("--")

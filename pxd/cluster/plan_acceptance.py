@@ -9,14 +9,14 @@ from pxd.planning.model import covers
 Members = Mapping[str, Member]
 
 
-def is_credible(epoch: Epoch, own_id: str, leads: int, most: int) -> bool:
+def is_credible(epoch: Epoch, own_id: str, leads: int, max_term: int) -> bool:
     """Whether a plan of that epoch can come from another member. `leads` as in `NodeRecord`.
 
-    A plan of a term above `most`, see `greatest_count`, could never be replaced. While this node
-    leads, no other node writes plans in its name.
+    A plan of a term above `max_term`, see `greatest_count`, could never be replaced. While this
+    node leads, no other node writes plans in its name.
     """
     made_up = epoch.leader == own_id and 0 < leads <= epoch.term
-    return epoch.term <= most and not made_up
+    return epoch.term <= max_term and not made_up
 
 
 def may_push(peer: str, plan: Plan, members: Members) -> bool:

@@ -16,7 +16,7 @@ def stage_bytes(model: ModelPlan, stage: StagePlan) -> int:
     if model.basis is None:
         return stage.kv_bytes
     cost = model.basis.inputs.model
-    ends = cost.ends_bytes(embedding=stage.start == 0, head=stage.end == cost.layers)
+    ends = cost.ends_bytes(embedding=stage.start == 0, lm_head=stage.end == cost.layers)
     weights = sum(cost.layer_bytes[stage.start : stage.end]) + ends
     offers = model.basis.inputs.offers
     expansion = next((offer.expansion for offer in offers if offer.id == stage.node), 1.0)
@@ -42,6 +42,6 @@ def all_claims(models: Iterable[ModelPlan]) -> Claims:
     return sum(found, Claims())
 
 
-def room(memory: int, settings: PlanSettings) -> int:
+def usable_bytes(memory: int, settings: PlanSettings) -> int:
     """How many bytes all stages on a node may take together."""
     return math.floor(memory * (settings.weight_share + settings.kv_share))

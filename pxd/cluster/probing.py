@@ -23,10 +23,10 @@ _MAX_RELAYS_PER_PEER = 64
 T = TypeVar("T")
 
 
-def sample(dice: np.random.Generator, items: Sequence[T], count: int) -> list[T]:
+def sample(rng: np.random.Generator, items: Sequence[T], count: int) -> list[T]:
     """Up to `count` different items in random order."""
-    places = dice.choice(len(items), min(count, len(items)), replace=False)
-    return [items[place] for place in places]
+    indices = rng.choice(len(items), min(count, len(items)), replace=False)
+    return [items[index] for index in indices]
 
 
 class Probe(msgspec.Struct, eq=False):
@@ -72,12 +72,12 @@ class Prober:
     keep up gives others more time, so that it does not accuse them wrongly.
     """
 
-    def __init__(self, dice: np.random.Generator) -> None:
+    def __init__(self, rng: np.random.Generator) -> None:
         self.health = 0
         self.width = 1
         """How many members to probe at once. Grows while probes fail, so that many dead members are
         found quickly."""
-        self._dice = dice
+        self._rng = rng
         self._round: list[str] = []
         self._seq = 0
         self._probes: dict[int, Probe] = {}
@@ -102,7 +102,7 @@ class Prober:
                 node = self._round.pop()
                 if node in members and node not in busy:
                     return node
-            self._round = sample(self._dice, members, len(members))
+            self._round = sample(self._rng, members, len(members))
         return None
 
     def begin(self, now: float, target: str, *, timed: bool) -> int:

@@ -37,7 +37,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     """Whether PyTorch multiplies by weights of 4 or 8 bits here without spreading them out."""
 
 
-class KvBlocks(msgspec.Struct, frozen=True, array_like=True):
+class KvUsage(msgspec.Struct, frozen=True, array_like=True):
     """The KV blocks of a pipeline, as its head counts them."""
 
     total: Count
@@ -96,7 +96,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0 of a retiring pipeline: the requests that are still running."""
     stalled: bool = False
     """Stage 0: a step of the pipeline is taking far longer than earlier ones."""
-    kv: KvBlocks | None = None
+    kv: KvUsage | None = None
     """Stage 0, while the pipeline takes requests: the pipeline's KV blocks."""
     kv_held: Count = 0
     """KV blocks of running requests on this stage."""
@@ -261,7 +261,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     slow: Measure = 0.0
     """How many times slower than usual it works; 0 if it is normal. It remains for a while after
     the slow stage has gone."""
-    door: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    access_digest: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """A digest of its keys and bans. If two nodes differ, one has to catch up."""
     keys: Count = 0
     """The generation of its cluster key."""
@@ -290,5 +290,5 @@ class RecordChanges(TypedDict, total=False):
     quarantined: tuple[Quarantine, ...]
     faults: tuple[Fault, ...]
     slow: float
-    door: str
+    access_digest: str
     keys: int

@@ -10,7 +10,7 @@ import trio
 from pxd.doctor import findings
 from pxd.doctor.facts import Peer
 from pxd.doctor.findings import Finding
-from pxd.p2p.measure.clock_offset import Clock, Offset
+from pxd.p2p.measure.clock_offset import ClockOffset, ClockProber
 from pxd.p2p.network import Network, NetworkError
 from pxd.views import formats
 
@@ -19,9 +19,11 @@ CALL_TIMEOUT_S = 2.0
 TOLERATED_S = 2.0
 
 
-async def compare(clock: Clock, network: Network, peers: Sequence[Peer]) -> dict[str, Offset]:
+async def compare(
+    clock: ClockProber, network: Network, peers: Sequence[Peer]
+) -> dict[str, ClockOffset]:
     """Compare the clocks of up to `MAX_ASKED` peers with this one's. Returns offsets by name."""
-    found: dict[str, Offset] = {}
+    found: dict[str, ClockOffset] = {}
 
     async def one(peer: Peer) -> None:
         # Other findings report a peer that does not answer.
@@ -34,7 +36,7 @@ async def compare(clock: Clock, network: Network, peers: Sequence[Peer]) -> dict
     return dict(sorted(found.items()))
 
 
-def clocks(offsets: Mapping[str, Offset] | None) -> list[Finding]:
+def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
     """`offsets` is the result of `compare`."""
     if not offsets:
         return [findings.note("clock", "no other node told its time")]

@@ -32,8 +32,8 @@ from pxd.doctor.sandbox_check import sandbox
 from pxd.executors.executor_choice import choose_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.measure.clock_offset import CLOCK, Clock
-from pxd.p2p.nat.dial_back import DIAL, Reach
+from pxd.p2p.measure.clock_offset import CLOCK, ClockProber
+from pxd.p2p.nat.dial_back import DIAL, DialBackService
 from pxd.serving.cluster import Cluster
 from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_LISTEN, Settings, parse_endpoint
@@ -106,9 +106,9 @@ class Doctor:
         self._cluster = cluster
         self._status = status
         self._settings = settings
-        self._clock = Clock()
+        self._clock = ClockProber()
         self._lock = trio.Lock()
-        dialling = Reach(network.identity, self._addresses_of, network.host_of)
+        dialling = DialBackService(network.identity, self._addresses_of, network.host_of)
         network.serve(DIAL, dialling.serve)
         network.serve(CLOCK, self._clock.serve)
 

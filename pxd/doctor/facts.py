@@ -10,9 +10,9 @@ from pxd.cluster.member_list import Member
 from pxd.cluster.messages import MemberState
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.address.multiaddrs import parse_peer_addresses
-from pxd.p2p.address.own_addresses import Local, Medium, local_addresses
+from pxd.p2p.address.own_addresses import LocalAddress, Medium, local_addresses
 from pxd.p2p.connect.refusals import Refusal
-from pxd.p2p.discovery.mdns import Discovered
+from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import direct
 from pxd.serving.status_types import ClusterStatus
@@ -55,12 +55,12 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     status: ClusterStatus
     peers: tuple[Peer, ...]
     """All other members."""
-    interfaces: tuple[Local, ...]
+    interfaces: tuple[LocalAddress, ...]
     """The result of `interfaces`."""
     ports: tuple[int, int]
     """The listen port and the data port."""
     refusals: tuple[Refusal, ...]
-    discovered: Discovered
+    discovered: DiscoveryStatus
 
     @property
     def live(self) -> list[Peer]:
@@ -82,7 +82,7 @@ def hosts_of(record: NodeRecord) -> set[str]:
     return {each.host for each in parse_peer_addresses(record.id, direct(record.addresses))}
 
 
-def interfaces() -> tuple[Local, ...]:
+def interfaces() -> tuple[LocalAddress, ...]:
     """This machine's IPv4 addresses, without loopback."""
     return tuple(
         local
@@ -91,7 +91,7 @@ def interfaces() -> tuple[Local, ...]:
     )
 
 
-def is_inner(interface: Local) -> bool:
+def is_inner(interface: LocalAddress) -> bool:
     """Whether it is a tunnel, or a network inside this machine."""
     return interface.inside or interface.medium is Medium.TUNNEL
 

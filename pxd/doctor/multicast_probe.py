@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from pxd.doctor.facts import is_inner
-from pxd.p2p.address.own_addresses import Local
+from pxd.p2p.address.own_addresses import LocalAddress
 
 GROUP, PORT = "224.0.0.251", 5353
 WAIT_S = 1.0
@@ -21,7 +21,7 @@ class Loop(msgspec.Struct, frozen=True):
     """The test of one interface. `failure` is empty if the packet came back. `answers` are the
     hosts of other pxd nodes that answered the query."""
 
-    interface: Local
+    interface: LocalAddress
     failure: str = ""
     answers: tuple[str, ...] = ()
 
@@ -33,7 +33,7 @@ def query() -> bytes:
     return header + name + struct.pack(">HH", 12, 1)
 
 
-async def test(interface: Local) -> Loop:
+async def test(interface: LocalAddress) -> Loop:
     """Takes at most `TRIES` times `WAIT_S`, or `WAIT_S` if the packet comes back."""
     own = socket.inet_aton(interface.host)
     try:
@@ -56,7 +56,7 @@ async def test(interface: Local) -> Loop:
 
 
 async def _exchange(
-    interface: Local, receiver: trio.socket.SocketType, sender: trio.socket.SocketType
+    interface: LocalAddress, receiver: trio.socket.SocketType, sender: trio.socket.SocketType
 ) -> Loop:
     packet = query()
     heard: set[str] = set()
@@ -97,12 +97,12 @@ async def _exchange(
     return Loop(interface, "" if back.is_set() else failure, tuple(sorted(heard)))
 
 
-async def test_all(interfaces: Sequence[Local]) -> list[Loop]:
+async def test_all(interfaces: Sequence[LocalAddress]) -> list[Loop]:
     """Test all interfaces at once. Failures on tunnels and inner networks are normal and left
     out."""
     loops: list[Loop] = []
 
-    async def one(interface: Local) -> None:
+    async def one(interface: LocalAddress) -> None:
         loop = await test(interface)
         if not (loop.failure and is_inner(interface)):
             loops.append(loop)

@@ -11,7 +11,7 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall import Firewalls, how_to_open
 from pxd.p2p.address.multiaddrs import parse_address
-from pxd.p2p.nat.dial_back import DIAL, DialBack, Dialled, Outcome
+from pxd.p2p.nat.dial_back import DIAL, DialBack, DialResult, Outcome
 from pxd.p2p.network import Network, NetworkError
 from pxd.views import formats
 
@@ -31,7 +31,7 @@ class Asked(msgspec.Struct, frozen=True):
     """A peer's attempts to connect, one for each address of this node."""
 
     peer: Peer
-    results: tuple[Dialled, ...]
+    results: tuple[DialResult, ...]
     failure: str = "it does not dial any address of this node"
     """Why there are no results."""
 

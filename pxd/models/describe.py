@@ -20,8 +20,8 @@ from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.weight_digests import tensor_digests
 from pxd.planning.cost.tensors import (
     EMBEDDING,
-    HEAD,
     IGNORED,
+    LM_HEAD,
     TensorSizes,
     find_layers,
     layer_number,
@@ -124,7 +124,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
                 needed = start <= number < end
             elif EMBEDDING.search(tensor):
                 needed = first or (last and self.may_tie)
-            elif HEAD.search(tensor):
+            elif LM_HEAD.search(tensor):
                 needed = last
             else:
                 needed = True
@@ -154,7 +154,7 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
     if prefix is None and (lacking := missing_numbered(headers)):
         raise ModelError(f"{directory} lacks {_listed(lacking)}: copy the rest of the model there")
     _check_last(directory, shards, prefix, layers)
-    tied = not any(HEAD.search(name) for name in _outside(shards, prefix))
+    tied = not any(LM_HEAD.search(name) for name in _outside(shards, prefix))
     sizes = (
         sort_tensors({name: info.nbytes for name, info in tensors.items()}, layers)
         if not missing
@@ -168,7 +168,7 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
         context=config.context,
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
-        lm_head_bytes=sizes.head,
+        lm_head_bytes=sizes.lm_head,
         tied=tied,
         may_tie=tied or config.may_tie,
         eos=config.eos,

@@ -241,7 +241,7 @@ class Gossip:
             stored = False
         before, self._usable_term = self._usable_term, term
         if before < self._leadership.leads <= term:
-            self._tell(TookOffice(self._leadership.leader, self._leadership.leads))
+            self._emit(TookOffice(self._leadership.leader, self._leadership.leads))
         self._dispatch()
         return stored
 
@@ -270,8 +270,10 @@ class Gossip:
         now = trio.current_time()
         if events or now >= leadership.next_wakeup or self._synced != membership.synced:
             self._synced = membership.synced
-            most = greatest_count(time.time())
-            events += leadership.observe(now, membership.members, synced=self._synced, most=most)
+            max_term = greatest_count(time.time())
+            events += leadership.observe(
+                now, membership.members, synced=self._synced, max_term=max_term
+            )
         for event in events:
             self._handle(event)
         membership.update(seniority=leadership.seniority, term=leadership.term, leads=self.leads)
@@ -296,9 +298,9 @@ class Gossip:
         if isinstance(event, TookOffice):
             self._to_persist.set()
         else:
-            self._tell(event)
+            self._emit(event)
 
-    def _tell(self, event: GossipEvent) -> None:
+    def _emit(self, event: GossipEvent) -> None:
         _log_event(event, self.members)
         self._changed.set()
         self._changed = trio.Event()
@@ -312,7 +314,7 @@ def _log_event(event: GossipEvent, members: Mapping[str, Member]) -> None:
             pass
         case MemberEvent(kind=kind, record=record):
             level = logging.WARNING if kind in ("suspected", "died") else logging.INFO
-            log.log(level, "%s (%s) %s", record.name, record.id, _DEEDS[kind])
+            log.log(level, "%s (%s) %s", record.name, record.id, _EVENT_TEXTS[kind])
         case LeaderChanged(leader=leader):
             log.info("the leader is %s", members[leader].record.name if leader else "not known")
         case TookOffice(term=term):
@@ -327,7 +329,7 @@ _IGNORED = {
     "flood": "%s sends too much news; ignored some about %s",
 }
 
-_DEEDS = {
+_EVENT_TEXTS = {
     "joined": "joined the cluster",
     "suspected": "does not answer",
     "recovered": "answers again",

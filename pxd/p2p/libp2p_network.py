@@ -9,14 +9,14 @@ from typing import Any
 import trio
 
 from pxd import wire
-from pxd.identity import Invited, Keyring
+from pxd.identity import InvitationStatus, Keyring
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.address_book import AddressBook
 from pxd.p2p.address.multiaddrs import Address, parse_address, parse_peer_addresses
 from pxd.p2p.address.own_addresses import OwnAddresses
-from pxd.p2p.address.sleep_and_moves import Moved
+from pxd.p2p.address.sleep_and_moves import NetworkChange
 from pxd.p2p.connect import cloned_identity
-from pxd.p2p.connect.cloned_identity import Copies
+from pxd.p2p.connect.cloned_identity import CloneDetector
 from pxd.p2p.connect.dialer import Dialer
 from pxd.p2p.connect.host import CALLS_IN_FLIGHT, Connection, Host, Route
 from pxd.p2p.connect.invitation import Invitation
@@ -27,10 +27,10 @@ from pxd.p2p.data_channel import channels
 from pxd.p2p.data_channel.channels import DataChannels
 from pxd.p2p.data_channel.incoming_frames import FrameInbox
 from pxd.p2p.discovery.keep_connected import KeepConnected, Rerouting
-from pxd.p2p.discovery.mdns import Heard, LanDiscovery
+from pxd.p2p.discovery.mdns import Announcement, LanDiscovery
 from pxd.p2p.nat import hole_punching
-from pxd.p2p.nat.hole_punching import Upgrades
-from pxd.p2p.nat.relay import HOP, SEPARATOR, STOP, Circuits, Relay, split_circuit
+from pxd.p2p.nat.hole_punching import HolePuncher
+from pxd.p2p.nat.relay import HOP, SEPARATOR, STOP, RelayClient, RelayServer, split_circuit
 from pxd.p2p.network import (
     CallTimeout,
     Method,
@@ -39,8 +39,8 @@ from pxd.p2p.network import (
     RequestT,
     ResponseT,
 )
-from pxd.p2p.rpc_calls import Services, decode_response, encode_message
-from pxd.p2p.transport.noise import Identity
+from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
+from pxd.p2p.transport.noise import Libp2pIdentity
 from pxd.p2p.transport.tcp import COMMON, SMALLEST, limit_segments, listen, listen_beside
 
 log = logging.getLogger("pxd.p2p")
@@ -72,7 +72,7 @@ class Libp2pNetwork:
         relay: bool = False,
         new_seed: bool = False,
     ) -> None:
-        self.identity = Identity(node_seed)
+        self.identity = Libp2pIdentity(node_seed)
         self.peer_id = self.identity.peer_id
         self._listen = listen
         self._mdns = mdns
@@ -84,9 +84,9 @@ class Libp2pNetwork:
         proof = KeyProof(self._admission, self.peer_id)
         self._refusals = Refusals()
         self._sessions = sessions = Sessions(self.peer_id)
-        self._copies = Copies(sessions)
+        self._clones = CloneDetector(sessions)
         self._lan = LanDiscovery(self.peer_id, proof.instance, self._admission, own)
-        self._services = Services()
+        self._rpc_server = RpcServer()
         self._inbox = FrameInbox(self.peer_id)
         self._casts: Counter[str] = Counter()
 
@@ -95,36 +95,36 @@ class Libp2pNetwork:
         self.on_vanished = sessions.on_vanished
         self.on_frames_lost = sessions.on_frames_lost
         self.on_frame = self._inbox.on_frame
-        self.serve = self._services.add
+        self.serve = self._rpc_server.add
         self.refusals = self._refusals.latest
         self.discovery = self._lan.discovered
-        self.copied = self._copies.found
+        self.copied = self._clones.found
         """Set when an earlier node has the same identity."""
 
         start_soon = self._start_soon
         self._host = Host(
-            start_soon, self.identity, proof, self._refusals, self._attend, self._copies.found
+            start_soon, self.identity, proof, self._refusals, self._attend, self._clones.found
         )
         self._channels = DataChannels(
             start_soon, sessions, self._inbox, book, own, direct=direct_channels
         )
-        self._circuits = Circuits(self._host, sessions, relays)
-        self._dialer = Dialer(start_soon, self._host, sessions, book, own, self._circuits)
-        self._upgrades = Upgrades(start_soon, self._host, sessions, self._dialer)
+        self._relay_client = RelayClient(self._host, sessions, relays)
+        self._dialer = Dialer(start_soon, self._host, sessions, book, own, self._relay_client)
+        self._hole_puncher = HolePuncher(start_soon, self._host, sessions, self._dialer)
         self._rerouting = Rerouting(self._host, sessions, book, own)
         self._members = KeepConnected(start_soon, self._dialer, sessions)
         self.serve(channels.OPEN, self._channels.on_open)
-        self.serve(hole_punching.PUNCH, self._upgrades.serve)
-        self.serve(hole_punching.OBSERVED, self._upgrades.observed)
+        self.serve(hole_punching.PUNCH, self._hole_puncher.serve)
+        self.serve(hole_punching.OBSERVED, self._hole_puncher.observed)
         self._host.handlers = {
-            rpc_calls.PROTOCOL: self._services.serve,
+            rpc_calls.PROTOCOL: self._rpc_server.serve,
             channels.PROTOCOL: self._channels.on_stream,
-            STOP: self._circuits.serve,
+            STOP: self._relay_client.serve,
         }
         if relay:
-            self._host.handlers[HOP] = Relay(sessions, self._admission).serve
+            self._host.handlers[HOP] = RelayServer(sessions, self._admission).serve
         if not new_seed:
-            self._host.handlers[cloned_identity.PROTOCOL] = self._copies.serve
+            self._host.handlers[cloned_identity.PROTOCOL] = self._clones.serve
 
     async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
         """Listen, then find and serve peers until cancelled. Raises OSError if a port is taken."""
@@ -189,29 +189,29 @@ class Libp2pNetwork:
 
     def use_relays(self, peers: frozenset[str]) -> None:
         """From now on ask exactly these members, and those named in a ticket, to relay traffic."""
-        self._circuits.chosen = peers
+        self._relay_client.chosen = peers
 
     def circuit_addresses(self) -> tuple[str, ...]:
         """Multiaddrs through this node's relays, with which others can join."""
         return tuple(
             f"{address}{SEPARATOR}{self.peer_id}"
-            for relay in self._circuits.towards(self.peer_id)
+            for relay in self._relay_client.towards(self.peer_id)
             for address in self._book.addresses(relay.peer)[:1]
         )[:CIRCUIT_ADDRESSES]
 
-    def invite(self, ticket: Callable[[], str]) -> Invited:
+    def invite(self, ticket: Callable[[], str]) -> InvitationStatus:
         """Let one machine in that shows a new code. The code before it ends."""
         self._host.invitation = Invitation(ticket)
         return self._host.invitation.view()
 
-    def invited(self) -> Invited | None:
+    def invited(self) -> InvitationStatus | None:
         """How the latest invitation stands."""
         return self._host.invitation.view() if self._host.invitation else None
 
     def join(self, addresses: tuple[str, ...]) -> None:
         """Connect with the members at these multiaddrs, as if they had been given at the start."""
         members, relays = _read(addresses)
-        self._circuits.named |= relays
+        self._relay_client.named |= relays
         # Somebody may type the code on the machine that made it.
         members.pop(self.peer_id, None)
         for peer, known in members.items():
@@ -245,7 +245,7 @@ class Libp2pNetwork:
 
     def _learn(self, peer: str, addresses: tuple[Address, ...]) -> None:
         if self._book.learn(peer, addresses) and self._nursery:
-            self._nursery.start_soon(self._rerouting.look, peer)
+            self._nursery.start_soon(self._rerouting.check, peer)
 
     async def call(
         self,
@@ -258,8 +258,10 @@ class Libp2pNetwork:
         deadline = trio.current_time() + timeout
         with trio.move_on_at(deadline):
             if peer == self.peer_id:
-                answer = await self._services.answer(peer, method.name, encode_message(request))
-                return decode_response(method, answer)
+                response = await self._rpc_server.dispatch(
+                    peer, method.name, encode_message(request)
+                )
+                return decode_response(method, response)
             connection = (await self._dialer.reach(peer)).connection
             async with connection.calls:
                 left = deadline - trio.current_time()
@@ -301,7 +303,7 @@ class Libp2pNetwork:
             connection.muxer.abort("it was kicked out of the cluster")
             connection.admit()
             return
-        if await self._copies.is_copy(connection):
+        if await self._clones.is_copy(connection):
             await connection.muxer.close("an earlier node has the same identity")
             connection.admit()
             return
@@ -315,7 +317,7 @@ class Libp2pNetwork:
                     nursery.start_soon(self._sessions.check, session, connection)
                     nursery.start_soon(self._sessions.close_surplus, session)
                 if connection.relay:
-                    nursery.start_soon(self._upgrades.run, session, connection)
+                    nursery.start_soon(self._hole_puncher.run, session, connection)
                 await connection.muxer.closed.wait()
                 nursery.cancel_scope.cancel()
         finally:
@@ -324,7 +326,7 @@ class Libp2pNetwork:
     def _find_peers(self) -> None:
         for peer, addresses in self._join.items():
             if peer == self.peer_id:
-                self._start_soon(self._copies.look, self._host, addresses)
+                self._start_soon(self._clones.check, self._host, addresses)
             else:
                 self._members.seek(peer, wanted=True)
         for peer in self._book.remembered():
@@ -332,20 +334,20 @@ class Libp2pNetwork:
         if self._mdns:
             self._start_soon(self._lan.run, self._on_found)
 
-    def _on_found(self, heard: Heard) -> None:
+    def _on_found(self, heard: Announcement) -> None:
         if heard.peer == self.peer_id:
-            self._start_soon(self._copies.look, self._host, heard.addresses)
+            self._start_soon(self._clones.check, self._host, heard.addresses)
         else:
             self._learn(heard.peer, heard.addresses)
             self._members.seek(heard.peer)
 
-    def _on_moved(self, moved: Moved) -> None:
+    def _on_moved(self, moved: NetworkChange) -> None:
         log.info("this machine %s; connecting with all members again", moved)
         if moved.slept or moved.lost:
             self._start_soon(self._sessions.check_all, moved.lost)
         self._members.try_again()
         for peer in self._sessions.peers() if moved.gained else ():
-            self._start_soon(self._rerouting.look, peer)
+            self._start_soon(self._rerouting.check, peer)
 
     async def _save_regularly(self) -> None:
         while True:

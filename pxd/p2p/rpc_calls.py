@@ -1,6 +1,6 @@
 """Makes and answers typed calls between nodes, each on a stream of its own.
 
-The caller writes a `Request` and reads the answer. If it gives up, it resets the stream, which
+The caller writes a `RpcRequest` and reads the answer. If it gives up, it resets the stream, which
 cancels the handler. A message is a big-endian 32-bit length and a msgpack struct.
 """
 
@@ -16,7 +16,7 @@ import trio
 
 from pxd.p2p.connect.host import Connection
 from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable, RequestT, ResponseT
-from pxd.p2p.transport.noise import expect, proposal
+from pxd.p2p.transport.noise import expect, protocol_request
 from pxd.p2p.transport.yamux import INITIAL_WINDOW, StreamClosed, YamuxStream
 from pxd.wire import DECODE_ERRORS, Identifier, Reason
 
@@ -30,7 +30,7 @@ MESSAGE_LIMIT = 4 << 20
 BYTES_SERVED = 4 * MESSAGE_LIMIT
 """The most bytes that the running requests of one peer may hold."""
 
-LONGEST_CALL = 3600.0
+MAX_TIMEOUT = 3600.0
 
 _LENGTH = struct.Struct(">I")
 ENVELOPE_LIMIT = MESSAGE_LIMIT + 4096
@@ -39,25 +39,25 @@ _Payload = Annotated[bytes, msgspec.Meta(max_length=MESSAGE_LIMIT)]
 MessageT = TypeVar("MessageT")
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class RpcRequest(msgspec.Struct, frozen=True, array_like=True):
     method: Identifier
-    timeout: Annotated[float, msgspec.Meta(ge=0, le=LONGEST_CALL)]
+    timeout: Annotated[float, msgspec.Meta(ge=0, le=MAX_TIMEOUT)]
     """Seconds from arrival, after which nobody waits for the answer."""
     payload: _Payload
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag="answer"):
+class RpcResponse(msgspec.Struct, frozen=True, array_like=True, tag="response"):
     payload: _Payload
 
 
-class ErrorResponse(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
+class RpcFailure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     code: Identifier
     message: Reason
 
 
-_requests = msgspec.msgpack.Decoder(Request)
-_answers: msgspec.msgpack.Decoder[Answer | ErrorResponse] = msgspec.msgpack.Decoder(
-    Answer | ErrorResponse
+_requests = msgspec.msgpack.Decoder(RpcRequest)
+_responses: msgspec.msgpack.Decoder[RpcResponse | RpcFailure] = msgspec.msgpack.Decoder(
+    RpcResponse | RpcFailure
 )
 
 
@@ -113,30 +113,30 @@ async def call(
 ) -> ResponseT:
     """Raises `PeerUnreachable`, `CallTimeout` or `CallFailed`. May be cancelled at any time."""
     payload = encode_message(request)
-    message = pack(Request(method.name, min(max(timeout, 0.0), LONGEST_CALL), payload))
+    message = pack(RpcRequest(method.name, min(max(timeout, 0.0), MAX_TIMEOUT), payload))
     with trio.move_on_after(timeout):
         try:
-            answer = await _exchange(connection.muxer.open_stream(), message)
+            response = await _exchange(connection.muxer.open_stream(), message)
         except StreamClosed as error:
             raise PeerUnreachable(f"lost the connection to {connection.peer}: {error}") from error
-        if isinstance(answer, ErrorResponse):
-            raise CallFailed(answer.code, answer.message)
-        return decode_response(method, answer.payload)
+        if isinstance(response, RpcFailure):
+            raise CallFailed(response.code, response.message)
+        return decode_response(method, response.payload)
     raise CallTimeout(f"{method.name}: no answer from {connection.peer} within {timeout:g} s")
 
 
-async def _exchange(stream: YamuxStream, message: bytes) -> Answer | ErrorResponse:
+async def _exchange(stream: YamuxStream, message: bytes) -> RpcResponse | RpcFailure:
     try:
         # A busy peer may answer before it has read everything.
         with contextlib.suppress(StreamClosed):
-            await stream.write(proposal(PROTOCOL) + message)
+            await stream.write(protocol_request(PROTOCOL) + message)
         await expect(PROTOCOL, stream)
-        return await read_message(stream, _answers)
+        return await read_message(stream, _responses)
     finally:
         stream.reset()
 
 
-class Services:
+class RpcServer:
     """Answers the calls of all peers with the handlers that `add` registers by method name."""
 
     def __init__(self) -> None:
@@ -155,7 +155,7 @@ class Services:
             raise ValueError(f"{method.name} is served already")
         self._handlers[method.name] = (method, handler)
 
-    async def answer(self, peer: str, name: str, payload: bytes) -> bytes:
+    async def dispatch(self, peer: str, name: str, payload: bytes) -> bytes:
         """Run the handler of `name` for `peer`. All errors become `CallFailed`."""
         if name not in self._handlers:
             raise CallFailed("unknown-method", name)
@@ -181,7 +181,7 @@ class Services:
         peer, size = connection.peer, await _read_size(stream)
         if self._held[peer] + size > BYTES_SERVED:
             message = f"running calls of this peer hold {self._held[peer]} bytes"
-            await stream.write(pack(ErrorResponse("busy", message)))
+            await stream.write(pack(RpcFailure("busy", message)))
             return
         self._held[peer] += size
         try:
@@ -193,9 +193,9 @@ class Services:
             if not self._held[peer]:
                 del self._held[peer]
 
-    async def _outcome(self, peer: str, request: Request) -> Answer | ErrorResponse:
+    async def _outcome(self, peer: str, request: RpcRequest) -> RpcResponse | RpcFailure:
         try:
-            return Answer(await self.answer(peer, request.method, request.payload))
+            return RpcResponse(await self.dispatch(peer, request.method, request.payload))
         except CallFailed as error:
             message = str(error).removeprefix(f"{error.code}: ")
-            return ErrorResponse(error.code[:128] or "failed", message[:2000])
+            return RpcFailure(error.code[:128] or "failed", message[:2000])

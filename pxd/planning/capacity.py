@@ -18,7 +18,7 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     layers: int
 
 
-def budget(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Budget:
+def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Budget:
     memory = left_over(offer, settings)
     limit = model.layers if offer.max_layers is None else min(offer.max_layers, model.layers)
     return Budget(
@@ -28,13 +28,14 @@ def budget(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Budget
     )
 
 
-def most_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSettings) -> int:
+def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSettings) -> int:
     """More often than that these offers together do not hold the model."""
-    rooms = [budget(offer, model, settings) for offer in offers]
+    budgets = [budget_of(offer, model, settings) for offer in offers]
     size = max(1, model.total_bytes)
     layers = max(1, model.layers)
     return min(
-        sum(room.weights for room in rooms) // size, sum(room.layers for room in rooms) // layers
+        sum(budget.weights for budget in budgets) // size,
+        sum(budget.layers for budget in budgets) // layers,
     )
 
 
@@ -44,10 +45,10 @@ def left_over(offer: NodeOffer, settings: PlanSettings) -> int:
     return max(0, offer.memory - math.ceil(offer.taken / share))
 
 
-def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, head: bool) -> int:
+def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, lm_head: bool) -> int:
     """Count the layers of mean size that fit into `weights` bytes beside these ends."""
-    room = weights - model.ends_bytes(embedding=embedding, head=head)
-    return max(0, room * model.layers // max(1, sum(model.layer_bytes)))
+    budget = weights - model.ends_bytes(embedding=embedding, lm_head=lm_head)
+    return max(0, budget * model.layers // max(1, sum(model.layer_bytes)))
 
 
 class StageSizes:
@@ -68,28 +69,30 @@ class StageSizes:
         """Bytes of layers [start, end) and of the model's ends that come with them."""
         layers = self._weights[end] - self._weights[start]
         last = end == self.model.layers
-        return layers + self.model.ends_bytes(embedding=start == 0, head=last)
+        return layers + self.model.ends_bytes(embedding=start == 0, lm_head=last)
 
     def kv_per_token(self, start: int, end: int) -> int:
         """Bytes of KV that one position takes in layers [start, end)."""
         return self._kv[end] - self._kv[start]
 
-    def fits(self, room: Budget, start: int, end: int) -> bool:
+    def fits(self, budget: Budget, start: int, end: int) -> bool:
         return (
-            end - start <= room.layers
-            and self.weights(start, end) <= room.weights
-            and self.kv_per_token(start, end) * self.min_kv_tokens <= room.kv
+            end - start <= budget.layers
+            and self.weights(start, end) <= budget.weights
+            and self.kv_per_token(start, end) * self.min_kv_tokens <= budget.kv
         )
 
-    def reach(self, room: Budget, position: int) -> int:
+    def reach(self, budget: Budget, position: int) -> int:
         """Index of the farthest cut that a stage from the cut at index `position` can get to."""
         start, last = self.cuts[position], len(self.cuts) - 1
-        if position < last and self.fits(room, start, self.cuts[last]):
+        if position < last and self.fits(budget, start, self.cuts[last]):
             return last
         # The last cut is left out: it alone adds the head, so sizes below it grow steadily.
         inner = self.cuts[position + 1 : last]
-        return position + bisect_left(inner, True, key=lambda end: not self.fits(room, start, end))
+        return position + bisect_left(
+            inner, True, key=lambda end: not self.fits(budget, start, end)
+        )
 
-    def holds_any(self, room: Budget) -> bool:
+    def holds_any(self, budget: Budget) -> bool:
         """Whether the node could hold at least one piece between neighbouring cuts."""
-        return any(self.fits(room, start, end) for start, end in pairwise(self.cuts))
+        return any(self.fits(budget, start, end) for start, end in pairwise(self.cuts))

@@ -12,23 +12,23 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from pxd.planning.links import Link
-from pxd.planning.machines import Machine, find_machine
+from pxd.planning.machines import MachineSpec, find_machine
 from pxd.planning.model import NodeOffer
 
 MAX_BYTES = 1 << 20
 MAX_NODES = 2000
 # A file says 0 where two nodes are one machine, but for a link 0 means not measured.
-_SHORTEST_RTT_MS = 1e-6
-_MOST = 1e6
-_LONGEST_REASON = 200
+_MIN_RTT_MS = 1e-6
+_MAX_VALUE = 1e6
+_MAX_REASON = 200
 
 _T = TypeVar("_T")
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
-_Figure = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
+_Positive = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
 _Table = dict[str, dict[str, float]]
 
 
-class Cluster(msgspec.Struct, frozen=True):
+class ClusterSpec(msgspec.Struct, frozen=True):
     """The content of the file. `machines` tells people what each node is.
 
     `order` is empty, or the nodes that must form one pipeline. `all_mlx` is whether every node is
@@ -48,10 +48,10 @@ class _Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     device: _Name | None = None
     num_gpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_NODES)] | None = None
-    tflops_fp16: _Figure | None = None
-    memory_gib: _Figure | None = None
-    memory_gb: _Figure | None = None
-    memory_bandwidth_gbps: _Figure | None = None
+    tflops_fp16: _Positive | None = None
+    memory_gib: _Positive | None = None
+    memory_gb: _Positive | None = None
+    memory_bandwidth_gbps: _Positive | None = None
 
     @property
     def ids(self) -> list[str]:
@@ -67,7 +67,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     water_fill_only: list[_Name] | None = None
 
 
-def parse_cluster(raw: bytes) -> Cluster:
+def parse_cluster(raw: bytes) -> ClusterSpec:
     """Raises ValueError, in one line that says what is wrong and where in the file."""
     if len(raw) > MAX_BYTES:
         raise ValueError(f"it has more than {MAX_BYTES >> 20} MiB")
@@ -86,7 +86,7 @@ def parse_cluster(raw: bytes) -> Cluster:
                 raise ValueError(f"{where}: there is another node {name!r}")
             offers[name] = machine.offer(name, node.num_gpus)
             machines[name] = f"{node.num_gpus}x " * (node.num_gpus > 1) + machine.name
-    return Cluster(
+    return ClusterSpec(
         offers=tuple(offers.values()),
         links=tuple(_links(file, offers)),
         machines=machines,
@@ -95,43 +95,43 @@ def parse_cluster(raw: bytes) -> Cluster:
     )
 
 
-def _machine(node: _Node, where: str) -> Machine:
+def _machine(node: _Node, where: str) -> MachineSpec:
     """One GPU of the node: the catalogue's figures with the file's own on top."""
     if not node.id.isprintable():
         raise ValueError(f"{where}: an id must be printable")
     if node.memory_gib and node.memory_gb and node.memory_gib != node.memory_gb:
         raise ValueError(f"{where}: memory_gib and memory_gb differ")
-    known = Machine("", "", 0.0, 0.0, 0.0, "")
+    known = MachineSpec("", "", 0.0, 0.0, 0.0, "")
     if node.machine is not None:
         try:
             known = find_machine(node.machine)
         except ValueError as error:
             raise ValueError(f"{where}: {error}") from error
-    figures = {
+    values = {
         "tflops_fp16": node.tflops_fp16 or known.tflops,
         "memory_gib": node.memory_gib or node.memory_gb or known.memory_gib,
         "memory_bandwidth_gbps": node.memory_bandwidth_gbps or known.bandwidth,
     }
-    missing = [name for name, figure in figures.items() if not figure]
+    missing = [name for name, value in values.items() if not value]
     if missing:
         raise ValueError(f"{where}: {missing[0]} is missing, and so is a machine to take it from")
-    tflops, memory, bandwidth = figures.values()
+    tflops, memory, bandwidth = values.values()
     device = node.device or known.device
     name = f"{known.name}, changed" if known.name else f"{device} {memory:g} GiB".strip()
     if (tflops, memory, bandwidth) == (known.tflops, known.memory_gib, known.bandwidth):
         name = known.name
-    return Machine(name, device, tflops, memory, bandwidth, known.source)
+    return MachineSpec(name, device, tflops, memory, bandwidth, known.source)
 
 
 def _links(file: _File, nodes: Mapping[str, NodeOffer]) -> Iterator[Link]:
     for a, b, ms in _pairs("rtt_ms", file.rtt_ms, nodes):
-        if not 0 <= ms <= _MOST:
+        if not 0 <= ms <= _MAX_VALUE:
             raise ValueError(f"rtt_ms[{a!r}][{b!r}]: {ms:g} ms is no round-trip time")
-        yield Link(a, b, rtt=max(ms, _SHORTEST_RTT_MS) / 1e3)
-    for a, b, figure in _pairs("bandwidth_gbps", file.bandwidth_gbps, nodes):
-        if not 0 < figure <= _MOST:
-            raise ValueError(f"bandwidth_gbps[{a!r}][{b!r}]: {figure:g} GB/s is no bandwidth")
-        yield Link(a, b, bandwidth=figure)
+        yield Link(a, b, rtt=max(ms, _MIN_RTT_MS) / 1e3)
+    for a, b, value in _pairs("bandwidth_gbps", file.bandwidth_gbps, nodes):
+        if not 0 < value <= _MAX_VALUE:
+            raise ValueError(f"bandwidth_gbps[{a!r}][{b!r}]: {value:g} GB/s is no bandwidth")
+        yield Link(a, b, bandwidth=value)
 
 
 def _pairs(
@@ -139,7 +139,7 @@ def _pairs(
 ) -> Iterator[tuple[str, str, float]]:
     for a, row in table.items():
         _check_known(name, [a, *row], nodes)
-        yield from ((a, b, figure) for b, figure in row.items() if a != b)
+        yield from ((a, b, value) for b, value in row.items() if a != b)
 
 
 def _order(order: Sequence[str] | None, nodes: Mapping[str, NodeOffer]) -> tuple[str, ...]:
@@ -186,9 +186,9 @@ def in_words(error: msgspec.ValidationError) -> str:
     what, _, where = str(error).partition(" - at `$")
     for word, plain in _WORDS.items():
         what = what.replace(word, plain)
-    what = "".join(c if c.isprintable() else "\ufffd" for c in what[:_LONGEST_REASON])
-    what, place = what[0].lower() + what[1:], where.strip("`.")
-    return f"{place}: {what}" if place else what
+    what = "".join(c if c.isprintable() else "\ufffd" for c in what[:_MAX_REASON])
+    what, path = what[0].lower() + what[1:], where.strip("`.")
+    return f"{path}: {what}" if path else what
 
 
 def _locate(what: str, raw: bytes) -> str:

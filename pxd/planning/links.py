@@ -53,4 +53,4 @@ class Links:
 
 
 def _both_ways(table: dict[tuple[str, str], float]) -> dict[tuple[str, str], float]:
-    return {(b, a): figure for (a, b), figure in table.items()} | table
+    return {(b, a): value for (a, b), value in table.items()} | table

@@ -34,7 +34,7 @@ def _best_chain(problem: Problem, stages: list[Stage]) -> Chain:
         beam = sorted(partial[reached])[:BEAM_WIDTH]
         for node, start, end in stages if beam else ():
             if can_follow(reached, start, end) and (start == reached or node in problem.skipping):
-                kind = problem.kinds[problem.place_of[node]]
+                kind = problem.kinds[problem.index_of[node]]
                 own = sums[kind, problem.cut_at[end]] - sums[kind, problem.cut_at[reached]]
                 own += overheads[kind]
                 partial[end] += [

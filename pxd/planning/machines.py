@@ -24,7 +24,7 @@ _NICKNAMES = {"strixhalo": "ryzenaimax395", "gb10": "dgxspark"}
 _UNIT = re.compile(r"(?<=\d)\s*(gib|gb|g)(?![a-z0-9])")
 
 
-class Machine(msgspec.Struct, frozen=True):
+class MachineSpec(msgspec.Struct, frozen=True):
     """`tflops` in TFLOP/s, `memory_gib` in GiB, `bandwidth` in GB/s; `source`: whose figures.
 
     `device` is "cuda", "rocm" or "mlx".
@@ -145,7 +145,7 @@ _UNIFIED: tuple[tuple[str, float, float, tuple[int, ...], str], ...] = (
 _DEVICES = {"NVIDIA": "cuda", "AMD": "rocm", "Apple": "mlx"}
 
 MACHINES = tuple(
-    Machine(name, _DEVICES[source.split()[0]], tflops, memory, bandwidth, source)
+    MachineSpec(name, _DEVICES[source.split()[0]], tflops, memory, bandwidth, source)
     for name, tflops, memory, bandwidth, source in (
         *_CARDS,
         *(
@@ -175,7 +175,7 @@ _BY_KEY = {
 }
 
 
-def find_machine(name: str) -> Machine:
+def find_machine(name: str) -> MachineSpec:
     """The machine of that name, whatever its spelling: "RTX 4090", "rtx4090-24gb", "a100-80g".
 
     Raises ValueError with near names when there is none.

@@ -13,7 +13,7 @@ Expansion = Annotated[float, msgspec.Meta(ge=1, le=1000)]
 PerLayer = Annotated[tuple[Size, ...], msgspec.Meta(max_length=4096)]
 
 
-class Measured(msgspec.Struct, frozen=True, order=True):
+class MeasuredSpeed(msgspec.Struct, frozen=True, order=True):
     """Measured speed of a node at layers [start, end) of the model, in seconds.
 
     `decode_s` is one decode step of one request, `prefill_s` one prompt token within a long chunk;
@@ -41,7 +41,7 @@ class NodeOffer(msgspec.Struct, frozen=True):
     tflops: Speed = 0.0
     bandwidth: Speed = 0.0
     max_layers: Size | None = None
-    measured: Measured | None = None
+    measured: MeasuredSpeed | None = None
     taken: Size = 0
     slow: bool = False
     expansion: Expansion = 1.0
@@ -66,7 +66,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     What speed depends on is optional, one entry per layer where it is not empty: `layer_flops`
     per token (two per active weight), `attention_flops` per token and attended position,
     `windows` in positions (0: attends to all), `state_bytes` of a request whatever its length, and
-    `experts` (None: the layer is dense). `head_flops` is per token; `compute_scale` is how much
+    `experts` (None: the layer is dense). `lm_head_flops` is per token; `compute_scale` is how much
     faster the model's number format multiplies than fp16. `hidden_size` and `activation_bytes` are
     what a position takes on the wire. `expansion` is how many times their bytes weights take as
     plain numbers, on nodes that cannot compute with quantised ones; fewer can with those that are
@@ -84,7 +84,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     windows: PerLayer = ()
     state_bytes: PerLayer = ()
     experts: Annotated[tuple[Experts | None, ...], msgspec.Meta(max_length=4096)] = ()
-    head_flops: Size = 0
+    lm_head_flops: Size = 0
     compute_scale: Annotated[float, msgspec.Meta(ge=0.001, le=1000)] = 1.0
     hidden_size: Size = 0
     activation_bytes: Annotated[int, msgspec.Meta(ge=1, le=16)] = 2
@@ -109,7 +109,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
             self.state_bytes,
             self.experts,
         )
-        lengths = {len(figures) for figures in optional if figures}
+        lengths = {len(values) for values in optional if values}
         return self.layers > 0 and lengths | {len(self.kv_bytes_per_token)} == {self.layers}
 
     @property
@@ -117,11 +117,11 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
         """Bytes of all weights, on one node."""
         return sum(self.layer_bytes) + self.ends_bytes()
 
-    def ends_bytes(self, *, embedding: bool = True, head: bool = True) -> int:
+    def ends_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
         """Bytes beside the layers on a node that has these ends of the model."""
-        if embedding and head and self.tied:
+        if embedding and lm_head and self.tied:
             return max(self.embedding_bytes, self.lm_head_bytes)
-        return embedding * self.embedding_bytes + head * self.lm_head_bytes
+        return embedding * self.embedding_bytes + lm_head * self.lm_head_bytes
 
 
 class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):

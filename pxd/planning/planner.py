@@ -11,7 +11,7 @@ beginnings for a local search. The classic allocators' own plans are always amon
 from collections.abc import Sequence
 
 from pxd.planning.auto.cutting import (
-    Inventory,
+    LoadedRanges,
     as_chain,
     as_cut,
     best_cuts,
@@ -21,7 +21,7 @@ from pxd.planning.auto.cutting import (
 )
 from pxd.planning.auto.estimate import Cut, estimate
 from pxd.planning.auto.exact_search import best_partitions, effort_of
-from pxd.planning.auto.local_search import Improver, regions
+from pxd.planning.auto.local_search import LocalSearch, regions
 from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
 from pxd.planning.model import Allocation, Chain, StageAllocation
@@ -65,10 +65,10 @@ def plan_chain(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     if unknown:
         raise ValueError(f"there is no node {unknown[0]!r} to put into a pipeline")
     cuts = []
-    if order and all(node in problem.rooms for node in order):
-        rooms = [problem.rooms[node] for node in order]
+    if order and all(node in problem.budgets for node in order):
+        budgets = [problem.budgets[node] for node in order]
         speeds = [tflops for tflops, _ in known_speeds([offers[node] for node in order])]
-        ranges = cut_chain(problem.sizes, rooms, speeds)
+        ranges = cut_chain(problem.sizes, budgets, speeds)
         if ranges is not None:
             chain = tuple((node, *span) for node, span in zip(order, ranges, strict=True))
             cuts = [as_cut(problem, chain)]
@@ -96,7 +96,7 @@ def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[Cut]]:
     classic = [allocate(problem, nodes, "greedy"), allocate(problem, nodes, "dp")]
     if effort_of(problem, nodes) <= EXACT_EFFORT:
         return [*best_partitions(problem, nodes), *classic]
-    improver = Improver(problem, nodes)
+    improver = LocalSearch(problem, nodes)
     seeds = [*classic, *(_by_region(problem, groups) for groups in regions(problem, nodes))]
     begun = sorted(seeds, key=lambda cuts: (is_redundant(cuts), value_of(cuts)), reverse=True)
     begun = begun[:SEARCHES]
@@ -121,7 +121,10 @@ def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list
 
 
 def describe_plan(
-    problem: Problem, cuts: Sequence[Cut], held: Inventory | None = None, kept: Sequence[Chain] = ()
+    problem: Problem,
+    cuts: Sequence[Cut],
+    held: LoadedRanges | None = None,
+    kept: Sequence[Chain] = (),
 ) -> ClusterPlan:
     """`cuts` in words, with what becomes of all other nodes; `held` is what nodes hold already.
 
@@ -132,7 +135,9 @@ def describe_plan(
     pipelines = [
         Allocation(
             tuple(
-                StageAllocation(node, start, end, sizes.weights(start, end), problem.rooms[node].kv)
+                StageAllocation(
+                    node, start, end, sizes.weights(start, end), problem.budgets[node].kv
+                )
                 for node, start, end in chains.get(cut) or as_chain(problem, cut)
             )
         )
@@ -142,7 +147,7 @@ def describe_plan(
     left = [offer.id for offer in offers if offer.id not in used]
     shortage = None
     if not cuts:
-        reached, _ = farthest_chain(sizes, problem.rooms)
+        reached, _ = farthest_chain(sizes, problem.budgets)
         shortage = explain_shortage(sizes, offers, problem.inputs.settings, reached)
     return ClusterPlan(
         pipelines=tuple(pipelines),
@@ -163,10 +168,10 @@ def _by_region(problem: Problem, groups: list[list[int]]) -> list[Cut]:
 
 def _only_chain(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
     """A tight fit, which the allocators miss because they go by layers of mean size."""
-    rooms = {problem.nodes[node]: problem.rooms[problem.nodes[node]] for node in nodes}
-    reached, names = farthest_chain(problem.sizes, rooms)
+    budgets = {problem.nodes[node]: problem.budgets[problem.nodes[node]] for node in nodes}
+    reached, names = farthest_chain(problem.sizes, budgets)
     if reached < problem.model.layers:
         return []
-    order = tuple(problem.place_of[name] for name in names)
+    order = tuple(problem.index_of[name] for name in names)
     [cut] = best_cuts(problem, [[order, *orders(problem, order)]], thorough=True)
     return [] if cut is None else [cut]

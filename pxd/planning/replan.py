@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from pxd.planning.auto.cutting import (
-    Inventory,
+    LoadedRanges,
     as_chain,
     as_cut,
     best_cuts,
@@ -82,10 +82,11 @@ def decide(basis: Basis) -> ClusterPlan:
 
 def _fits_beside(problem: Problem, chain: Chain, cuts: Sequence[Cut]) -> bool:
     """Whether the pipeline can serve while `cuts` load. Each stage takes a KV share of its own."""
-    weights, rooms = problem.sizes.weights, problem.rooms
+    weights, budgets = problem.sizes.weights, problem.budgets
     new = {node: weights(start, end) for cut in cuts for node, start, end in as_chain(problem, cut)}
     return as_cut(problem, chain) in cuts or all(
-        node not in new or weights(start, end) + new[node] + rooms[node].kv <= rooms[node].weights
+        node not in new
+        or weights(start, end) + new[node] + budgets[node].kv <= budgets[node].weights
         for node, start, end in chain
     )
 
@@ -135,7 +136,7 @@ def is_served(problem: Problem, chain: Chain) -> bool:
     )
 
 
-def moved_bytes(problem: Problem, held: Inventory, cuts: Sequence[Cut]) -> int:
+def moved_bytes(problem: Problem, held: LoadedRanges, cuts: Sequence[Cut]) -> int:
     """Bytes of weights that nodes must load which they do not hold yet."""
     total, weights = 0, problem.sizes.weights
     for node, start, end in (stage for cut in cuts for stage in as_chain(problem, cut)):
@@ -149,7 +150,7 @@ def moved_bytes(problem: Problem, held: Inventory, cuts: Sequence[Cut]) -> int:
 
 
 def _divide(
-    problem: Problem, held: Inventory, nodes: Sequence[int], *, redundant: bool = True
+    problem: Problem, held: LoadedRanges, nodes: Sequence[int], *, redundant: bool = True
 ) -> list[Cut]:
     """As `divide`, but nodes get what they hold where that costs little."""
     cuts = divide(problem, nodes, redundant=redundant)
@@ -159,7 +160,7 @@ def _divide(
     return [_as_held(problem, held, cut) for cut in cuts]
 
 
-def _as_held(problem: Problem, held: Inventory, cut: Cut) -> Cut:
+def _as_held(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
     """The same nodes in the same order with layers that they hold already, as far as there are any,
     unless `cut` is better by `INSERT_GAIN`."""
     at = problem.cut_at
@@ -196,7 +197,7 @@ def _as_held(problem: Problem, held: Inventory, cut: Cut) -> Cut:
 def _mended(
     problem: Problem,
     previous: Sequence[Chain],
-    held: Inventory,
+    held: LoadedRanges,
     free: list[int],
     *,
     redundant: bool,
@@ -212,7 +213,9 @@ def _mended(
         whole: list[tuple[str, int, int]] = []
         for node, start, end in chain:
             able = [node] if node in names else spares
-            fitting = [name for name in able if problem.sizes.fits(problem.rooms[name], start, end)]
+            fitting = [
+                name for name in able if problem.sizes.fits(problem.budgets[name], start, end)
+            ]
             if not fitting:
                 break
             chosen = min(fitting, key=lambda name: (start, end) not in held.get(name, ()))
@@ -226,7 +229,7 @@ def _mended(
 
 
 def _cheapest_of_best(
-    problem: Problem, held: Inventory, choices: Sequence[list[Cut]], *, broken: bool
+    problem: Problem, held: LoadedRanges, choices: Sequence[list[Cut]], *, broken: bool
 ) -> list[Cut]:
     """Prefer a plan that serves at once, even if another one would gain a little."""
     best = preferred(choices)
@@ -249,13 +252,13 @@ def _with_one_more(problem: Problem, kept: Sequence[Cut], cuts: list[Cut]) -> li
     used = {node for cut in cuts for node in cut.order}
     free = [node for node in range(len(problem.nodes)) if node not in used]
     distinct = {problem.alike[node]: node for node in reversed(free)}
-    most, best = 0.0, cuts
+    max_gain, best = 0.0, cuts
     for cut in kept:
         choices = [few_orders(problem, (*cut.order, node)) for node in sorted(distinct.values())]
         for grown in best_cuts(problem, choices):
             if grown is None or grown.value < cut.value * (1 + INSERT_GAIN):
                 continue
-            if grown.value - cut.value > most * (1 + _TIE):
-                most = grown.value - cut.value
+            if grown.value - cut.value > max_gain * (1 + _TIE):
+                max_gain = grown.value - cut.value
                 best = [grown if other == cut else other for other in cuts]
     return best

@@ -3,14 +3,14 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import Inventory, as_chain
+from pxd.planning.auto.cutting import LoadedRanges, as_chain
 from pxd.planning.auto.estimate import Cut
 from pxd.planning.auto.problem import Problem
 from pxd.planning.result import Spare
 
 
 def stand_by(
-    problem: Problem, cuts: Sequence[Cut], nodes: Sequence[str], held: Inventory
+    problem: Problem, cuts: Sequence[Cut], nodes: Sequence[str], held: LoadedRanges
 ) -> tuple[Spare, ...]:
     """One entry for each of `nodes`.
 
@@ -25,13 +25,13 @@ def stand_by(
     ]
     standing: Counter[int] = Counter()
     spares = []
-    places = problem.place_of
-    for node in sorted(nodes, key=lambda node: (node not in held, places.get(node, -1), node)):
-        room, own = problem.rooms.get(node), held.get(node, ())
+    indices = problem.index_of
+    for node in sorted(nodes, key=lambda node: (node not in held, indices.get(node, -1), node)):
+        budget, own = problem.budgets.get(node), held.get(node, ())
         able = [
             index
             for index, (*_, start, end) in enumerate(stages)
-            if room is not None and problem.sizes.fits(room, start, end)
+            if budget is not None and problem.sizes.fits(budget, start, end)
         ]
         if not able:
             spares.append(Spare(node, 0, 0))

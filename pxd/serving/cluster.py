@@ -14,7 +14,7 @@ from pxd.cluster.member_list import Member
 from pxd.cluster.model_choice import with_names
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice, NodeRecord, RecordChanges
-from pxd.identity import State, StateChanges
+from pxd.identity import NodeState, StateChanges
 from pxd.p2p.gossip import Gossip
 from pxd.serving.fault_log import FaultLog
 from pxd.settings import DEFAULT_MODEL, DataFiles
@@ -26,15 +26,15 @@ QUIET_S = 2.0
 """This node counts as idle after this many seconds without a frame of any request."""
 
 
-def latest_choice(choices: Iterable[ModelChoice | None], most: int) -> ModelChoice:
-    """Return the latest choice whose stamp is at most `most`, or the bundled demo model at stamp 0
-    if there is none. See `greatest_count`."""
+def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
+    """Return the latest choice whose stamp is at most `max_stamp`, or the bundled demo model at
+    stamp 0 if there is none. See `greatest_count`."""
     default = ModelChoice(0, "", (DEFAULT_MODEL,))
-    found = (choice for choice in choices if choice and choice.stamp <= most)
+    found = (choice for choice in choices if choice and choice.stamp <= max_stamp)
     return with_names(max(found, default=default))
 
 
-class Signal:
+class ChangeSignal:
     """Announces changes. Take `event`, look at the state, then wait, and you miss nothing."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Signal:
 class StateFile:
     """Stores the node's state. `unsaved` says why that failed at the start; empty if not."""
 
-    def __init__(self, files: DataFiles, state: State, unsaved: str = "") -> None:
+    def __init__(self, files: DataFiles, state: NodeState, unsaved: str = "") -> None:
         self.state = state
         self._files = files
         self._unsaved = unsaved
@@ -87,7 +87,7 @@ class Cluster:
     def __init__(
         self, gossip: Gossip, saved: StateFile, clock: Callable[[], float] = time.time
     ) -> None:
-        self.changed = Signal()
+        self.changed = ChangeSignal()
         self.plan: Plan | None = None
         """The plan in force. Only `PlanSync` sets it."""
         self.places = dict(saved.state.places)
@@ -185,13 +185,13 @@ class Cluster:
         """What this node has found damaged lately."""
         return FaultLog()
 
-    def tell_problem(self, source: str, problem: str) -> None:
+    def report_problem(self, source: str, problem: str) -> None:
         """Show in this node's record the problem that `source` finds now; empty for none."""
         self._problems[source] = problem
         self.update(problem="; ".join(filter(None, self._problems.values()))[:2000])
 
     @property
-    def state(self) -> State:
+    def state(self) -> NodeState:
         """What this node remembers across restarts."""
         return self._saved.state
 
@@ -200,7 +200,7 @@ class Cluster:
         try:
             await self._saved.save(**changes)
         finally:
-            self.tell_problem("disk", self._saved.problem)
+            self.report_problem("disk", self._saved.problem)
 
     async def keep_state_saved(self) -> None:
         """Store again what could not be stored earlier, until cancelled."""

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from pxd.cluster.records import KvBlocks, NodeRecord
+from pxd.cluster.records import KvUsage, NodeRecord
 from pxd.wire import Finish
 
 log = logging.getLogger("pxd.requests")
@@ -27,7 +27,7 @@ class HeadLoad(Protocol):
     @property
     def waiting(self) -> int: ...
     @property
-    def kv(self) -> KvBlocks | None: ...
+    def kv(self) -> KvUsage | None: ...
 
 
 class Metrics:
@@ -65,11 +65,11 @@ class Metrics:
         self.prompt_lengths = histogram(
             "vllm:request_prompt_tokens", "Tokens of a request's prompt.", TOKENS
         )
-        self.answer_lengths = histogram(
+        self.generation_lengths = histogram(
             "vllm:request_generation_tokens", "Tokens of a request's answer.", TOKENS
         )
         self.prompt_tokens = counter("vllm:prompt_tokens", "Tokens of prompts.")
-        self.answer_tokens = counter("vllm:generation_tokens", "Tokens of answers.")
+        self.generation_tokens = counter("vllm:generation_tokens", "Tokens of answers.")
         self.looked_up = counter(
             "vllm:prefix_cache_queries", "Tokens of prompts that were looked up in the cache."
         )
@@ -131,7 +131,7 @@ class RequestTimes:
             else:
                 metrics.first_token.labels(model).observe(now - self._began)
                 self._first, self._first_tokens = now, tokens
-            metrics.answer_tokens.labels(model).inc(tokens)
+            metrics.generation_tokens.labels(model).inc(tokens)
             self._tokens += tokens
             self._last = now
         self._finish, self._finished = finish or "", now
@@ -145,7 +145,7 @@ class RequestTimes:
         if self._finish:
             metrics.whole.labels(model).observe(self._finished - self._began)
             metrics.prompt_lengths.labels(model).observe(self._prompt)
-            metrics.answer_lengths.labels(model).observe(self._tokens)
+            metrics.generation_lengths.labels(model).observe(self._tokens)
         if metrics.log_requests:
             more, seconds = self._tokens - self._first_tokens, self._last - self._first
             log.info(

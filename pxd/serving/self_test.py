@@ -12,7 +12,7 @@ from functools import partial
 
 import trio
 
-from pxd.chat.probes import Probes
+from pxd.chat.probes import ProbePrompts
 from pxd.cluster.plans import PipelinePlan
 from pxd.models.errors import CodeRefused, ModelError
 from pxd.p2p.network import CallFailed, NetworkError
@@ -48,7 +48,7 @@ Likeliest = tuple[tuple[int, float], ...]
 Ask = Callable[[Sequence[Tokens]], Awaitable[list[Likeliest]]]
 
 
-async def find_warning(likeliest: Ask, probes: Probes) -> str:
+async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
     """Say what looks wrong with a model; empty if nothing does. `likeliest` returns the likeliest
     tokens after each prompt."""
     for group in (probes.sentences, probes.answers):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import msgspec
 
 from pxd.planning.links import Link
-from pxd.planning.machines import Machine
+from pxd.planning.machines import MachineSpec
 from pxd.planning.model import NodeOffer
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.views.formats import GIB
@@ -50,7 +50,7 @@ def one_more(
     machines: Mapping[str, str],
     plan: ClusterPlan,
     planner: Planner,
-    wanted: Sequence[Machine],
+    wanted: Sequence[MachineSpec],
 ) -> OneMore:
     """Plan again with one more machine of each existing kind, and of each kind in `wanted`.
 
@@ -81,7 +81,7 @@ def one_more(
 
 
 def _larger(
-    inputs: PlanInputs, machines: Mapping[str, str], wanted: Sequence[Machine]
+    inputs: PlanInputs, machines: Mapping[str, str], wanted: Sequence[MachineSpec]
 ) -> Iterator[tuple[str, str | None, PlanInputs]]:
     """Yield (name of the addition, the node it equals, the inputs with it)."""
     kinds = {offer.id: offer for offer in _kinds(inputs.offers)}

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from pxd.planning.capacity import budget, layer_capacity
-from pxd.planning.machines import Machine
+from pxd.planning.capacity import budget_of, layer_capacity
+from pxd.planning.machines import MachineSpec
 from pxd.planning.model import Allocation, NodeOffer
 from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
@@ -34,7 +34,7 @@ class Answer(msgspec.Struct, frozen=True):
     """`water_fill_only` if the cluster file gives the order of the nodes."""
 
 
-def answer_to(question: Question, strategy: Strategy, wanted: Sequence[Machine]) -> Answer:
+def answer_to(question: Question, strategy: Strategy, wanted: Sequence[MachineSpec]) -> Answer:
     """Plan as asked, and again with one more machine."""
     if question.order:
         more = OneMore([], "not with water_fill_only, which names the nodes to use")
@@ -63,8 +63,8 @@ def capacity(
     offer: NodeOffer, inputs: PlanInputs, *, embedding: bool = False, head: bool = False
 ) -> int:
     """How many layers a node can hold beside the embedding and the head, if it has them."""
-    weights = budget(offer, inputs.model, inputs.settings).weights
-    most = layer_capacity(weights, inputs.model, embedding=embedding, head=head)
+    weights = budget_of(offer, inputs.model, inputs.settings).weights
+    most = layer_capacity(weights, inputs.model, embedding=embedding, lm_head=head)
     return most if offer.max_layers is None else min(most, offer.max_layers)
 
 
@@ -134,7 +134,7 @@ def _figures(pipeline: Allocation, estimate: PipelineEstimate) -> dict[str, Any]
 
 def _node(offer: NodeOffer, inputs: PlanInputs, used: int) -> dict[str, Any]:
     """`capacity` is in layers, given the ends of the model that the node holds."""
-    room = budget(offer, inputs.model, inputs.settings)
+    room = budget_of(offer, inputs.model, inputs.settings)
     return {
         "id": offer.id,
         "memory_gib": offer.memory / GIB,

@@ -16,14 +16,21 @@ from pxd.cluster.bans import Ban
 from pxd.cluster.model_choice import ChoiceError, draft, stop, use
 from pxd.cluster.records import ModelChoice, StageReport
 from pxd.doctor.findings import Finding, Report, note, ok
-from pxd.identity import Invited, Ticket
+from pxd.identity import InvitationStatus, Ticket
 from pxd.page.routes import page_routes
-from pxd.serving.cluster import Signal
+from pxd.serving.cluster import ChangeSignal
 from pxd.serving.operations.access_control import MAX_GRACE_S, AccessError
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import DrainError
-from pxd.serving.operations.leave import Clients
-from pxd.serving.operations.types import Chosen, Drained, Kick, NodeRef, Rotation, Told
+from pxd.serving.operations.leave import ActiveRequests
+from pxd.serving.operations.types import (
+    Confirmations,
+    DrainResult,
+    KeyRotation,
+    KickResult,
+    ModelChoiceResult,
+    NodeRef,
+)
 from pxd.serving.requests.generation import (
     NO_KEY,
     Delta,
@@ -230,41 +237,43 @@ def report(*more: Finding) -> Report:
     )
 
 
-class FakeDoor:
+class FakeAccessControl:
     """Remembers what it was asked to do; knows ben, and refuses what the real one would."""
 
     def __init__(self) -> None:
         self.api_keys = ApiKeyTable()
         self.grace: float | None = None
         self.bans: list[Ban] = []
-        self.told = Told(
+        self.confirmations = Confirmations(
             confirmed=[NodeRef(id=PEERS["ben"], name="ben")],
             unconfirmed=[NodeRef(id=PEERS["carl"], name="carl")],
         )
 
-    async def rotate(self, grace: float) -> Rotation:
+    async def rotate(self, grace: float) -> KeyRotation:
         if grace > MAX_GRACE_S:
             raise AccessError("bad_grace", "a grace period is between 0 and 30 days")
         self.grace = grace
-        return Rotation(generation=1, grace=grace, told=self.told)
+        return KeyRotation(generation=1, grace=grace, confirmations=self.confirmations)
 
-    async def kick(self, wanted: str, *, rotate: bool = False) -> Kick:
+    async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
         if wanted == "anna":
             raise AccessError("own_node", "a node cannot kick itself; `pxd stop` makes it leave")
         node = resolve_fake(wanted)
         self.bans.append(Ban(node.id, 1, True, PEERS["anna"], node.name))
         rotation = await self.rotate(0.0) if rotate else None
-        return Kick(node=node, banned=True, told=self.told, rotation=rotation)
+        return KickResult(
+            node=node, banned=True, confirmations=self.confirmations, rotation=rotation
+        )
 
-    async def pardon(self, wanted: str) -> Kick:
+    async def pardon(self, wanted: str) -> KickResult:
         node = resolve_fake(wanted)
         self.bans.clear()
-        return Kick(node=node, banned=False, told=self.told)
+        return KickResult(node=node, banned=False, confirmations=self.confirmations)
 
-    async def change_api_keys(self, *keys: ApiKey) -> Told:
+    async def change_api_keys(self, *keys: ApiKey) -> Confirmations:
         await trio.lowlevel.checkpoint()
         self.api_keys = self.api_keys.merge(keys)
-        return self.told
+        return self.confirmations
 
     def banned(self) -> list[Ban]:
         return self.bans
@@ -277,7 +286,7 @@ class FakeDrains:
         self.drained = False
         self.unreachable = False
 
-    async def set(self, wanted: str, *, drained: bool) -> Drained:
+    async def set(self, wanted: str, *, drained: bool) -> DrainResult:
         await trio.lowlevel.checkpoint()
         if wanted != "ben":
             raise DrainError("unknown_node", f"there is no such node: {wanted!r}")
@@ -285,7 +294,7 @@ class FakeDrains:
             raise DrainError("unreachable", "ben (dead) did not do it: no answer")
         before, self.drained = self.drained, drained
         node = NodeRef(id=PEERS["ben"], name="ben")
-        return Drained(node=node, drained=drained, changed=before != drained)
+        return DrainResult(node=node, drained=drained, changed=before != drained)
 
 
 class FakeChoices:
@@ -305,7 +314,7 @@ class FakeChoices:
         drafter: str = "",
         bits: int | None = None,
         hub_only: bool = False,
-    ) -> Chosen:
+    ) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
         name = (wanted or name) + (f"-{bits}bit" if bits else "")
         self.asked.append((name, hub_only))
@@ -314,13 +323,13 @@ class FakeChoices:
         choice = use(self.choice, "a", name, only=only)
         return self._chosen(name, draft(choice, "a", name, drafter) if drafter else choice)
 
-    async def stop(self, name: str) -> Chosen:
+    async def stop(self, name: str) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
         return self._chosen(name, stop(self.choice, "a", name))
 
-    def _chosen(self, name: str, choice: ModelChoice) -> Chosen:
+    def _chosen(self, name: str, choice: ModelChoice) -> ModelChoiceResult:
         changed, self.choice = choice != self.choice, choice
-        return Chosen(name, list(choice.names), list(choice.outgoing), changed)
+        return ModelChoiceResult(name, list(choice.names), list(choice.outgoing), changed)
 
 
 class FakeAdded:
@@ -354,10 +363,10 @@ def resolve_fake(wanted: str) -> NodeRef:
 class FakeDaemon:
     def __init__(self, **settings: Any) -> None:
         self.settings = Settings(data_dir=Path(), name="anna", **settings)
-        self.door = FakeDoor()
-        self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.door)
+        self.access = FakeAccessControl()
+        self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.access)
         self.drains = FakeDrains()
-        self.choices = FakeChoices()
+        self.served_models = FakeChoices()
         self.added = FakeAdded()
         self.control_token = TOKEN
         self.ingress = FakeIngress()
@@ -367,9 +376,9 @@ class FakeDaemon:
         self.stopped = threading.Event()
         self.ends_when_stopped = True
         self.at_once = False
-        self.invitation: Invited | None = None
+        self.invitation: InvitationStatus | None = None
         self.joined: Ticket | None = None
-        self.clients = Clients(Signal())
+        self.clients = ActiveRequests(ChangeSignal())
         self.shutdown = trio.Event()
 
     def status(self) -> ClusterStatus:
@@ -407,11 +416,11 @@ class FakeDaemon:
             ),
         ]
 
-    def invite(self) -> Invited:
-        self.invitation = Invited("482190371", "open", 600.0)
+    def invite(self) -> InvitationStatus:
+        self.invitation = InvitationStatus("482190371", "open", 600.0)
         return self.invitation
 
-    def invited(self) -> Invited | None:
+    def invited(self) -> InvitationStatus | None:
         return self.invitation
 
     async def join(self, ticket: Ticket) -> None:

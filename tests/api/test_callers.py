@@ -166,7 +166,7 @@ async def test_parallel_counts_answers(autojump_clock: trio.testing.MockClock) -
 def test_log_probabilities_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.api.answers.SCORE_BYTES", callers.MAX_MEMORY // 8)
+    monkeypatch.setattr("pxd.api.answers.LOGPROB_BYTES", callers.MAX_MEMORY // 8)
     scored = Delta("a", 1, logprobs=(TokenLogprobs(ScoredPiece(b"a", -1.0), ()),))
     for stream, status in ((False, 400), (True, 200)):
         server.daemon.ingress.scripts.append([*[scored] * 5, Delta("", 0, "stop")])

@@ -36,7 +36,7 @@ def check_history(server: LiveServer, name: str, arguments: Any, result: str) ->
     _, (_, called, answered), generation = server.daemon.ingress.calls[-1]
     [call] = called.calls
     assert (call.name, json.loads(call.arguments)) == (name, arguments)
-    assert answered.answers == call.id == "c1"
+    assert answered.tool_call_id == call.id == "c1"
     assert result in answered.content
     [tool] = [tool for tool in generation.tools if tool.name == name]
     jsonschema.validate(arguments, tool.parameters)
@@ -123,7 +123,7 @@ def test_anthropics_tools_take_what_its_library_expects() -> None:
         assert fields.model_fields.keys() <= memory.parameters["properties"].keys()
 
 
-READ_RESPONSES = responses.Responses().read
+READ_RESPONSES = responses.ResponsesParser().read
 
 
 @pytest.mark.parametrize(

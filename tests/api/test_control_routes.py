@@ -35,7 +35,7 @@ def test_models(server: LiveServer) -> None:
         "left_out": [],
     }
     post(server, "models/use", {"model": "other", "draft": "auto"})
-    assert server.daemon.choices.choice.draft_of("other") == "auto"
+    assert server.daemon.served_models.choice.draft_of("other") == "auto"
     only = post(server, "models/use", {"model": "third", "only": True}).json()
     assert (only["names"], only["outgoing"]) == (["third"], ["demo", "other"])
     assert post(server, "models/stop", {"model": "third"}).json()["names"] == []
@@ -93,7 +93,7 @@ def test_rotation(server: LiveServer) -> None:
         },
         "superseded": False,
     }
-    assert server.daemon.door.grace == 3600
+    assert server.daemon.access.grace == 3600
 
 
 def test_kick_list_and_pardon(server: LiveServer) -> None:
@@ -128,4 +128,4 @@ def test_keys_and_bans_that_cannot_be_changed(
 ) -> None:
     response = post(server, path, body)
     assert (response.status_code, response.json()["error"]["code"]) == (status, code)
-    assert (server.daemon.door.grace, server.daemon.door.bans) == (None, [])
+    assert (server.daemon.access.grace, server.daemon.access.bans) == (None, [])

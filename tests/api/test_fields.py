@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.api.answers import Call
+from pxd.api.answers import ApiRequest
 from pxd.api.dialects.chat_completions import ChatRequest, read
 from pxd.api.fields import ANY_OBJECT
 from pxd.serving.requests.generation import Delta, InvalidRequest
@@ -20,7 +20,7 @@ USER = {"role": "user", "content": "hi"}
 IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}
 
 
-def chat(body: bytes) -> Call:
+def chat(body: bytes) -> ApiRequest:
     return read(body)[0]
 
 

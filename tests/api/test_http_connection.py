@@ -8,7 +8,7 @@ from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.worker_context import WorkerContext
 from trio.testing import MockClock
 
-from pxd.api.http_connection import PIECE_BYTES, SEND_TIMEOUT_S, Connection
+from pxd.api.http_connection import PIECE_BYTES, SEND_TIMEOUT_S, HttpConnection
 
 
 class _Client:
@@ -41,7 +41,7 @@ class _Protocol:
 async def sent(client: _Client, data: bytes) -> list[Event]:
     """What the connection's protocol heard of it."""
     app = ASGIWrapper(lambda *_: None)  # type: ignore[arg-type]
-    connection = Connection(app, Config(), WorkerContext(None), client)  # type: ignore[arg-type]
+    connection = HttpConnection(app, Config(), WorkerContext(None), client)  # type: ignore[arg-type]
     protocol = connection.protocol = _Protocol()  # type: ignore[assignment]
     await connection.protocol_send(RawData(data))
     return protocol.heard

@@ -21,7 +21,7 @@ def test_a_model_is_served_in_the_end(stream: bool) -> None:
         answer = ollama.Client(server.url).pull("hf.co/demo:latest", stream=stream)
         told = [part.status for part in answer] if stream else [answer.status]
     assert told == [*(["loading: half of it is here"] if stream else []), "success"]
-    assert daemon.choices.choice.names == ("demo",)
+    assert daemon.served_models.choice.names == ("demo",)
 
 
 def test_what_cannot_be_had() -> None:
@@ -46,4 +46,4 @@ def test_only_the_owner_chooses_files_on_this_machine() -> None:
             client.post("/api/pull", json={"model": name})
         owner = {CONTROL_HEADER: daemon.control_token}
         client.post("/api/pull", json={"model": "/nonsense"}, headers=owner)
-    assert daemon.choices.asked == [*((name, True) for name in hub), ("/nonsense", False)]
+    assert daemon.served_models.asked == [*((name, True) for name in hub), ("/nonsense", False)]

@@ -19,7 +19,7 @@ import pxd.api.http_connection
 import pxd.api.request_body
 import pxd.api.server
 from pxd.api.app import create_app
-from pxd.api.request_body import MAX_BODY, UnreadBody
+from pxd.api.request_body import MAX_BODY, DiscardUnreadBody
 from pxd.api.server import BindError, serve
 from pxd.p2p.data_channel.tls import server_context
 from pxd.serving.requests.generation import Delta
@@ -174,7 +174,7 @@ async def test_an_app_that_does_not_read_does_not_hang_the_connection(
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": b"enough"})
 
-    url = await nursery.start(serve, UnreadBody(app), "127.0.0.1", 0)
+    url = await nursery.start(serve, DiscardUnreadBody(app), "127.0.0.1", 0)
     stream = await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2]))
     head = f"POST / HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {size}\r\n\r\n"
     with trio.fail_after(DEADLINE_S):

@@ -73,7 +73,7 @@ def test_other_pages_cannot_use_the_sign_in(server: LiveServer, headers: dict[st
             assert browser.get(server.url + path, headers=headers).status_code == 403
         stop = f"{server.url}/cluster/models/stop"
         assert browser.post(stop, json={"model": "demo"}, headers=headers).status_code == 403
-    assert server.daemon.choices.choice.names == ("demo",)
+    assert server.daemon.served_models.choice.names == ("demo",)
 
 
 def test_a_node_that_asks_for_keys_lets_the_page_in() -> None:
@@ -106,11 +106,11 @@ async def test_links_and_sign_ins_end(autojump_clock: trio.testing.MockClock) ->
     session = sign_in.enter(here, sign_in.link())
     here._cookies = {"pxd-8470": session.cookie}
     await trio.sleep(UNUSED_S - 1)
-    assert sign_in.may_look(here)
+    assert sign_in.is_signed_in(here)
     await trio.sleep(UNUSED_S - 1)
-    assert sign_in.may_look(here)
+    assert sign_in.is_signed_in(here)
     await trio.sleep(UNUSED_S + 1)
-    assert not sign_in.may_look(here)
+    assert not sign_in.is_signed_in(here)
 
 
 async def test_from_other_machines_only_with_tls() -> None:

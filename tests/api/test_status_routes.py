@@ -194,9 +194,9 @@ def test_control_is_refused(server: LiveServer, headers: dict[str, str | bytes])
         assert response.json()["error"]["code"] == "forbidden"
         assert TICKET not in response.text
     assert not server.daemon.stopped.is_set()
-    assert (server.daemon.door.grace, server.daemon.door.bans) == (None, [])
+    assert (server.daemon.access.grace, server.daemon.access.bans) == (None, [])
     assert not server.daemon.drains.drained
-    assert server.daemon.choices.choice.names == ("demo",)
+    assert server.daemon.served_models.choice.names == ("demo",)
 
 
 def allowed(client: str, server: str, host: str | None, **headers: str) -> bool:

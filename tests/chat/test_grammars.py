@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from pxd.chat.conversation import Constraint, Tool
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.grammars import LIMITS, Calls, GrammarRefused, table_of, write_grammar
+from pxd.chat.grammars import LIMITS, GrammarRefused, ToolConstraint, table_of, write_grammar
 from pxd.chat.reasoning import KNOWN
 from pxd.chat.tool_formats import FORMATS, PLAIN
 from pxd.engine.sampling import ConstraintError
@@ -120,21 +120,23 @@ def call(name: str, arguments: str) -> str:
 
 def test_calls() -> None:
     both = (WEATHER, TIME)
-    needed = write_grammar(vocabulary(), None, Calls(both, needed=True), thinks=False)
+    needed = write_grammar(vocabulary(), None, ToolConstraint(both, needed=True), thinks=False)
     rome, now = call("weather", '{"in": "Rome"}'), call("time", '{"at": 3}')
     assert fits(needed, rome)
     assert fits(needed, f"{rome}\n{now}")
     oslo = call("weather", '{"in": "Oslo"}')
     assert not fits(needed, oslo)
     assert not fits(needed, f"Well, {rome}")
-    one = write_grammar(vocabulary(), None, Calls(both, needed=True, one=True), thinks=False)
+    one = write_grammar(
+        vocabulary(), None, ToolConstraint(both, needed=True, one=True), thinks=False
+    )
     assert fits(one, now)
     assert not fits(one, f"{now}\n{now}")
-    free = write_grammar(vocabulary(), None, Calls(both), thinks=False)
+    free = write_grammar(vocabulary(), None, ToolConstraint(both), thinks=False)
     assert fits(free, "Well, it rains")
     assert fits(free, f"Well, {rome}")
     assert not fits(free, f"Well, {oslo}")
-    or_yes = write_grammar(vocabulary(), YES, Calls(both), thinks=False)
+    or_yes = write_grammar(vocabulary(), YES, ToolConstraint(both), thinks=False)
     assert fits(or_yes, "yes")
     assert fits(or_yes, rome)
     assert not fits(or_yes, f"yes{rome}")
@@ -186,7 +188,7 @@ def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool)
         if key == "<|constrain|>" and len(control) == 1:
             continue
         known = Vocabulary(pieces, markers=markers, tool_format=key, eos=(256,), control=control)
-        grammar = write_grammar(known, None, Calls((KNOW, LEARN), needed), thinks=False)
+        grammar = write_grammar(known, None, ToolConstraint((KNOW, LEARN), needed), thinks=False)
         table = table_of(known)
         for _ in range(5):
             tokens, ended = write_at_random(grammar, table, known, random)
@@ -232,11 +234,11 @@ def test_refusals_say_why(constraint: Constraint, reason: str) -> None:
 
 def test_only_strict_functions_are_refused() -> None:
     odd = Tool("odd", parameters={"properties": {"a": {"type": "string", "pattern": r"(a)\1"}}})
-    grammar = write_grammar(vocabulary(), None, Calls((odd,), needed=True), thinks=False)
+    grammar = write_grammar(vocabulary(), None, ToolConstraint((odd,), needed=True), thinks=False)
     assert fits(grammar, call("odd", '{"a": "c"}'))
     strict = replace(TIME, strict=True)
     with pytest.raises(GrammarRefused, match=r"parameters of time: properties\.at: .*not"):
-        write_grammar(vocabulary(), None, Calls((strict,)), thinks=False)
+        write_grammar(vocabulary(), None, ToolConstraint((strict,)), thinks=False)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from pxd.chat.reasoning import KNOWN, Markers, ReasoningParser, markers_of
+from pxd.chat.reasoning import KNOWN, ReasoningMarkers, ReasoningParser, markers_of
 from pxd.chat.tokenizer import ChatTokenizer, OptionRefused
 from pxd.serving.requests.generation import Message
 
@@ -39,17 +39,19 @@ def tokenizer_with(*special: str, template: str = THINKING_TEMPLATE) -> PreTrain
     return tokenizer
 
 
-def divide(markers: Markers | None, pieces: list[str], *, begun: bool = False) -> tuple[str, str]:
+def divide(
+    markers: ReasoningMarkers | None, pieces: list[str], *, begun: bool = False
+) -> tuple[str, str]:
     thoughts = ReasoningParser(markers, begun=begun)
     parts = [*(thoughts.add(piece) for piece in pieces), thoughts.finish()]
     said_at = [place for place, (_, said) in enumerate(parts) if said]
-    thought_at = [place for place, (thought, _) in enumerate(parts) if thought]
-    assert not said_at or not thought_at or max(thought_at) <= min(said_at)
-    return "".join(thought for thought, _ in parts), "".join(said for _, said in parts)
+    reasoning_at = [place for place, (reasoning, _) in enumerate(parts) if reasoning]
+    assert not said_at or not reasoning_at or max(reasoning_at) <= min(said_at)
+    return "".join(reasoning for reasoning, _ in parts), "".join(said for _, said in parts)
 
 
 @pytest.mark.parametrize(
-    ("text", "begun", "thought", "said"),
+    ("text", "begun", "reasoning", "said"),
     [
         ("<think>\nTwo and two.\n</think>\n\nFour.", False, "Two and two.", "Four."),
         ("\n\n<think>a  b</think>c", False, "a  b", "c"),
@@ -64,9 +66,11 @@ def divide(markers: Markers | None, pieces: list[str], *, begun: bool = False) -
         ("", False, "", ""),
     ],
 )
-def test_what_is_thought_and_what_is_said(text: str, begun: bool, thought: str, said: str) -> None:
-    assert divide(PLAIN_THINK, [text], begun=begun) == (thought, said)
-    assert divide(PLAIN_THINK, list(text), begun=begun) == (thought, said)
+def test_what_is_thought_and_what_is_said(
+    text: str, begun: bool, reasoning: str, said: str
+) -> None:
+    assert divide(PLAIN_THINK, [text], begun=begun) == (reasoning, said)
+    assert divide(PLAIN_THINK, list(text), begun=begun) == (reasoning, said)
 
 
 def test_harmony_names_its_channels() -> None:
@@ -102,7 +106,7 @@ def test_without_markers_all_is_said_at_once(first: str, second: str) -> None:
 
 
 def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
-    def found(*tokens: str, template: str = "{{ messages }}") -> Markers | None:
+    def found(*tokens: str, template: str = "{{ messages }}") -> ReasoningMarkers | None:
         return markers_of(tokenizer_with(*tokens, template=template))
 
     assert found() is None
@@ -116,9 +120,9 @@ def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
 
 def answer(tokenizer: ChatTokenizer, text: str, **options: object) -> tuple[str, str]:
     prompt = tokenizer.encode_chat((Message("user", text),), options)
-    thoughts = tokenizer.vocabulary.thoughts(prompt)
-    (thought, said), rest = thoughts.add("so</think>it is"), thoughts.finish()
-    return thought + rest[0], said + rest[1]
+    thoughts = tokenizer.vocabulary.reasoning_parser(prompt)
+    (reasoning, said), rest = thoughts.add("so</think>it is"), thoughts.finish()
+    return reasoning + rest[0], said + rest[1]
 
 
 @pytest.mark.parametrize("tokens", [("<think>", "</think>"), ()])

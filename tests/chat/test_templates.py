@@ -104,8 +104,8 @@ PARIS, ROME = (
 CALLED = (
     Message("user", "Where is it warmer?"),
     Message("assistant", "", "Hm.", (PARIS, ROME)),
-    Message("tool", "18", answers=PARIS.id),
-    Message("tool", "25", answers=ROME.id),
+    Message("tool", "18", tool_call_id=PARIS.id),
+    Message("tool", "25", tool_call_id=ROME.id),
 )
 OFFER = "{% for t in tools %}{{ t.function | tojson }};{% endfor %}"
 CALLS = (

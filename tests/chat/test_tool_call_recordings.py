@@ -73,7 +73,7 @@ def read(fixture: Fixture, family: Family, step: int) -> ParseResult:
     deltas.append(answer.add((), (), "length" if "truncated" in fixture.tags else "stop"))
     return ParseResult(
         content="".join(delta.text for delta in deltas) or None,
-        reasoning_content="".join(delta.thought for delta in deltas) or None,
+        reasoning_content="".join(delta.reasoning for delta in deltas) or None,
         tool_calls=tuple(
             ParsedToolCall(call.name, call.arguments) for delta in deltas for call in delta.calls
         ),

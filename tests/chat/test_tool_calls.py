@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.chat.tool_calls import LONGEST, MAX_ENDS, ToolCalls, format_of
+from pxd.chat.tool_calls import MAX_CALL_LENGTH, MAX_ENDS, ToolCallParser, format_of
 from pxd.chat.tool_formats import FORMATS, PLAIN
 from pxd.serving.requests.generation import Tool
 
@@ -166,7 +166,7 @@ RECORDED = [
 
 
 def divide(key: str, pieces: list[str], tools: list[Tool] = TOOLS) -> tuple[str, list]:
-    calls = ToolCalls(key, tools)
+    calls = ToolCallParser(key, tools)
     parts = [*(calls.add(piece) for piece in pieces), calls.finish()]
     deltas = [delta for _, found in parts for delta in found]
     assert [delta.index for delta in deltas] == list(range(len(deltas)))
@@ -182,7 +182,7 @@ def test_each_family_is_understood(key: str, text: str, said: str, calls: list) 
 
 
 def test_a_models_own_ids_count() -> None:
-    calls = ToolCalls("<|tool_calls_section_begin|>", TOOLS)
+    calls = ToolCallParser("<|tool_calls_section_begin|>", TOOLS)
     said, [delta] = calls.add(
         "<|tool_calls_section_begin|><|tool_call_begin|>functions.get_time:7"
         "<|tool_call_argument_begin|>{}<|tool_call_end|><|tool_calls_section_end|>"
@@ -217,7 +217,7 @@ def test_a_broken_call_does_not_spoil_the_next() -> None:
 
 def test_too_much_is_text_and_so_is_all_after_it() -> None:
     call = '<tool_call>{"name": "get_time"}</tool_call>'
-    for begun in (" " * LONGEST, "</tool_call>" * (MAX_ENDS + 1)):
+    for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_ENDS + 1)):
         text = '<tool_call>{"name": "' + begun
         assert divide(PLAIN, [text, call]) == (text + call, [])
 

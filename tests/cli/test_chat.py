@@ -93,7 +93,11 @@ def test_a_server_that_ends_amid_the_answer(server: LiveServer) -> None:
 
 
 def test_thoughts_are_no_part_of_the_answer(server: LiveServer) -> None:
-    deltas = [Delta("", 1, thought="So "), Delta("Yes", 2, thought="be it."), Delta("", 0, "stop")]
+    deltas = [
+        Delta("", 1, reasoning="So "),
+        Delta("Yes", 2, reasoning="be it."),
+        Delta("", 0, "stop"),
+    ]
     server.daemon.ingress.scripts.append(list(deltas))
     talk = Conversation(Client(server.url))
     thoughts: list[str] = []

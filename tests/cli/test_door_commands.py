@@ -20,7 +20,7 @@ def instance(server: LiveServer, default_instance: Path) -> None:
 def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
     result = pxd("cluster-key", "rotate")
     assert result.exit_code == 0, result.stderr
-    assert server.daemon.door.grace == 86400
+    assert server.daemon.access.grace == 86400
     assert "still works for 24 h" in result.stdout
     assert "`pxd ticket` prints a new one" in result.stdout
     assert f"Not confirmed yet by carl ({PEERS['carl']})" in result.stdout
@@ -29,7 +29,7 @@ def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
 
 def test_rotation_at_once(server: LiveServer) -> None:
     result = pxd("cluster-key", "rotate", "--grace", "0")
-    assert server.daemon.door.grace == 0
+    assert server.daemon.access.grace == 0
     assert "no longer works" in result.stdout
     assert "--join TICKET" in result.stdout
 
@@ -67,18 +67,18 @@ def test_kick_list_and_undo(server: LiveServer) -> None:
     assert kicked.exit_code == 0, kicked.stderr
     assert f"ben ({PEERS['ben']}) is banned" in kicked.stdout
     assert "run `pxd cluster-key rotate --grace 0` next" in kicked.stdout
-    assert server.daemon.door.grace is None
+    assert server.daemon.access.grace is None
     assert f"{PEERS['ben']}  ben  banned by {PEERS['anna']}" in pxd("kick", "--list").stdout
     listed = json.loads(pxd("kick", "--list", "--json").stdout)
     assert listed == {"bans": [{"id": PEERS["ben"], "name": "ben", "by": PEERS["anna"]}]}
     pardoned = pxd("kick", "--undo", "ben")
     assert "may come in again" in pardoned.stdout
-    assert not server.daemon.door.bans
+    assert not server.daemon.access.bans
 
 
 def test_kick_and_rotate(server: LiveServer) -> None:
     result = pxd("kick", "--rotate", "ben")
-    assert server.daemon.door.grace == 0
+    assert server.daemon.access.grace == 0
     assert "no longer works" in result.stdout
     assert "next" not in result.stdout
     assert json.loads(pxd("kick", "--rotate", "--json", "ben").stdout)["rotation"]["grace"] == 0
@@ -98,7 +98,7 @@ def test_kick_of_oneself_and_of_nobody() -> None:
 def test_kick_with_options_that_make_no_sense(server: LiveServer, arguments: list[str]) -> None:
     result = pxd("kick", *arguments)
     assert result.exit_code == 2
-    assert not server.daemon.door.bans
+    assert not server.daemon.access.bans
 
 
 def test_help_has_examples() -> None:

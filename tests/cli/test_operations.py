@@ -164,7 +164,7 @@ def test_a_quantised_copy_is_made_before_it_is_served(server: LiveServer) -> Non
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, added=here)
     done = pxd("models", "use", "acme/other", "--quantize", "4")
     assert done.exit_code == 0, done.stderr
-    assert server.daemon.choices.choice.names == ("demo", "acme/other-4bit")
+    assert server.daemon.served_models.choice.names == ("demo", "acme/other-4bit")
     done = pxd("models", "add", "acme/other", "--quantize", "4")
     assert "acme/other-4bit is on this node" in done.stdout
     refused = pxd("models", "add", "acme/other", "--quantize", "7")
@@ -178,7 +178,7 @@ def test_a_model_is_used_with_an_adapter(server: LiveServer, tmp_path: Path) -> 
     given = ("acme/other", "--adapter", str(tmp_path))
     done = pxd("models", "use", *given, "--name", "sql")
     assert done.exit_code == 0, done.stderr
-    assert server.daemon.choices.choice.names == ("demo", "sql")
+    assert server.daemon.served_models.choice.names == ("demo", "sql")
     assert pxd("models", "add", "--no-wait", *given).exit_code == 0
     assert server.daemon.added.names == [with_adapter("acme/other", str(tmp_path))]
     assert pxd("models", "use", "acme/other", "--name", "sql").exit_code == 2

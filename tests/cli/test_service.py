@@ -72,10 +72,10 @@ def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(
     server: LiveServer, manager: FakeManager, default_instance: Path
 ) -> None:
     manager.starts = lambda: write_daemon_file(default_instance, server.url)
-    server.daemon.choices.choice = ModelChoice(7, "b", ("other",))
+    server.daemon.served_models.choice = ModelChoice(7, "b", ("other",))
     result = pxd("service", "install", "--model", "demo")
     assert result.exit_code == 0, result.output
-    assert server.daemon.choices.choice.names == ("demo",)
+    assert server.daemon.served_models.choice.names == ("demo",)
     assert "demo is served" in result.stdout
     assert manager.command[1:] == ["start", f"--data-dir={default_instance}"]
 

@@ -4,7 +4,16 @@ from collections.abc import Callable
 
 from pxd.cluster.member_list import MemberTable
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Ack, Claim, Delta, GossipMessage, Nack, News, Ping, PingRequest
+from pxd.cluster.messages import (
+    Ack,
+    Claim,
+    GossipDelta,
+    GossipMessage,
+    Ping,
+    PingNack,
+    PingRequest,
+    Updates,
+)
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import goodbye
 from tests.signers import FakeSigner, signed
@@ -27,7 +36,7 @@ def member(*others: NodeRecord, node: str = "me") -> Membership:
     for start in range(0, len(others), 200):
         # One alone may not tell of more.
         teller = f"teller{start}" if start else "teller"
-        membership.receive(0.0, teller, news(*others[start : start + 200]))
+        membership.receive(0.0, teller, updates(*others[start : start + 200]))
     membership.tick(0.0)
     membership.take_outbox()
     membership.take_events()
@@ -38,9 +47,9 @@ def table_of(own: NodeRecord) -> MemberTable:
     return MemberTable(own, signed(own))
 
 
-def news(*records: NodeRecord) -> Delta:
+def updates(*records: NodeRecord) -> GossipDelta:
     """As their nodes signed them."""
-    return Delta(news=News(records=tuple(signed(record) for record in records)))
+    return GossipDelta(updates=Updates(records=tuple(signed(record) for record in records)))
 
 
 def left(node: str, incarnation: int = 1, by: str | None = None) -> Claim:
@@ -58,7 +67,7 @@ def sent(membership: Membership, kind: type[GossipMessage]) -> list[tuple[str, G
 
 
 def tell(membership: Membership, *claims: Claim, now: float = 0.0, by: str = "teller") -> None:
-    membership.receive(now, by, Delta(news=News(claims=claims)))
+    membership.receive(now, by, GossipDelta(updates=Updates(claims=claims)))
 
 
 def run(membership: Membership, until: float) -> list[tuple[float, str, GossipMessage]]:
@@ -84,7 +93,7 @@ def run_answered(
             if not answers(peer):
                 continue
             if isinstance(message, PingRequest):
-                membership.receive(now, peer, Nack(seq=message.seq, news=News()))
+                membership.receive(now, peer, PingNack(seq=message.seq, updates=Updates()))
             if isinstance(message, Ping):
-                membership.receive(now, peer, Ack(seq=message.seq, news=News()))
+                membership.receive(now, peer, Ack(seq=message.seq, updates=Updates()))
     return said

@@ -17,15 +17,15 @@ def revoked(found: ApiKey) -> ApiKey:
 
 
 def test_a_revocation_counts_whatever_the_order() -> None:
-    for news in permutations([key(1), revoked(key(1)), key(2), key(3, expires=50)]):
+    for updates in permutations([key(1), revoked(key(1)), key(2), key(3, expires=50)]):
         table = ApiKeyTable()
-        for each in news:
+        for each in updates:
             table = table.merge([each])
         assert [each.name for each in table.valid(49.9)] == ["key 2", "key 3"]
         assert table.find("1", 0) is None
         assert table.find("2", 50) == key(2)
         assert table.find("3", 50) is None
-        assert table == ApiKeyTable().merge(reversed(news))
+        assert table == ApiKeyTable().merge(reversed(updates))
 
 
 def test_a_revoked_key_that_made_room_stays_out() -> None:

@@ -51,9 +51,9 @@ def test_newer_news_of_a_node_replaces_older() -> None:
     queue.push_record(record("a", 2))
     queue.push_claim(Claim("a", "suspect", 1, "x"))
     queue.push_claim(Claim("a", "suspect", 1, "y"))
-    news = queue.take("peer0", others(9))
-    assert news.records == (record("a", 2),)
-    assert news.claims == (Claim("a", "suspect", 1, "y"),)
+    updates = queue.take("peer0", others(9))
+    assert updates.records == (record("a", 2),)
+    assert updates.claims == (Claim("a", "suspect", 1, "y"),)
 
 
 def test_a_new_life_makes_claims_about_the_old_one_void() -> None:
@@ -69,9 +69,9 @@ def test_what_does_not_fit_waits() -> None:
         queue.push_record(record(name, padding=28_000))
     told: list[str] = []
     for peer in others(2):
-        news = queue.take(peer, others(9))
-        assert len(msgspec.msgpack.encode(news)) <= MAX_MESSAGE
-        told += [r.node for r in news.records]
+        updates = queue.take(peer, others(9))
+        assert len(msgspec.msgpack.encode(updates)) <= MAX_MESSAGE
+        told += [r.node for r in updates.records]
     assert set(told) == {"a", "b", "c"}
 
 
@@ -81,7 +81,7 @@ def test_the_least_told_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     queue.push_record(record("older", padding=28_000))
     assert [r.node for r in queue.take("peer0", others(9)).records] == ["older", "old"]
     queue.push_record(record("new", padding=28_000))
-    monkeypatch.setattr("pxd.cluster.dissemination.NEWS_BUDGET", 40_000)
+    monkeypatch.setattr("pxd.cluster.dissemination.UPDATES_BUDGET", 40_000)
     assert [r.node for r in queue.take("peer1", others(9)).records] == ["new"]
 
 
@@ -99,9 +99,9 @@ def test_however_much_waits_it_is_all_told_in_the_end() -> None:
         queue.push_record(record(f"n{index}"), "source")
     told: set[str] = set()
     for step in range(3000):
-        news = queue.take(f"peer{step}", others(9999))
-        assert len(msgspec.msgpack.encode(news)) <= MAX_MESSAGE
-        told |= {r.node for r in news.records}
+        updates = queue.take(f"peer{step}", others(9999))
+        assert len(msgspec.msgpack.encode(updates)) <= MAX_MESSAGE
+        told |= {r.node for r in updates.records}
         if not queue:
             break
     assert len(told) == 3000

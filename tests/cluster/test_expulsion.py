@@ -2,10 +2,10 @@
 
 import pytest
 
-from pxd.cluster.messages import Claim, Delta, Digest, DigestEntry, Ping
+from pxd.cluster.messages import Claim, Digest, DigestEntry, GossipDelta, Ping
 
 from .simulator import Simulator
-from .single import kinds, left, member, news, record, sent, tell
+from .single import kinds, left, member, record, sent, tell, updates
 
 
 def test_an_expelled_member_is_gone_at_once_and_for_good() -> None:
@@ -13,9 +13,9 @@ def test_an_expelled_member_is_gone_at_once_and_for_good() -> None:
     membership.expel(1.0, frozenset({"a"}))
     assert set(membership.members) == {"me", "b"}
     assert kinds(membership) == [("left", "a"), ("dropped", "a")]
-    membership.receive(2.0, "b", news(record("a", 9)))
+    membership.receive(2.0, "b", updates(record("a", 9)))
     tell(membership, Claim("a", "suspect", 9, "b"), now=2.0, by="b")
-    membership.receive(2.0, "a", Ping(seq=1, news=news(record("a", 9)).news))
+    membership.receive(2.0, "a", Ping(seq=1, updates=updates(record("a", 9)).updates))
     membership.connected("a")
     assert set(membership.members) == {"me", "b"}
     assert kinds(membership) == []
@@ -27,7 +27,7 @@ def test_records_of_the_expelled_are_not_asked_for() -> None:
     membership.expel(0.0, frozenset({"a"}))
     entries = (DigestEntry("a", (5, 0), "alive", 5), DigestEntry("c", (5, 0), "alive", 5))
     membership.receive(1.0, "b", Digest(after=None, until=None, entries=entries))
-    asked = [node for _, delta in sent(membership, Delta) for node in delta.wants]  # type: ignore[attr-defined]
+    asked = [node for _, delta in sent(membership, GossipDelta) for node in delta.wants]  # type: ignore[attr-defined]
     assert asked == ["c"]
 
 
@@ -36,7 +36,7 @@ def test_who_is_let_in_again_comes_back_with_its_next_word() -> None:
     membership.expel(0.0, frozenset({"a"}))
     membership.expel(1.0, frozenset())
     membership.take_events()
-    membership.receive(2.0, "a", news(record("a", 1)))
+    membership.receive(2.0, "a", updates(record("a", 1)))
     assert kinds(membership) == [("joined", "a")]
 
 

@@ -5,9 +5,9 @@ import pytest
 
 from pxd.cluster.leadership import (
     CALM_S,
-    DEAF_PATIENCE_S,
-    LONG_PATIENCE_S,
-    PATIENCE_S,
+    ISOLATED_TIMEOUT_S,
+    LEADER_TIMEOUT_S,
+    UNSTABLE_TIMEOUT_S,
     LeaderChanged,
     Leadership,
     LeadershipEvent,
@@ -277,16 +277,16 @@ def test_a_leader_that_restarts_is_believed_its_new_term() -> None:
     "absurd", [{"term": LAST_COUNT}, {"leads": LAST_COUNT}, {"plan": Epoch(LAST_COUNT, "z", 1)}]
 )
 def test_one_absurd_record_does_not_use_up_all_terms(absurd: dict[str, object]) -> None:
-    machine, view, most = leadership(), View(), 1 << 40
+    machine, view, max_term = leadership(), View(), 1 << 40
     drive(machine, view, 2.0)
     view.put("z", seniority=5, **absurd)  # type: ignore[arg-type]
     for now in range(3, 100):
-        assert machine.observe(float(now), view.members, synced=True, most=most) == []
+        assert machine.observe(float(now), view.members, synced=True, max_term=max_term) == []
     assert machine.leads == machine.term == 1
-    view.put("y", seniority=6, term=most)
-    machine.observe(100.0, view.members, synced=True, most=most)
-    machine.observe(102.0, view.members, synced=True, most=most)
-    assert machine.leads == machine.term == most + 1
+    view.put("y", seniority=6, term=max_term)
+    machine.observe(100.0, view.members, synced=True, max_term=max_term)
+    machine.observe(102.0, view.members, synced=True, max_term=max_term)
+    assert machine.leads == machine.term == max_term + 1
 
 
 def test_a_plan_made_up_in_the_leader_s_name_is_outbid() -> None:
@@ -350,7 +350,7 @@ def test_a_silent_leader_is_waited_for_and_longer_when_leaders_have_just_changed
     machine, view = three_leaders()
     view.put("a", "dead", seniority=1, leads=1)
     events = drive(machine, view, 16.0, since=10.0)
-    assert [(when, event.leader) for when, event in events] == [(10.0 + PATIENCE_S, "b")]
+    assert [(when, event.leader) for when, event in events] == [(10.0 + LEADER_TIMEOUT_S, "b")]
     view.put("b", "dead", seniority=2, leads=2, term=2)
     assert drive(machine, view, 24.9, since=20.0) == []
     # It is back before anybody has followed it.
@@ -360,7 +360,7 @@ def test_a_silent_leader_is_waited_for_and_longer_when_leaders_have_just_changed
     # The next silence counts from its own beginning.
     view.put("b", "dead", seniority=2, leads=2, term=2)
     events = drive(machine, view, 60.0, since=31.0)
-    assert [(when, event.leader) for when, event in events] == [(31.0 + LONG_PATIENCE_S, "c")]
+    assert [(when, event.leader) for when, event in events] == [(31.0 + UNSTABLE_TIMEOUT_S, "c")]
 
 
 def test_a_silent_leader_is_waited_for_longer_when_others_are_silent_too() -> None:
@@ -368,7 +368,7 @@ def test_a_silent_leader_is_waited_for_longer_when_others_are_silent_too() -> No
     view.put("c", "suspect", seniority=3)
     view.put("a", "dead", seniority=1, leads=1)
     events = drive(machine, view, 60.0, since=10.0)
-    assert [(when, event.leader) for when, event in events] == [(10.0 + LONG_PATIENCE_S, "b")]
+    assert [(when, event.leader) for when, event in events] == [(10.0 + UNSTABLE_TIMEOUT_S, "b")]
 
 
 def test_who_hears_nobody_gives_a_silent_leader_the_most_time() -> None:
@@ -380,7 +380,7 @@ def test_who_hears_nobody_gives_a_silent_leader_the_most_time() -> None:
     # One of them is heard again, which does not make the leader's silence any less doubtful.
     view.put("c", seniority=3)
     events = drive(machine, view, 60.0, since=15.0)
-    assert [(when, event.leader) for when, event in events] == [(10.0 + DEAF_PATIENCE_S, "b")]
+    assert [(when, event.leader) for when, event in events] == [(10.0 + ISOLATED_TIMEOUT_S, "b")]
 
 
 def test_the_other_one_of_two_does_not_take_a_silent_leader_for_its_own_deafness() -> None:
@@ -390,8 +390,8 @@ def test_the_other_one_of_two_does_not_take_a_silent_leader_for_its_own_deafness
     machine.seniority = 2
     drive(machine, view, 1.0)
     view.put("a", "dead", seniority=1, leads=1)
-    assert drive(machine, view, 9.9 + PATIENCE_S, since=10.0) == []
-    assert drive(machine, view, 11.0 + PATIENCE_S, since=10.0)
+    assert drive(machine, view, 9.9 + LEADER_TIMEOUT_S, since=10.0) == []
+    assert drive(machine, view, 11.0 + LEADER_TIMEOUT_S, since=10.0)
     assert machine.leader == "me"
 
 
@@ -413,4 +413,4 @@ def test_long_patience_ends_with_the_unrest() -> None:
     view.put("b", "dead", seniority=2, leads=2, term=2)
     began = 10.0 + CALM_S
     events = drive(machine, view, 90.0, since=began)
-    assert [(when, event.leader) for when, event in events] == [(began + PATIENCE_S, "c")]
+    assert [(when, event.leader) for when, event in events] == [(began + LEADER_TIMEOUT_S, "c")]

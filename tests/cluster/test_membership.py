@@ -12,12 +12,12 @@ from pxd.cluster.messages import (
     MAX_MESSAGE,
     Ack,
     Claim,
-    Delta,
     Digest,
     DigestEntry,
-    News,
+    GossipDelta,
     Ping,
     PingRequest,
+    Updates,
 )
 from pxd.cluster.probing import LOST_TIMEOUT_S
 from pxd.cluster.records import NodeRecord, StageReport
@@ -26,11 +26,11 @@ from tests.cluster.single import (
     left,
     member,
     membership_of,
-    news,
     record,
     sent,
     table_of,
     tell,
+    updates,
 )
 from tests.signers import signed
 
@@ -52,10 +52,10 @@ def test_what_the_protocol_sets_cannot_be_updated(field: str) -> None:
 
 def test_only_newer_records_replace_older_ones() -> None:
     membership = member(record("a", 2, 5, memory=1))
-    membership.receive(0.0, "a", news(record("a", 2, 4, memory=2)))
-    membership.receive(0.0, "a", news(record("a", 1, 9, memory=3)))
+    membership.receive(0.0, "a", updates(record("a", 2, 4, memory=2)))
+    membership.receive(0.0, "a", updates(record("a", 1, 9, memory=3)))
     assert membership.members["a"].record.memory == 1
-    membership.receive(0.0, "a", news(record("a", 2, 6, memory=4)))
+    membership.receive(0.0, "a", updates(record("a", 2, 6, memory=4)))
     assert membership.members["a"].record.memory == 4
     assert kinds(membership) == [("updated", "a")]
 
@@ -73,8 +73,8 @@ def test_suspicion_of_oneself_is_refuted_and_told() -> None:
     gossiped = [
         told
         for _, message in membership.take_outbox()
-        if isinstance(message, Ping | Delta)
-        for told in message.news.records
+        if isinstance(message, Ping | GossipDelta)
+        for told in message.updates.records
     ]
     assert signed(membership.record) in gossiped
 
@@ -86,14 +86,14 @@ def test_suspicion_of_oneself_is_refuted_and_told() -> None:
 )
 def test_nobody_else_can_change_the_own_record(foreign: NodeRecord) -> None:
     membership = member()
-    membership.receive(0.0, "a", news(foreign))
+    membership.receive(0.0, "a", updates(foreign))
     assert membership.record.incarnation == foreign.incarnation + 1
     assert membership.record.memory == 0
 
 
 def test_the_own_record_coming_back_is_no_contradiction() -> None:
     membership = member()
-    membership.receive(0.0, "a", news(membership.record))
+    membership.receive(0.0, "a", updates(membership.record))
     assert membership.record.incarnation == 1
 
 
@@ -104,19 +104,19 @@ def test_a_digest_with_a_later_own_life_is_contradicted() -> None:
     assert membership.record.incarnation == 1, "anybody can say so"
     ((peer, answer),) = membership.take_outbox()
     assert peer == "a"
-    assert isinstance(answer, Delta)
+    assert isinstance(answer, GossipDelta)
     assert answer.wants == ("me",)
-    membership.receive(0.1, "a", news(record("me", 6)))
+    membership.receive(0.1, "a", updates(record("me", 6)))
     assert membership.record.incarnation == 7
 
 
 def test_a_suspect_recovers_with_a_greater_incarnation_only() -> None:
     membership = member(record("a", 3))
     tell(membership, Claim("a", "suspect", 3, "b"))
-    membership.receive(0.0, "a", news(record("a", 3, 1, memory=9)))
+    membership.receive(0.0, "a", updates(record("a", 3, 1, memory=9)))
     assert membership.members["a"].state == "suspect"
     assert membership.members["a"].record.memory == 9
-    membership.receive(0.0, "a", news(record("a", 4)))
+    membership.receive(0.0, "a", updates(record("a", 4)))
     assert membership.members["a"].state == "alive"
     assert kinds(membership) == [("suspected", "a"), ("updated", "a"), ("recovered", "a")]
 
@@ -138,9 +138,9 @@ def test_a_goodbye_counts_at_once_and_a_return_needs_a_new_life() -> None:
     tell(membership, left("a"), now=3.0)
     assert membership.members["a"].state == "left"
     assert membership.members["a"].since == 3.0
-    membership.receive(4.0, "b", news(record("a", 1, 50)))
+    membership.receive(4.0, "b", updates(record("a", 1, 50)))
     assert membership.members["a"].state == "left"
-    membership.receive(5.0, "a", news(record("a", 2)))
+    membership.receive(5.0, "a", updates(record("a", 2)))
     assert membership.members["a"].state == "alive"
     assert kinds(membership) == [("left", "a"), ("joined", "a")]
 
@@ -157,13 +157,13 @@ def test_a_dropped_node_stays_away_until_it_shows_a_new_life() -> None:
     membership.tick(DROP_AFTER_S)
     assert "a" not in membership.members
     membership.take_outbox()
-    membership.receive(100.0, "late", news(record("a", 1, 3)))
+    membership.receive(100.0, "late", updates(record("a", 1, 3)))
     assert "a" not in membership.members
     ((peer, answer),) = membership.take_outbox()
     assert peer == "late"
-    assert isinstance(answer, Delta)
-    assert answer.news.claims == (left("a", by="me"),)
-    membership.receive(101.0, "a", news(record("a", 2)))
+    assert isinstance(answer, GossipDelta)
+    assert answer.updates.claims == (left("a", by="me"),)
+    membership.receive(101.0, "a", updates(record("a", 2)))
     assert membership.members["a"].state == "alive"
 
 
@@ -174,7 +174,7 @@ def test_a_tombstone_is_forgotten_in_the_end(monkeypatch: pytest.MonkeyPatch) ->
     membership.tick(DROP_AFTER_S)
     tell(membership, left("b"), now=70.0)
     membership.tick(70.0 + DROP_AFTER_S)
-    membership.receive(140.0, "late", news(record("a"), record("b")))
+    membership.receive(140.0, "late", updates(record("a"), record("b")))
     assert "a" in membership.members
     assert "b" not in membership.members
 
@@ -186,7 +186,7 @@ def test_an_ack_counts_only_from_the_one_asked() -> None:
     assert [peer for peer, _ in pings] == ["a"]
     ping = pings[0][1]
     assert isinstance(ping, Ping)
-    membership.receive(0.1, "teller", Ack(seq=ping.seq, news=News()))
+    membership.receive(0.1, "teller", Ack(seq=ping.seq, updates=Updates()))
     membership.tick(LOST_TIMEOUT_S)
     assert membership.members["a"].state == "suspect"
 
@@ -198,20 +198,20 @@ def test_an_ack_from_the_target_or_through_a_helper_clears_it(witness: str) -> N
     (request,) = sent(membership, PingRequest)
     assert request[0] == "b"
     assert isinstance(request[1], PingRequest)
-    membership.receive(0.1, witness, Ack(seq=request[1].seq, news=News()))
+    membership.receive(0.1, witness, Ack(seq=request[1].seq, updates=Updates()))
     membership.tick(LOST_TIMEOUT_S)
     assert membership.members["a"].state == "alive"
 
 
 def test_a_ping_for_somebody_else_is_passed_on_and_its_ack_back() -> None:
     membership = member(record("target"))
-    membership.receive(0.0, "asker", PingRequest(seq=77, target="target", news=News()))
+    membership.receive(0.0, "asker", PingRequest(seq=77, target="target", updates=Updates()))
     ((peer, ping),) = sent(membership, Ping)
     assert peer == "target"
     assert isinstance(ping, Ping)
-    membership.receive(0.1, "liar", Ack(seq=ping.seq, news=News()))
+    membership.receive(0.1, "liar", Ack(seq=ping.seq, updates=Updates()))
     assert not sent(membership, Ack)
-    membership.receive(0.1, "target", Ack(seq=ping.seq, news=News()))
+    membership.receive(0.1, "target", Ack(seq=ping.seq, updates=Updates()))
     ((peer, ack),) = sent(membership, Ack)
     assert peer == "asker"
     assert isinstance(ack, Ack)
@@ -222,10 +222,10 @@ def test_whoever_is_not_alive_hears_so_with_every_message() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
     membership.take_outbox()
-    membership.receive(0.0, "a", Ping(seq=5, news=News()))
+    membership.receive(0.0, "a", Ping(seq=5, updates=Updates()))
     ((_, ack),) = sent(membership, Ack)
     assert isinstance(ack, Ack)
-    assert Claim("a", "suspect", 1, "me") in ack.news.claims
+    assert Claim("a", "suspect", 1, "me") in ack.updates.claims
 
 
 def test_round_trip_times_are_smoothed_and_only_measured_on_connections() -> None:
@@ -241,7 +241,7 @@ def measured(membership: Membership, now: float, delay: float) -> float | None:
     membership.tick(now)
     ((peer, ping),) = sent(membership, Ping)
     assert isinstance(ping, Ping)
-    membership.receive(now + delay, peer, Ack(seq=ping.seq, news=News()))
+    membership.receive(now + delay, peer, Ack(seq=ping.seq, updates=Updates()))
     return membership.members[peer].rtt
 
 
@@ -254,11 +254,11 @@ def test_leaving_says_goodbye_to_the_connected_and_goes_silent() -> None:
     goodbyes = membership.take_outbox()
     assert {peer for peer, _ in goodbyes} == {"a", "b"}
     for _, message in goodbyes:
-        assert isinstance(message, Delta)
-        assert message.news.claims == (left("me"),)
+        assert isinstance(message, GossipDelta)
+        assert message.updates.claims == (left("me"),)
     assert membership.members["me"].state == "left"
     assert membership.next_wakeup == float("inf")
-    membership.receive(2.0, "a", Ping(seq=1, news=News()))
+    membership.receive(2.0, "a", Ping(seq=1, updates=Updates()))
     tell(membership, left("me"), now=2.0)
     membership.tick(3.0)
     assert not membership.take_outbox()
@@ -271,7 +271,11 @@ def test_the_accused_hears_of_it_at_once(monkeypatch: pytest.MonkeyPatch) -> Non
     membership.disconnected(0.0, "a")
     membership.take_outbox()
     membership.tick(LOST_TIMEOUT_S)
-    told = [(peer, m.news.claims) for peer, m in sent(membership, Delta) if isinstance(m, Delta)]
+    told = [
+        (peer, m.updates.claims)
+        for peer, m in sent(membership, GossipDelta)
+        if isinstance(m, GossipDelta)
+    ]
     assert ("a", (Claim("a", "suspect", 1, "me"),)) in told
 
 
@@ -280,14 +284,14 @@ def test_after_a_freeze_of_its_own_a_node_gives_suspects_time_to_answer() -> Non
     tell(membership, Claim("a", "suspect", 1, "b"))
     membership.tick(500.0)
     assert membership.members["a"].state == "suspect"
-    membership.receive(500.1, "a", news(record("a", 2)))
+    membership.receive(500.1, "a", updates(record("a", 2)))
     assert membership.members["a"].state == "alive"
 
 
 def test_messages_that_come_first_after_a_freeze_do_not_hide_it() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
-    membership.receive(500.0, "b", Ping(seq=1, news=News()))
+    membership.receive(500.0, "b", Ping(seq=1, updates=Updates()))
     membership.tick(500.0)
     assert membership.members["a"].state == "suspect"
 
@@ -308,9 +312,9 @@ def test_a_new_connection_synchronises_unless_gossip_has_kept_both_in_touch() ->
     membership = member(record("a"), record("b"))
     membership.connected("a")
     assert digests_to(membership, "a") == 1
-    membership.receive(0.0, "a", Delta(news=News()))
+    membership.receive(0.0, "a", GossipDelta(updates=Updates()))
     assert not membership.synced
-    membership.receive(0.0, "a", Delta(news=News(), answer=True))
+    membership.receive(0.0, "a", GossipDelta(updates=Updates(), is_reply=True))
     assert membership.synced
     membership.connected("b")
     assert digests_to(membership, "b") == 0
@@ -327,7 +331,7 @@ def test_a_connected_stranger_is_asked_again_until_it_answers() -> None:
     membership.take_outbox()
     membership.tick(1.0)
     assert digests_to(membership, "stranger") == 1
-    membership.receive(1.5, "stranger", news(record("stranger")))
+    membership.receive(1.5, "stranger", updates(record("stranger")))
     membership.tick(2.0)
     assert digests_to(membership, "stranger") == 0
 
@@ -340,7 +344,7 @@ def test_now_and_then_everything_is_compared_with_somebody() -> None:
         membership.tick(now)
         for peer, message in membership.take_outbox():
             if isinstance(message, Ping):
-                membership.receive(now, peer, Ack(seq=message.seq, news=News()))
+                membership.receive(now, peer, Ack(seq=message.seq, updates=Updates()))
             compared += isinstance(message, Digest)
     assert 9 <= compared <= 11
 
@@ -381,8 +385,8 @@ def test_large_views_travel_in_bounded_messages() -> None:
     difference = compare(table, "other", digest)
     answers = list(deltas(difference.records, difference.claims, wants))
     assert all(len(msgspec.msgpack.encode(answer)) <= MAX_MESSAGE for answer in answers)
-    assert {r.node for answer in answers for r in answer.news.records} == {"me", *names}
-    assert {c.node for answer in answers for c in answer.news.claims} == set(names)
+    assert {r.node for answer in answers for r in answer.updates.records} == {"me", *names}
+    assert {c.node for answer in answers for c in answer.updates.claims} == set(names)
     assert [node for answer in answers for node in answer.wants] == wants
 
 
@@ -414,7 +418,7 @@ def test_one_exchange_of_digests_makes_two_views_equal(
 ) -> None:
     one, other = membership_of(record("x")), membership_of(record("y"))
     for membership, heard in ((one, mine), (other, theirs)):
-        membership.receive(0.0, "teller", news(*(record(*life) for life in heard)))
+        membership.receive(0.0, "teller", updates(*(record(*life) for life in heard)))
         membership.take_outbox()
     one.join("y")
     for _ in range(4):

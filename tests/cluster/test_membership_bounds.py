@@ -10,13 +10,13 @@ from pxd.cluster.messages import (
     MAX_MESSAGE,
     MAX_RECORD,
     Claim,
-    Delta,
     Digest,
     DigestEntry,
+    GossipDelta,
     GossipMessage,
-    News,
     Ping,
     PingRequest,
+    Updates,
 )
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.cluster.token_bucket import TokenBucket
@@ -25,12 +25,12 @@ from tests.cluster.single import (
     left,
     member,
     membership_of,
-    news,
     record,
     run,
     run_answered,
     sent,
     tell,
+    updates,
 )
 from tests.signers import signed
 
@@ -48,7 +48,7 @@ def records_in(messages: list[GossipMessage], node: str) -> set[int]:
         told.version
         for message in messages
         if not isinstance(message, Digest)
-        for told in message.news.records
+        for told in message.updates.records
         if told.node == node
     }
 
@@ -68,22 +68,22 @@ def test_an_allowance_is_a_burst_and_a_rate() -> None:
 def test_unknown_nodes_beyond_the_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 10)
     membership = member(*(record(f"n{index}") for index in range(9)))
-    membership.receive(1.0, "bad", news(*(record(f"x{index}") for index in range(500))))
+    membership.receive(1.0, "bad", updates(*(record(f"x{index}") for index in range(500))))
     assert len(membership.members) == 10
     assert [refusal.reason for refusal in membership.take_ignored()] == ["full"]
-    membership.receive(1.0, "n0", news(record("n0", 1, 1, memory=7)))
+    membership.receive(1.0, "n0", updates(record("n0", 1, 1, memory=7)))
     assert membership.members["n0"].record.memory == 7, "those that are in are heard"
     entries = tuple(DigestEntry(f"x{index}", (1, 0), "alive", 1) for index in range(500))
     membership.take_outbox()
     membership.receive(1.0, "bad", Digest(after=None, until=None, entries=entries))
-    assert not any(m.wants for _, m in sent(membership, Delta) if isinstance(m, Delta))
+    assert not any(m.wants for _, m in sent(membership, GossipDelta) if isinstance(m, GossipDelta))
 
 
 def test_the_gone_make_way_for_new_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 10)
     membership = member(*(record(f"n{index}") for index in range(9)))
     tell(membership, left("n3"))
-    membership.receive(1.0, "new", news(record("new"), record("other")))
+    membership.receive(1.0, "new", updates(record("new"), record("other")))
     assert "new" in membership.members
     assert not {"n3", "other"} & set(membership.members)
     assert kinds(membership) == [("left", "n3"), ("dropped", "n3"), ("joined", "new")]
@@ -94,9 +94,9 @@ def test_all_records_together_have_an_end_and_everybody_a_share_of_it(
 ) -> None:
     monkeypatch.setattr("pxd.cluster.member_list.MAX_MEMBERS", 10)
     membership = member(record("honest"))
-    membership.receive(1.0, "bad", news(*(large(f"x{index}") for index in range(20))))
+    membership.receive(1.0, "bad", updates(*(large(f"x{index}") for index in range(20))))
     assert 200_000 < held(membership) <= 10 * MAX_RECORD
-    membership.receive(2.0, "honest", news(large("honest", 1)))
+    membership.receive(2.0, "honest", updates(large("honest", 1)))
     assert membership.members["honest"].record.version == 1
     assert held(membership) <= 10 * MAX_RECORD
 
@@ -121,9 +121,9 @@ def test_versions_of_a_record_are_taken_at_a_bounded_rate_and_the_last_one_in_th
     taken = 0
     for version in range(1, 2001):
         now = 1.0 + version / 200
-        membership.receive(now, "bad", news(large("bad", version)))
+        membership.receive(now, "bad", updates(large("bad", version)))
         taken += membership.members["bad"].record.version == version
-        membership.receive(now, "a", Ping(seq=version, news=News()))
+        membership.receive(now, "a", Ping(seq=version, updates=Updates()))
         while membership.next_wakeup <= now:
             membership.tick(membership.next_wakeup)
         said += [message for _, message in membership.take_outbox()]
@@ -131,7 +131,7 @@ def test_versions_of_a_record_are_taken_at_a_bounded_rate_and_the_last_one_in_th
     assert 20 < taken <= bound
     assert len(records_in(said, "bad")) <= bound
     assert [ignored.reason for ignored in membership.take_ignored()] == ["flood"]
-    membership.receive(20.0, "teller", news(large("bad", 2000)))
+    membership.receive(20.0, "teller", updates(large("bad", 2000)))
     assert membership.members["bad"].record.version == 2000
 
 
@@ -152,9 +152,9 @@ def test_a_flood_of_forgeries_is_not_even_looked_at(monkeypatch: pytest.MonkeyPa
     signer.verify = count  # type: ignore[method-assign]
     forged = msgspec.structs.replace(signed(record("a", 1, 9)), signature=b"x" * 64)
     for step in range(100):
-        membership.receive(step / 100, "bad", Delta(news=News(records=(forged,) * 100)))
+        membership.receive(step / 100, "bad", GossipDelta(updates=Updates(records=(forged,) * 100)))
     assert 1 <= checked <= 64 / 33 + 10 + 1
-    membership.receive(1.0, "a", news(record("a", 1, 1)))
+    membership.receive(1.0, "a", updates(record("a", 1, 1)))
     assert membership.members["a"].record.version == 1, "which costs nobody else anything"
 
 
@@ -203,17 +203,20 @@ def test_a_digest_is_answered_only_so_often(monkeypatch: pytest.MonkeyPatch) -> 
     answered = 0
     for step in range(100):
         membership.receive(step / 100, "bad", Digest(after=None, until=None, entries=()))
-        wants = Delta(news=News(), wants=tuple(r.id for r in others))
+        wants = GossipDelta(updates=Updates(), wants=tuple(r.id for r in others))
         membership.receive(step / 100, "bad", wants)
         for _, message in membership.take_outbox():
-            assert not isinstance(message, Delta) or len(msgspec.msgpack.encode(message)) <= (
+            assert not isinstance(message, GossipDelta) or len(msgspec.msgpack.encode(message)) <= (
                 MAX_MESSAGE
             )
-            answered += len(message.news.records) if isinstance(message, Delta) else 0
+            answered += len(message.updates.records) if isinstance(message, GossipDelta) else 0
     assert answered <= 1000 + 10 + len(others)
     membership.receive(1.0, "good", Digest(after=None, until=None, entries=()))
     records = [
-        r for _, m in sent(membership, Delta) if isinstance(m, Delta) for r in m.news.records
+        r
+        for _, m in sent(membership, GossipDelta)
+        if isinstance(m, GossipDelta)
+        for r in m.updates.records
     ]
     assert len(records) >= 300
 
@@ -221,7 +224,7 @@ def test_a_digest_is_answered_only_so_often(monkeypatch: pytest.MonkeyPatch) -> 
 def test_questions_of_strangers_are_not_answered_with_digests_without_end() -> None:
     membership = member(record("a"))
     for seq in range(100):
-        membership.receive(0.1, "stranger", Ping(seq=seq, news=News()))
+        membership.receive(0.1, "stranger", Ping(seq=seq, updates=Updates()))
     assert len(sent(membership, Digest)) == 1
 
 
@@ -233,8 +236,8 @@ def test_corrections_fit_one_message_each_way() -> None:
     old = tuple(signed(record(name, 2)) for name in names[:200])
     future = tuple(Claim(name, "suspect", 3, "bad") for name in names[200:])
     membership.take_outbox()
-    membership.receive(200.0, "bad", Delta(news=News(records=old, claims=future)))
-    answers = sent(membership, Delta)
+    membership.receive(200.0, "bad", GossipDelta(updates=Updates(records=old, claims=future)))
+    answers = sent(membership, GossipDelta)
     assert len(answers) <= 2
     assert all(len(msgspec.msgpack.encode(answer)) <= MAX_MESSAGE for _, answer in answers)
 
@@ -242,9 +245,9 @@ def test_corrections_fit_one_message_each_way() -> None:
 def test_ping_requests_of_one_peer_do_not_use_up_all_relays() -> None:
     membership = member(record("target"))
     for seq in range(1000):
-        membership.receive(0.1, "bad", PingRequest(seq=seq, target="target", news=News()))
+        membership.receive(0.1, "bad", PingRequest(seq=seq, target="target", updates=Updates()))
     assert len(sent(membership, Ping)) < 100
-    membership.receive(0.1, "good", PingRequest(seq=1, target="target", news=News()))
+    membership.receive(0.1, "good", PingRequest(seq=1, target="target", updates=Updates()))
     assert len(sent(membership, Ping)) == 1
     run(membership, 3.0)
     assert not membership._prober._relays
@@ -254,7 +257,7 @@ def test_what_is_kept_about_peers_has_an_end() -> None:
     membership = member(record("a"))
     for index in range(6000):
         membership.connected(f"peer{index}")
-        membership.receive(0.1, f"peer{index}", news(record("b", index + 1)))
+        membership.receive(0.1, f"peer{index}", updates(record("b", index + 1)))
         membership.disconnected(0.1, f"peer{index}")
         membership.take_outbox()
     for _ in range(100):
@@ -273,7 +276,7 @@ def test_members_that_come_and_go_do_not_lengthen_the_round(
     monkeypatch.setattr("pxd.cluster.member_list.DROP_AFTER_S", 0.1)
     membership = member(record("a"))
     for life in range(1, 3000):
-        membership.receive(life / 1000, "bad", news(record("bad", life)))
+        membership.receive(life / 1000, "bad", updates(record("bad", life)))
         tell(membership, left("bad", life), now=life / 1000)
         membership.tick(life / 1000)
         membership.take_outbox()
@@ -289,7 +292,7 @@ def test_tombstones_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     membership = member()
     for index in range(200):
         now = index / 10
-        membership.receive(now, "bad", news(record(f"x{index}")))
+        membership.receive(now, "bad", updates(record(f"x{index}")))
         tell(membership, left(f"x{index}"), now=now)
         membership.tick(now)
         membership.take_outbox()
@@ -304,14 +307,14 @@ def test_a_record_that_is_too_large_is_cut_short_for_others() -> None:
     membership = membership_of(own)
     assert membership.record == own
     seen = member(node="other")
-    seen.receive(0.0, "me", Delta(news=News(records=(membership._table.signed["me"],))))
+    seen.receive(0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed["me"],))))
     record_seen = seen.members["me"].record
     assert len(record_seen.stages) == 64
     assert all(len(stage.reason) == 100 for stage in record_seen.stages)
     wide = StageReport(model="m" * 512, pipeline="p" * 128, start=0, end=1, state="ready")
     membership.update(stages=(wide,) * 64)
     assert len(membership._table.signed["me"].content) <= MAX_RECORD
-    seen.receive(0.0, "me", Delta(news=News(records=(membership._table.signed["me"],))))
+    seen.receive(0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed["me"],))))
     assert 16 <= len(seen.members["me"].record.stages) < 64
 
 

@@ -5,10 +5,10 @@ import hashlib
 import msgspec
 import pytest
 
-from pxd.cluster.gossip_filter import IgnoredNews
+from pxd.cluster.gossip_filter import IgnoredUpdate
 from pxd.cluster.member_list import DROP_AFTER_S
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Claim, Delta, Digest, DigestEntry, News, SignedRecord
+from pxd.cluster.messages import Claim, Digest, DigestEntry, GossipDelta, SignedRecord, Updates
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import seal
 from pxd.wire import LAST_COUNT
@@ -17,11 +17,11 @@ from tests.cluster.single import (
     left,
     member,
     membership_of,
-    news,
     record,
     run,
     sent,
     tell,
+    updates,
 )
 from tests.signers import FakeSigner, signed
 
@@ -37,7 +37,7 @@ def forge(content: NodeRecord, by: str) -> SignedRecord:
 
 
 def hear(membership: Membership, *records: SignedRecord, by: str = "bad") -> None:
-    membership.receive(1.0, by, Delta(news=News(records=records)))
+    membership.receive(1.0, by, GossipDelta(updates=Updates(records=records)))
 
 
 def test_nobody_else_can_sign_a_record() -> None:
@@ -57,7 +57,7 @@ def test_nobody_else_can_sign_a_record() -> None:
     assert membership.members["a"].record == record("a", memory=1)
     assert kinds(membership) == []
     assert membership.take_ignored() == [
-        IgnoredNews("forged", f"bad{index}", "a") for index in range(len(forgeries))
+        IgnoredUpdate("forged", f"bad{index}", "a") for index in range(len(forgeries))
     ], "each is found out, and told of once"
     assert not run(membership, 0.5), "nothing of it is passed on"
 
@@ -66,7 +66,7 @@ def test_a_stranger_cannot_be_made_up() -> None:
     membership = member()
     hear(membership, forge(record("ghost"), by="bad"))
     assert set(membership.members) == {"me"}
-    assert membership.take_ignored() == [IgnoredNews("forged", "bad", "ghost")]
+    assert membership.take_ignored() == [IgnoredUpdate("forged", "bad", "ghost")]
 
 
 def test_a_record_cannot_go_by_another_name() -> None:
@@ -106,7 +106,7 @@ def test_signed_nonsense_is_refused() -> None:
     nonsense = seal(record("bad"), Relabelling("bad", content))
     hear(membership, msgspec.structs.replace(nonsense, content=content))
     assert set(membership.members) == {"me"}
-    assert membership.take_ignored() == [IgnoredNews("forged", "bad", "bad")]
+    assert membership.take_ignored() == [IgnoredUpdate("forged", "bad", "bad")]
 
 
 def test_records_of_later_versions_are_passed_on_as_they_were_signed() -> None:
@@ -119,14 +119,16 @@ def test_records_of_later_versions_are_passed_on_as_they_were_signed() -> None:
     passed_on = [
         told
         for _, _, message in run(membership, 2.0)
-        if isinstance(message, Delta)
-        for told in message.news.records
+        if isinstance(message, GossipDelta)
+        for told in message.updates.records
         if told.node == "a"
     ]
     assert passed_on == [envelope]
     membership.receive(2.0, "b", Digest(after=None, until=None, entries=()))
-    answers = [m for peer, m in membership.take_outbox() if peer == "b" and isinstance(m, Delta)]
-    assert envelope in [told for answer in answers for told in answer.news.records]
+    answers = [
+        m for peer, m in membership.take_outbox() if peer == "b" and isinstance(m, GossipDelta)
+    ]
+    assert envelope in [told for answer in answers for told in answer.updates.records]
 
 
 @pytest.mark.parametrize(
@@ -149,8 +151,8 @@ def test_nobody_else_can_say_goodbye(claim: Claim) -> None:
     assert not [
         told
         for _, _, message in run(membership, 2.0)
-        if isinstance(message, Delta)
-        for told in message.news.claims
+        if isinstance(message, GossipDelta)
+        for told in message.updates.claims
         if told.state == "left"
     ]
 
@@ -161,15 +163,15 @@ def test_a_goodbye_is_passed_on_with_its_proof() -> None:
     gossip = [
         told
         for _, peer, message in run(membership, 2.0)
-        if isinstance(message, Delta) and peer == "b"
-        for told in message.news.claims
+        if isinstance(message, GossipDelta) and peer == "b"
+        for told in message.updates.claims
         if told.state == "left"
     ]
     assert gossip == [left("a")]
     entry = DigestEntry("a", (1, 0), "alive", 1)
     membership.receive(2.0, "b", Digest(after=None, until=None, entries=(entry,)))
-    answers = [m for _, m in sent(membership, Delta) if isinstance(m, Delta)]
-    assert left("a", by="me") in [told for answer in answers for told in answer.news.claims]
+    answers = [m for _, m in sent(membership, GossipDelta) if isinstance(m, GossipDelta)]
+    assert left("a", by="me") in [told for answer in answers for told in answer.updates.claims]
     membership.join("b")
     ((_, digest),) = sent(membership, Digest)
     other = member(record("a"), record("b"), node="b")
@@ -253,5 +255,5 @@ def test_slander_costs_the_cluster_no_more_than_a_record_per_second() -> None:
 
 def test_honest_news_counts_whoever_passes_it_on() -> None:
     membership = member(record("a"))
-    membership.receive(1.0, "bad", news(record("a", 1, 1, memory=4)))
+    membership.receive(1.0, "bad", updates(record("a", 1, 1, memory=4)))
     assert membership.members["a"].record.memory == 4

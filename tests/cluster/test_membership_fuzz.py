@@ -8,15 +8,15 @@ from pxd.cluster.messages import (
     MAX_MESSAGE,
     Ack,
     Claim,
-    Delta,
     Digest,
     DigestEntry,
+    GossipDelta,
     GossipMessage,
-    Nack,
-    News,
     Ping,
+    PingNack,
     PingRequest,
     SignedRecord,
+    Updates,
 )
 from pxd.wire import LAST_COUNT
 from tests.cluster.single import left, member, record
@@ -39,17 +39,22 @@ entries = st.builds(
     lives,
     proofs,
 )
-news = st.builds(
-    News,
+updates = st.builds(
+    Updates,
     st.lists(forged | genuine, max_size=6).map(tuple),
     st.lists(claims, max_size=6).map(tuple),
 )
 messages = st.one_of(
-    st.builds(Ping, seq=counts, news=news),
-    st.builds(Ack, seq=st.integers(0, 9), news=news),
-    st.builds(Nack, seq=st.integers(0, 9), news=news),
-    st.builds(PingRequest, seq=counts, target=nodes, news=news),
-    st.builds(Delta, news=news, wants=st.lists(nodes, max_size=6).map(tuple), answer=st.booleans()),
+    st.builds(Ping, seq=counts, updates=updates),
+    st.builds(Ack, seq=st.integers(0, 9), updates=updates),
+    st.builds(PingNack, seq=st.integers(0, 9), updates=updates),
+    st.builds(PingRequest, seq=counts, target=nodes, updates=updates),
+    st.builds(
+        GossipDelta,
+        updates=updates,
+        wants=st.lists(nodes, max_size=6).map(tuple),
+        answer=st.booleans(),
+    ),
     st.builds(
         Digest,
         after=st.none() | nodes,

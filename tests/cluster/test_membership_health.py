@@ -3,11 +3,11 @@
 import pytest
 
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Ack, Claim, Nack, News, Ping, PingRequest
+from pxd.cluster.messages import Ack, Claim, Ping, PingNack, PingRequest, Updates
 from pxd.cluster.probing import LOST_TIMEOUT_S, NACK_AFTER_S, PROBE_EVERY_S
 from tests.cluster.single import member, record, run, run_answered, sent, tell
 
-EMPTY = News()
+EMPTY = Updates()
 
 
 def worst_health(
@@ -22,9 +22,9 @@ def worst_health(
         worst = max(worst, membership._prober.health)
         for peer, message in membership.take_outbox():
             if isinstance(message, Ping) and peer != silent:
-                membership.receive(now, peer, Ack(seq=message.seq, news=EMPTY))
+                membership.receive(now, peer, Ack(seq=message.seq, updates=EMPTY))
             elif isinstance(message, PingRequest) and peer in nacking:
-                membership.receive(now, as_ or peer, Nack(seq=message.seq, news=EMPTY))
+                membership.receive(now, as_ or peer, PingNack(seq=message.seq, updates=EMPTY))
     return worst
 
 
@@ -51,9 +51,9 @@ def test_every_missing_nack_counts() -> None:
 def test_helpers_that_cannot_be_reached_prove_nothing() -> None:
     membership = of_four()
     membership.disconnected(0.0, "b")
-    membership.receive(0.0, "b", Ack(seq=1, news=EMPTY))
+    membership.receive(0.0, "b", Ack(seq=1, updates=EMPTY))
     membership.disconnected(0.0, "c")
-    membership.receive(0.0, "c", Ack(seq=2, news=EMPTY))
+    membership.receive(0.0, "c", Ack(seq=2, updates=EMPTY))
     assert worst_health(membership, "a", nacking="") == 0
 
 
@@ -115,32 +115,32 @@ def test_ill_health_stretches_the_probes(health: int, monkeypatch: pytest.Monkey
 
 def test_a_helper_says_in_time_that_it_has_heard_nothing() -> None:
     membership = member(record("target"))
-    membership.receive(0.1, "asker", PingRequest(seq=77, target="target", news=EMPTY))
+    membership.receive(0.1, "asker", PingRequest(seq=77, target="target", updates=EMPTY))
     ((_, ping),) = sent(membership, Ping)
     assert isinstance(ping, Ping)
     assert membership.next_wakeup <= 0.1 + NACK_AFTER_S
     membership.tick(0.1 + NACK_AFTER_S)
-    ((peer, nack),) = sent(membership, Nack)
+    ((peer, nack),) = sent(membership, PingNack)
     assert peer == "asker"
-    assert isinstance(nack, Nack)
+    assert isinstance(nack, PingNack)
     assert nack.seq == 77
-    membership.receive(0.6, "target", Ack(seq=ping.seq, news=EMPTY))
+    membership.receive(0.6, "target", Ack(seq=ping.seq, updates=EMPTY))
     ((peer, ack),) = sent(membership, Ack)
     assert peer == "asker", "late is better than never"
     assert isinstance(ack, Ack)
     membership.tick(1.5)
-    assert not sent(membership, Nack)
+    assert not sent(membership, PingNack)
 
 
 def test_a_helper_that_was_answered_does_not_nack() -> None:
     membership = member(record("target"))
-    membership.receive(0.1, "asker", PingRequest(seq=77, target="target", news=EMPTY))
+    membership.receive(0.1, "asker", PingRequest(seq=77, target="target", updates=EMPTY))
     ((_, ping),) = sent(membership, Ping)
     assert isinstance(ping, Ping)
-    membership.receive(0.2, "target", Ack(seq=ping.seq, news=EMPTY))
+    membership.receive(0.2, "target", Ack(seq=ping.seq, updates=EMPTY))
     membership.take_outbox()
     membership.tick(0.1 + NACK_AFTER_S)
-    assert not sent(membership, Nack)
+    assert not sent(membership, PingNack)
 
 
 def test_only_those_who_were_asked_can_nack() -> None:
@@ -169,5 +169,5 @@ def test_many_who_are_not_there_are_found_out_many_at_a_time() -> None:
 
 def test_a_helper_that_does_not_know_the_target_says_so_at_once() -> None:
     membership = of_four()
-    membership.receive(1.0, "b", PingRequest(seq=7, target="stranger", news=EMPTY))
-    assert [(peer, m.seq) for peer, m in sent(membership, Nack)] == [("b", 7)]
+    membership.receive(1.0, "b", PingRequest(seq=7, target="stranger", updates=EMPTY))
+    assert [(peer, m.seq) for peer, m in sent(membership, PingNack)] == [("b", 7)]

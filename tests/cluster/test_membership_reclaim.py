@@ -6,7 +6,7 @@ from pxd.cluster.member_list import DROP_AFTER_S
 from pxd.cluster.membership import Membership
 from pxd.cluster.messages import Claim
 from pxd.cluster.records import NodeRecord
-from tests.cluster.single import kinds, left, member, membership_of, news, record, run, tell
+from tests.cluster.single import kinds, left, member, membership_of, record, run, tell, updates
 
 
 def at(node: str, *places: str, incarnation: int = 1) -> NodeRecord:
@@ -26,12 +26,12 @@ def test_a_dead_node_is_dropped_when_another_one_listens_in_its_place(place: str
     membership = member(at("old", "198.51.100.1:1", place))
     kill(membership, "old")
     membership.take_events()
-    membership.receive(5.0, "teller", news(at("new", place, "203.0.113.1:2")))
+    membership.receive(5.0, "teller", updates(at("new", place, "203.0.113.1:2")))
     assert set(membership.members) == {"me", "new"}
     assert kinds(membership) == [("joined", "new"), ("dropped", "old")]
-    membership.receive(6.0, "teller", news(at("old", place)))
+    membership.receive(6.0, "teller", updates(at("old", place)))
     assert "old" not in membership.members, "there is a tombstone"
-    membership.receive(6.0, "old", news(at("old", place, incarnation=2)))
+    membership.receive(6.0, "old", updates(at("old", place, incarnation=2)))
     assert membership.members["old"].state == "alive", "a later life is still welcome"
 
 
@@ -39,7 +39,7 @@ def test_nor_does_it_stay_when_it_dies_after_the_other_one_came() -> None:
     membership = member(at("old", "192.0.2.7:8471"), at("new", "192.0.2.7:8471"))
     assert membership.members["old"].state == "alive", "nobody alive is touched"
     tell(membership, Claim("old", "suspect", 1, "b"))
-    membership.receive(0.1, "new", news(at("new", "192.0.2.7:8471", incarnation=2)))
+    membership.receive(0.1, "new", updates(at("new", "192.0.2.7:8471", incarnation=2)))
     assert membership.members["old"].state == "suspect", "nor a suspect"
     membership.take_events()
     kill(membership, "old")
@@ -52,7 +52,7 @@ def test_nor_does_it_stay_when_it_dies_after_the_other_one_came() -> None:
 
 def test_the_own_address_counts_too() -> None:
     membership = membership_of(at("me", "192.0.2.7:8471"))
-    membership.receive(0.0, "teller", news(at("old", "192.0.2.7:8471")))
+    membership.receive(0.0, "teller", updates(at("old", "192.0.2.7:8471")))
     kill(membership, "old")
     assert set(membership.members) == {"me"}
 
@@ -61,7 +61,7 @@ def test_an_address_learnt_later_counts_too() -> None:
     membership = member(at("old", "192.0.2.7:8471"), record("new"))
     kill(membership, "old")
     assert "old" in membership.members
-    membership.receive(5.0, "new", news(at("new", "192.0.2.7:8471", incarnation=2)))
+    membership.receive(5.0, "new", updates(at("new", "192.0.2.7:8471", incarnation=2)))
     assert "old" not in membership.members
 
 
@@ -80,14 +80,14 @@ def test_an_address_learnt_later_counts_too() -> None:
 def test_other_addresses_replace_nobody(addresses: tuple[str, ...]) -> None:
     membership = member(at("old", "192.0.2.7:8471"))
     kill(membership, "old")
-    membership.receive(5.0, "teller", news(record("new", addresses=addresses)))
+    membership.receive(5.0, "teller", updates(record("new", addresses=addresses)))
     assert membership.members["old"].state == "dead"
 
 
 def test_whoever_said_goodbye_may_stay_for_its_time() -> None:
     membership = member(at("old", "192.0.2.7:8471"))
     tell(membership, left("old"))
-    membership.receive(5.0, "teller", news(at("new", "192.0.2.7:8471")))
+    membership.receive(5.0, "teller", updates(at("new", "192.0.2.7:8471")))
     assert membership.members["old"].state == "left"
 
 
@@ -107,5 +107,5 @@ def test_one_live_node_replaces_all_the_dead_at_its_address() -> None:
         tell(membership, Claim(node, "suspect", 1, "b"))
     run(membership, 10.0)
     assert len(membership.members) == 3, "the last one there has not been replaced yet"
-    membership.receive(10.0, "teller", news(at("new", "192.0.2.7:8471")))
+    membership.receive(10.0, "teller", updates(at("new", "192.0.2.7:8471")))
     assert set(membership.members) == {"me", "other", "new"}

@@ -7,17 +7,17 @@ from pxd.cluster.anti_entropy import Difference, compare, digests
 from pxd.cluster.dissemination import FLAT_MEMBERS
 from pxd.cluster.member_list import DROP_AFTER_S, MemberTable
 from pxd.cluster.membership import GOSSIP_FANOUT, Membership
-from pxd.cluster.messages import Claim, Delta, Digest, News
+from pxd.cluster.messages import Claim, Digest, GossipDelta, Updates
 from pxd.cluster.plans import Epoch
 from tests.cluster.single import (
     member,
     membership_of,
-    news,
     record,
     run_answered,
     sent,
     table_of,
     tell,
+    updates,
 )
 from tests.signers import signed
 
@@ -95,9 +95,9 @@ def test_a_digest_of_no_nodes_is_told_of_none(bounds: tuple[str, str | None]) ->
 def test_two_that_differ_are_one_after_a_digest() -> None:
     one, other = (member(*CROWD, node=node) for node in ("me", "you"))
     for here, there in ((one, other), (other, one)):
-        here.receive(0.0, "teller", Delta(news=News((there._table.signed[there.id],))))
+        here.receive(0.0, "teller", GossipDelta(updates=Updates((there._table.signed[there.id],))))
     changed, lost = record("n003", version=9), record("n090")
-    one.receive(0.0, "teller", news(changed))
+    one.receive(0.0, "teller", updates(changed))
     one.take_outbox()
     tell(other, Claim(lost.id, "suspect", 1, "teller"))
     run_answered(other, 15.0)
@@ -147,10 +147,10 @@ def test_later_versions_in_answers_are_not_passed_on_and_new_lives_are() -> None
     membership.synced = True
     run_answered(membership, 5.0)
     newer = signed(record("n003", version=4))
-    membership.receive(5.0, "n001", Delta(news=News((newer,)), answer=True))
+    membership.receive(5.0, "n001", GossipDelta(updates=Updates((newer,)), is_reply=True))
     assert not tells_of(membership, 7.0, "n003")
     reborn = signed(record("n003", incarnation=2))
-    membership.receive(7.0, "n001", Delta(news=News((reborn,)), answer=True))
+    membership.receive(7.0, "n001", GossipDelta(updates=Updates((reborn,)), is_reply=True))
     assert tells_of(membership, 9.0, "n003")
 
 
@@ -158,13 +158,13 @@ def test_a_newcomer_to_a_crowd_tells_nobody_who_is_in_it() -> None:
     newcomer = membership_of(record("new"))
     newcomer.connected("n000")
     everybody = tuple(signed(each) for each in CROWD)
-    newcomer.receive(0.1, "n000", Delta(news=News(everybody), answer=True))
+    newcomer.receive(0.1, "n000", GossipDelta(updates=Updates(everybody), is_reply=True))
     assert len(newcomer.members) == 1 + len(CROWD)
     told = {
         signed_record.node
         for _, _, message in run_answered(newcomer, 5.0)
-        if isinstance(message, Delta)
-        for signed_record in message.news.records
+        if isinstance(message, GossipDelta)
+        for signed_record in message.updates.records
     }
     assert len(told) <= FLAT_MEMBERS + 1
 
@@ -178,7 +178,7 @@ def test_a_newcomer_asks_a_few_of_those_it_meets_at_once() -> None:
 
 def tells_of(membership: Membership, until: float, node: str = "me") -> bool:
     return any(
-        node in {signed_record.node for signed_record in message.news.records}
+        node in {signed_record.node for signed_record in message.updates.records}
         for _, _, message in run_answered(membership, until)
-        if isinstance(message, Delta)
+        if isinstance(message, GossipDelta)
     )

@@ -6,8 +6,8 @@ from typing import Any
 from pxd.cluster.records import Device, NodeRecord
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
-from pxd.p2p.address.own_addresses import Local, Medium
-from pxd.p2p.discovery.mdns import Discovered, Sighting
+from pxd.p2p.address.own_addresses import LocalAddress, Medium
+from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
 from pxd.serving.status_types import ClusterStatus, ModelView
 from pxd.settings import Settings
 
@@ -15,8 +15,8 @@ IDS = {
     name: "12D3KooW" + letter * 44
     for name, letter in (("me", "M"), ("ben", "B"), ("carl", "C"), ("dora", "D"), ("evil", "E"))
 }
-ETH = Local("10.0.0.1", "eth0", "10.0.0.0/24")
-TUNNEL = Local("10.8.0.1", "wg0", "10.8.0.0/24", Medium.TUNNEL)
+ETH = LocalAddress("10.0.0.1", "eth0", "10.0.0.0/24")
+TUNNEL = LocalAddress("10.8.0.1", "wg0", "10.8.0.0/24", Medium.TUNNEL)
 
 
 def address(name: str, host: str, port: int = 8471) -> str:
@@ -68,14 +68,14 @@ def facts(*peers: Peer, **more: Any) -> Facts:
     return Facts(peers=peers, **(fields | more))
 
 
-def heard(name: str, host: str = "10.0.0.9") -> Sighting:
-    return Sighting(IDS[name], (address(name, host),), 5.0)
+def heard(name: str, host: str = "10.0.0.9") -> DiscoveredNode:
+    return DiscoveredNode(IDS[name], (address(name, host),), 5.0)
 
 
 def discovered(
-    *members: Sighting, mdns: str = "", foreign: tuple[Sighting, ...] = ()
-) -> Discovered:
-    return Discovered(mdns, members, foreign)
+    *members: DiscoveredNode, mdns: str = "", foreign: tuple[DiscoveredNode, ...] = ()
+) -> DiscoveryStatus:
+    return DiscoveryStatus(mdns, members, foreign)
 
 
 def levels(found: list[Finding]) -> dict[str, str]:

@@ -20,7 +20,7 @@ from pxd.doctor import (
 from pxd.doctor.disk_and_memory import Machine
 from pxd.doctor.facts import Peer
 from pxd.p2p.connect.refusals import Refusal
-from pxd.p2p.measure.clock_offset import Offset
+from pxd.p2p.measure.clock_offset import ClockOffset
 from pxd.serving.status_types import ModelView
 from pxd.views import formats
 
@@ -185,8 +185,8 @@ def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert only(versions_and_files.files(facts(), {"model": "some/model"})).level == "note"
 
 
-def offsets(**seconds: float) -> dict[str, Offset]:
-    return {name: Offset(offset, 0.002) for name, offset in seconds.items()}
+def offsets(**seconds: float) -> dict[str, ClockOffset]:
+    return {name: ClockOffset(offset, 0.002) for name, offset in seconds.items()}
 
 
 def test_clocks_that_agree() -> None:
@@ -209,7 +209,7 @@ def test_the_majority_is_right() -> None:
 
 
 def test_a_doubtful_offset_is_no_difference() -> None:
-    assert only(clocks.clocks({"ben": Offset(2.5, 1.0)})).level == "ok"
+    assert only(clocks.clocks({"ben": ClockOffset(2.5, 1.0)})).level == "ok"
 
 
 def test_clocks_that_nobody_told() -> None:

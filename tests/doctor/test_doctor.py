@@ -14,7 +14,7 @@ from pxd.doctor.doctor import Doctor, all_within, examine_alone, judge
 from pxd.doctor.findings import Finding, Report, problem
 from pxd.doctor.firewall import Firewall
 from pxd.doctor.multicast_probe import Loop
-from pxd.p2p.discovery.mdns import Discovered
+from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.settings import Settings
 from tests.p2p.nodes import Nodes, eventually
@@ -196,7 +196,7 @@ async def test_what_the_network_knows_more_is_used(nodes: Nodes, tmp_path: Path)
         def __getattr__(self, name: str) -> object:
             return getattr(anna.network, name)
 
-        def discovery(self) -> Discovered:
+        def discovery(self) -> DiscoveryStatus:
             return discovered(foreign=(heard("evil"),))
 
         def relayed(self) -> frozenset[str]:

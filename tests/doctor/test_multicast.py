@@ -11,7 +11,7 @@ from pxd.doctor.facts import interfaces
 from pxd.doctor.firewall import Firewall
 from pxd.doctor.multicast import loopback, multicast
 from pxd.doctor.multicast_probe import Loop
-from pxd.p2p.address.own_addresses import Local
+from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.settings import Settings
 
 from .patients import (
@@ -135,13 +135,13 @@ def _loopback_multicast() -> bool:
 @pytest.mark.skipif(not _loopback_multicast(), reason="no multicast on loopback here")
 async def test_a_packet_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(multicast_probe, "WAIT_S", 0.3)
-    local = Local("127.0.0.1", "lo", "127.0.0.0/8")
+    local = LocalAddress("127.0.0.1", "lo", "127.0.0.0/8")
     [loop] = await multicast_probe.test_all([local, TUNNEL])
     assert (loop.interface, loop.failure) == (local, "")
 
 
 async def test_an_interface_that_is_gone() -> None:
-    gone = Local("192.0.2.77", "eth9", "192.0.2.0/24")
+    gone = LocalAddress("192.0.2.77", "eth9", "192.0.2.0/24")
     assert (await multicast_probe.test(gone)).failure
 
 

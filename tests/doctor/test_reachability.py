@@ -7,7 +7,7 @@ from pxd.doctor.facts import Peer
 from pxd.doctor.firewall import Firewall
 from pxd.doctor.firewall_rules import Obstacle
 from pxd.doctor.reachability import Asked, choose, reach, reached
-from pxd.p2p.nat.dial_back import Dialled, Outcome
+from pxd.p2p.nat.dial_back import DialResult, Outcome
 from tests.doctor.patients import ETH, TUNNEL, address, facts, levels, only, peer
 
 BEN, CARL = peer("ben", "10.0.0.2"), peer("carl", "10.0.0.3")
@@ -15,7 +15,7 @@ HERE = peer("dora", "10.0.0.1", here=True)
 
 
 def tried(who: Peer, *results: tuple[str, Outcome, Outcome]) -> Asked:
-    dialled = (Dialled(address("me", host), listen, data) for host, listen, data in results)
+    dialled = (DialResult(address("me", host), listen, data) for host, listen, data in results)
     return Asked(who, tuple(dialled))
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.cluster.messages import MAX_RECORD, Delta, News
+from pxd.cluster.messages import MAX_RECORD, GossipDelta, Updates
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import seal
 from pxd.identity import Ticket
@@ -21,7 +21,7 @@ from pxd.p2p.gossip import GOSSIP
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.signatures import NodeSigner
-from pxd.p2p.transport.noise import peer_id_of, proposal
+from pxd.p2p.transport.noise import peer_id_of, protocol_request
 from pxd.p2p.transport.yamux import StreamClosed
 
 BATCH = 20
@@ -59,13 +59,13 @@ async def flood(network: Libp2pNetwork, seed: bytes, victim: str) -> None:
             fake = secrets.token_bytes(32)
             records.append(seal(largest(peer_id_of(fake), 1), NodeSigner(fake)))
         version += 1
-        payload = msgspec.msgpack.encode(Delta(news=News(records=tuple(records))))
-        request = rpc_calls.pack(rpc_calls.Request(GOSSIP.name, 60.0, payload))
+        payload = msgspec.msgpack.encode(GossipDelta(news=Updates(records=tuple(records))))
+        request = rpc_calls.pack(rpc_calls.RpcRequest(GOSSIP.name, 60.0, payload))
         for _ in range(BATCH):
             stream = session.connection.muxer.open_stream()
             # Too many at a time are refused.
             with contextlib.suppress(StreamClosed):
-                await stream.write(proposal(rpc_calls.PROTOCOL) + request)
+                await stream.write(protocol_request(rpc_calls.PROTOCOL) + request)
 
 
 async def main(ticket: str, directory: Path) -> None:

@@ -25,7 +25,7 @@ from pxd.cli.http_client import Client, StreamFailed, Unreachable
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_of
 from pxd.cluster.bans import BanTable
 from pxd.cluster.membership import Membership
-from pxd.cluster.messages import Claim, Delta, GossipMessage, News
+from pxd.cluster.messages import Claim, GossipDelta, GossipMessage, Updates
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
@@ -34,11 +34,11 @@ from pxd.doctor.findings import Report
 from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
 from pxd.executors.step_checks import check_hidden
-from pxd.identity import IdentityError, Keyring, State
+from pxd.identity import IdentityError, Keyring, NodeState
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
-from pxd.p2p.connect.key_proof import Admission, Exchange, Hello, KeyProof, ProofFailed, Role
-from pxd.p2p.transport.noise import answer, select
+from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
+from pxd.p2p.transport.noise import accept_protocol, select
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message
@@ -74,7 +74,7 @@ def targets() -> Iterator[Target]:
 def _handshakes() -> Iterator[Target]:
     hello = Hello(b"n" * 32, b"i" * 16)
     said = hello.encode()
-    exchange = Exchange(bytes(32), PEER, PEER, said, said)
+    exchange = ProofTranscript(bytes(32), PEER, PEER, said, said)
     mac = exchange.mac(KEY, "dialer")
 
     def prove(data: bytes, role: Role) -> None:
@@ -99,7 +99,7 @@ def _handshakes() -> Iterator[Target]:
     lines = b"\x13/multistream/1.0.0\n"
     yield Target(
         "multistream, answering",
-        lambda data: trio.run(answer, ["/a", "/b"], Bytes(data)),
+        lambda data: trio.run(accept_protocol, ["/a", "/b"], Bytes(data)),
         (StreamClosed,),
         [lines + b"\x03/a\n", lines + b"\x03/c\n\x03/b\n"],
     )
@@ -128,7 +128,7 @@ def _decoded() -> Iterator[Target]:
         (),
         [evidence(sealed)],
     )
-    gossip = msgspec.msgpack.encode(Delta(news=News((sealed,), (claim,))))
+    gossip = msgspec.msgpack.encode(GossipDelta(updates=Updates((sealed,), (claim,))))
     yield Target(
         "gossip, taken in",
         _Gossip(signer).take,
@@ -136,7 +136,7 @@ def _decoded() -> Iterator[Target]:
         [gossip, *encoded(GossipMessage)],
     )
     yield Target("plans, judged", _judge, DECODE_ERRORS, encoded(Plan))
-    yield Target("doors, taken in", _door, DECODE_ERRORS, encoded(AccessState))
+    yield Target("doors, taken in", _access, DECODE_ERRORS, encoded(AccessState))
     yield Target(
         "hidden states",
         _hidden_states,
@@ -196,7 +196,7 @@ def _judge(data: bytes) -> object:
     return flaw(msgspec.msgpack.decode(data, type=Plan))
 
 
-def _door(data: bytes) -> None:
+def _access(data: bytes) -> None:
     state = msgspec.msgpack.decode(data, type=AccessState)
     table = BanTable().merge(state.bans, greatest_count(_NOW))
     for banned in (True, False):
@@ -223,7 +223,7 @@ def _files() -> Iterator[Target]:
     )
     bans = [["a", 1, True, "b", "ann"], ["c", 2, False, "b", ""]]
     yield Target("bans file", in_file(read_bans), (IdentityError,), [json.dumps(bans).encode()])
-    state = State(incarnation=3, term=2, choice=(1, "a", "demo"))
+    state = NodeState(incarnation=3, term=2, choice=(1, "a", "demo"))
     yield Target(
         "state file",
         in_file(identity.read_state),

@@ -23,7 +23,7 @@ from pxd.p2p.address.multiaddrs import parse_address
 from pxd.p2p.discovery import mdns
 from pxd.p2p.nat import relay
 from pxd.p2p.network import CallFailed, Method
-from pxd.p2p.rpc_calls import Services, decode_response
+from pxd.p2p.rpc_calls import RpcServer, decode_response
 from pxd.p2p.transport.yamux import ProtocolViolation, StreamClosed, Yamux
 from pxd.planning.cluster_file import parse_cluster
 from pxd.planning.cost.config import cost_from_config
@@ -53,7 +53,7 @@ def _calls() -> Iterator[Target]:
         return None
 
     for name, method in methods().items():
-        services = Services()
+        services = RpcServer()
         services.add(method, serve)
         yield Target(
             f"request {name}",
@@ -94,8 +94,8 @@ def _headers() -> Iterator[Target]:
             encoded(kind),
         )
     for name, kind, decoder in (
-        ("rpc request bodies", rpc_calls.Request, rpc_calls._requests),
-        ("rpc answer bodies", _ANSWERS, rpc_calls._answers),
+        ("rpc request bodies", rpc_calls.RpcRequest, rpc_calls._requests),
+        ("rpc answer bodies", _ANSWERS, rpc_calls._responses),
     ):
         yield Target(
             name,
@@ -253,14 +253,16 @@ def all_targets() -> list[Target]:
     """In a fixed order."""
     ticket = str(Ticket(KEY, (f"/ip4/192.0.2.7/tcp/8471/p2p/{PEER}",)))
     remembered = [RememberedPeer(PEER, (_ADDRESSES[0].decode(),), 2e9)]
-    packed = [rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(rpc_calls.Request)]
+    packed = [
+        rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(rpc_calls.RpcRequest)
+    ]
     answers = [rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(_ANSWERS)]
     return [
         *_calls(),
         *_headers(),
         *deeper.targets(),
         Target("rpc requests", _rpc(rpc_calls._requests), (StreamClosed,), packed),
-        Target("rpc answers", _rpc(rpc_calls._answers), (StreamClosed,), answers),
+        Target("rpc answers", _rpc(rpc_calls._responses), (StreamClosed,), answers),
         Target(
             "frames",
             _frames(wire.frame_decoder),
@@ -306,7 +308,10 @@ def all_targets() -> list[Target]:
             for read, content in (
                 (chat_completions.read, _CHAT),
                 (completions.read, {"prompt": "a", "seed": 1, "logprobs": 2}),
-                (responses.Responses().read, {"input": _CHAT["messages"], "temperature": 0.5}),
+                (
+                    responses.ResponsesParser().read,
+                    {"input": _CHAT["messages"], "temperature": 0.5},
+                ),
                 (messages.read, {"messages": [{"role": "user", "content": "a"}], "max_tokens": 5}),
                 (
                     ollama.read_chat,
@@ -321,4 +326,4 @@ def _request(content: dict[str, Any]) -> bytes:
     return json.dumps(content).encode()
 
 
-_ANSWERS = rpc_calls.Answer | rpc_calls.ErrorResponse
+_ANSWERS = rpc_calls.RpcResponse | rpc_calls.RpcFailure

@@ -18,7 +18,7 @@ from pxd.cluster.member_list import MemberEvent
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import Gossip, GossipEvent
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.measure.bandwidth import Interrupted, Meter
+from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
 from pxd.p2p.signatures import NodeSigner
 
@@ -51,7 +51,7 @@ class LanNode:
         self.gossip.on_event(self._on_event)
         self.deaths = 0
         self.bandwidths: dict[str, float] = {}
-        self.meter = Meter(self.network, lambda: False)
+        self.meter = BandwidthProber(self.network, lambda: False)
         self.network.on_frame(self._on_frame)
 
     async def _on_frame(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:

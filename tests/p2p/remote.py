@@ -16,7 +16,7 @@ import trio
 
 from pxd.p2p.connect.host import Route
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.transport.noise import Identity
+from pxd.p2p.transport.noise import Libp2pIdentity
 from tests.netns import Machine
 from tests.p2p.nodes import ECHO, KEY, Text, echo
 
@@ -78,7 +78,7 @@ class RelayProcess:
     """A relay on `machine`."""
 
     def __init__(self, machine: Machine, directory: Path, seed: int) -> None:
-        self.id = Identity(bytes([seed]) * 32).peer_id
+        self.id = Libp2pIdentity(bytes([seed]) * 32).peer_id
         self.address = f"/ip4/{machine.ip}/tcp/{PORT}/p2p/{self.id}"
         command = [sys.executable, "-m", "tests.p2p.remote", str(directory), str(seed)]
         self._process = subprocess.Popen(machine.command(*command), stdout=subprocess.PIPE)

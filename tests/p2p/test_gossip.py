@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.leadership import LeaderChanged, TookOffice
 from pxd.cluster.member_list import MemberEvent
-from pxd.cluster.messages import MAX_RECORD, Delta, GossipMessage, News
+from pxd.cluster.messages import MAX_RECORD, GossipDelta, GossipMessage, Updates
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import seal
 from pxd.p2p.gossip import GOSSIP, HAND_OVER_S, PERSIST_AGAIN_S, Gossip, GossipEvent
@@ -320,7 +320,7 @@ async def test_whoever_has_left_hears_nothing_any_more(
     await settle(a, b)
     await a.gossip.leave(5)
     for _ in range(3):
-        b.network.cast("a", GOSSIP, Delta(news=News((signed(b.gossip.record),))))
+        b.network.cast("a", GOSSIP, GossipDelta(updates=Updates((signed(b.gossip.record),))))
     await trio.sleep(10)
     assert a.states()["a"] == "left"
     assert b.states()["a"] == "left"
@@ -425,7 +425,7 @@ async def test_what_forgers_send_is_logged_once_and_ignored(
     a, b, c = await start(nursery, hub, "a", "b", "c")
     await settle(a, b, c)
     record = msgspec.structs.replace(c.gossip.record, incarnation=9, memory=666)
-    forged = Delta(news=News((seal(record, FakeSigner("b")),)))
+    forged = GossipDelta(updates=Updates((seal(record, FakeSigner("b")),)))
     for _ in range(3):
         b.network.cast("a", GOSSIP, forged)
     await trio.sleep(1)
@@ -450,7 +450,7 @@ async def test_a_full_cluster_is_told_of_once_a_minute(
     await settle(a, b)
     for second in range(90):
         stranger = NodeRecord(id=f"x{second}", name="x", incarnation=1)
-        b.network.cast("a", GOSSIP, Delta(news=News((signed(stranger),))))
+        b.network.cast("a", GOSSIP, GossipDelta(updates=Updates((signed(stranger),))))
         await trio.sleep(1)
     assert set(a.states()) == {"a", "b"}
     assert len([r for r in caplog.records if "greatest size" in r.message]) == 2
@@ -464,5 +464,5 @@ async def test_messages_beyond_the_size_of_gossip_are_refused_undecoded(
     content = signed(NodeRecord(id="x", name="x", incarnation=1))
     padded = msgspec.structs.replace(content, content=bytes(MAX_RECORD))
     with pytest.raises(CallFailed) as failure:
-        await b.network.call("a", GOSSIP, Delta(news=News((padded,) * 3)), timeout=5)
+        await b.network.call("a", GOSSIP, GossipDelta(updates=Updates((padded,) * 3)), timeout=5)
     assert failure.value.code == "too-large"

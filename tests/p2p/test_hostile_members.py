@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from pxd import wire
-from pxd.cluster.messages import Claim, Delta, News, SignedRecord
+from pxd.cluster.messages import Claim, GossipDelta, SignedRecord, Updates
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import ModelChoice, NodeRecord
 from pxd.cluster.signing import goodbye, seal
@@ -44,8 +44,8 @@ async def expect_end(stream: YamuxStream) -> bytes:
         b"\xff\xff\xff\xff",
         rpc_calls.pack("not a message"),
         rpc_calls.pack(["test.echo", 1.0]),
-        rpc_calls.pack(rpc_calls.Request("test.echo", -1.0, b"")),
-        rpc_calls.pack(rpc_calls.Answer(b"")),
+        rpc_calls.pack(rpc_calls.RpcRequest("test.echo", -1.0, b"")),
+        rpc_calls.pack(rpc_calls.RpcResponse(b"")),
         b"\0\0\0\x04\xc1\xc1\xc1\xc1",
     ],
     ids=["4 GiB", "a string", "half a request", "negative timeout", "an answer", "not msgpack"],
@@ -90,7 +90,7 @@ class Trio:
         self.at_a, self.at_b = gossip[a], gossip[b]
 
     async def say(self, *records: SignedRecord, claims: tuple[Claim, ...] = ()) -> None:
-        message = Delta(news=News(records, claims))
+        message = GossipDelta(updates=Updates(records, claims))
         await self.bad.call(self.a, GOSSIP, message, timeout=5)
 
 

@@ -22,7 +22,7 @@ from pxd.p2p.connect.stranger_limits import PER_ADDRESS
 from pxd.p2p.data_channel import channels
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
-from pxd.p2p.transport.noise import Identity, TcpStream, handshake_hash, select
+from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream, handshake_hash, select
 from pxd.p2p.transport.yamux import StreamClosed, Yamux, YamuxStream
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
 
@@ -85,7 +85,7 @@ async def test_a_connection_without_proof_is_closed(
 async def dial_as_stranger(nursery: trio.Nursery, victim: Libp2pNetwork) -> Yamux:
     """Noise and Yamux as they should be, and nothing more."""
     stream = await trio.open_tcp_stream("127.0.0.1", port_of(victim))
-    secured = await Identity(b"s" * 32).secure_outbound(TcpStream(stream), victim.peer_id)
+    secured = await Libp2pIdentity(b"s" * 32).secure_outbound(TcpStream(stream), victim.peer_id)
     muxer = Yamux(secured, initiator=True)
 
     async def refuse(stream: YamuxStream) -> None:
@@ -146,7 +146,7 @@ async def test_the_wire_is_libp2p_s_and_its_own_host_gets_as_far_as_the_proof(
             theirs = await stream.read(len(hello))
             me = str(other.get_id())  # type: ignore[attr-defined]
             session = handshake_hash(stream.swarm_conn.muxed_conn.secured_conn)
-            exchange = key_proof.Exchange(session, me, a.peer_id, hello, theirs)
+            exchange = key_proof.ProofTranscript(session, me, a.peer_id, hello, theirs)
             await stream.write(b"\x01" + exchange.mac(b"k" * 32, "dialer"))
             assert await stream.read(8) == b"ok......"
             await eventually(lambda: a.peers() == {me})

@@ -136,7 +136,7 @@ def ask_demo(daemon: Daemon, key: str) -> int:
 def test_whoever_is_signed_in_changes_things(page: Page) -> None:
     """With the keyboard alone, and with no serious fault for those who cannot see the page."""
     with live_server() as server:
-        choices, keys = server.daemon.choices, server.daemon.api_keys
+        choices, keys = server.daemon.served_models, server.daemon.api_keys
         page.goto(f"{server.url}#keys")
         expect(page.get_by_role("button", name="Make a key")).to_be_hidden()
         page.goto(sign_in_link(server.url, TOKEN))

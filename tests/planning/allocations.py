@@ -7,7 +7,7 @@ from itertools import pairwise
 
 from hypothesis import strategies as st
 
-from pxd.planning.capacity import StageSizes, budget
+from pxd.planning.capacity import StageSizes, budget_of
 from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
 
 SETTINGS = PlanSettings(weight_share=0.5, kv_share=0.3, min_kv_tokens=2)
@@ -16,7 +16,7 @@ Allocator = Callable[[ModelCost, Sequence[NodeOffer], PlanSettings], tuple[Chain
 
 def check(model: ModelCost, offers: Sequence[NodeOffer], chains: Sequence[Chain]) -> None:
     """Every chain covers the model once, no node is used twice or above its memory."""
-    rooms = {offer.id: budget(offer, model, SETTINGS) for offer in offers}
+    rooms = {offer.id: budget_of(offer, model, SETTINGS) for offer in offers}
     sizes = StageSizes(model, SETTINGS.min_kv_tokens)
     nodes = [node for node, _, _ in joined(*chains)]
     assert len(set(nodes)) == len(nodes)

@@ -32,7 +32,7 @@ class Restated:
     def filled(self, nodes: Sequence[NodeOffer]) -> Chain:
         ends = [(node is nodes[0], node is nodes[-1]) for node in nodes]
         rooms = [
-            self.capacity(n, embedding=a, head=b) for n, (a, b) in zip(nodes, ends, strict=True)
+            self.capacity(n, embedding=a, lm_head=b) for n, (a, b) in zip(nodes, ends, strict=True)
         ]
         speeds = [node.tflops for node in nodes]
         low, high = 0.0, max(room / speed for room, speed in zip(rooms, speeds, strict=True))
@@ -63,7 +63,7 @@ class Restated:
 
     def _first(self, left: Sequence[NodeOffer]) -> int:
         total = sum(self.capacity(node) for node in left)
-        alone = [self.capacity(node, embedding=True, head=True) for node in left]
+        alone = [self.capacity(node, embedding=True, lm_head=True) for node in left]
         if total - self.layers < self.layers + 1:
             return 0
         fitting = [i for i, c in enumerate(alone) if c >= self.layers and total - c >= self.layers]
@@ -71,7 +71,7 @@ class Restated:
 
     def _taken(self, node: NodeOffer, missing: int, *, first: bool) -> int:
         taken = self.capacity(node, embedding=first)
-        return taken if taken < missing else self.capacity(node, embedding=first, head=True)
+        return taken if taken < missing else self.capacity(node, embedding=first, lm_head=True)
 
     def dynamic(self) -> list[Chain]:
         most = min(len(self.nodes), sum(map(self.capacity, self.nodes)) // self.layers)

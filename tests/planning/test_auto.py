@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from pxd.planning.auto.cutting import REDUNDANCY_SHARE
 from pxd.planning.auto.problem import Problem
 from pxd.planning.links import Link
-from pxd.planning.model import Measured, ModelCost, NodeOffer
+from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.result import ClusterPlan, PlanInputs, Workload
 from tests.planning.brute_force import best_objectives
@@ -186,7 +186,7 @@ def test_measured_figures_replace_rooflines() -> None:
     assert layers_of(plan_cluster(inputs_of(model, offers))) == {"rtx5090-0": 6, "rtx5090-1": 6}
     times = (0.010, 0.020)
     measured = tuple(
-        msgspec.structs.replace(offer, measured=Measured(0, 6, seconds))
+        msgspec.structs.replace(offer, measured=MeasuredSpeed(0, 6, seconds))
         for offer, seconds in zip(offers, times, strict=True)
     )
     assert layers_of(plan_cluster(inputs_of(model, measured))) == {"rtx5090-0": 8, "rtx5090-1": 4}
@@ -195,7 +195,7 @@ def test_measured_figures_replace_rooflines() -> None:
 def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:
     model, (known, unknown) = model_of(5), offers_of(["a100-40g", "a100-40g"])
     plain = plan_cluster(inputs_of(model, (unknown,))).estimates[0].token_s
-    slow = msgspec.structs.replace(known, measured=Measured(0, 5, 3 * plain))
+    slow = msgspec.structs.replace(known, measured=MeasuredSpeed(0, 5, 3 * plain))
     times = [each.token_s for each in plan_cluster(inputs_of(model, (slow, unknown))).estimates]
     assert times == pytest.approx([3 * plain, 3 * plain])
 

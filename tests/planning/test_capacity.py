@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.capacity import budget, left_over, most_copies
+from pxd.planning.capacity import budget_of, left_over, max_copies
 from pxd.planning.model import NodeOffer
 
 from .clusters import GIB, SETTINGS, model_of
@@ -16,7 +16,7 @@ SHARE = SETTINGS.weight_share + SETTINGS.kv_share
 @given(st.integers(0, 512 * GIB), st.floats(0, 1))
 def test_what_is_taken_and_what_is_left_fit_together(memory: int, share: float) -> None:
     taken = int(memory * SHARE * share)
-    room = budget(NodeOffer("n", memory, taken=taken), MODEL, SETTINGS)
+    room = budget_of(NodeOffer("n", memory, taken=taken), MODEL, SETTINGS)
     assert taken + room.weights + room.kv <= memory * SHARE + 1
     # What was taken was a stage's within its shares, so it fits beside what is left, too.
     other = NodeOffer("n", memory, taken=room.weights + room.kv)
@@ -31,9 +31,9 @@ def test_without_others_all_is_left() -> None:
 
 def test_how_often_the_layers_have_room_at_most() -> None:
     whole = NodeOffer("n", 19 * GIB)
-    assert budget(whole, MODEL, SETTINGS).weights > 4 * 2.99 * GIB + 2 * GIB
-    assert most_copies((), MODEL, SETTINGS) == 0
-    assert most_copies((whole,), MODEL, SETTINGS) == 1
-    assert most_copies((whole, replace(whole, max_layers=3)), MODEL, SETTINGS) == 1
-    assert most_copies((replace(whole, memory=18 * GIB),), MODEL, SETTINGS) == 0
-    assert most_copies((whole,) * 3, MODEL, SETTINGS) == 3
+    assert budget_of(whole, MODEL, SETTINGS).weights > 4 * 2.99 * GIB + 2 * GIB
+    assert max_copies((), MODEL, SETTINGS) == 0
+    assert max_copies((whole,), MODEL, SETTINGS) == 1
+    assert max_copies((whole, replace(whole, max_layers=3)), MODEL, SETTINGS) == 1
+    assert max_copies((replace(whole, memory=18 * GIB),), MODEL, SETTINGS) == 0
+    assert max_copies((whole,) * 3, MODEL, SETTINGS) == 3

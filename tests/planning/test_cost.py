@@ -38,7 +38,7 @@ def test_published_parameter_counts(name: str) -> None:
 @pytest.mark.parametrize("name", [name for name in MODELS if "active" in MODELS[name]])
 def test_published_active_parameters(name: str) -> None:
     model = cost(name, quantization_config=None, dtype="bfloat16")
-    with_head = (sum(model.layer_flops) + model.head_flops) / 2
+    with_head = (sum(model.layer_flops) + model.lm_head_flops) / 2
     counted = [with_head, with_head + model.embedding_bytes / 2, sum(model.layer_flops) / 2]
     published = MODELS[name]["active"] * 1e9
     assert min(abs(count / published - 1) for count in counted) < 0.03

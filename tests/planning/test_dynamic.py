@@ -14,7 +14,7 @@ from pxd.planning.strategies.dynamic import (
     exact_groups,
 )
 from pxd.planning.strategies.greedy import greedy
-from pxd.planning.strategies.input_order import Canonical, Capacity
+from pxd.planning.strategies.input_order import Capacity, SortedNodes
 from pxd.planning.strategies.packing import fit
 from tests.planning.allocations import (
     SETTINGS,
@@ -85,7 +85,7 @@ def test_valid_independent_of_order_and_never_worse_than_greedy(
     assert_order_does_not_matter(dynamic, cost, nodes, shuffler)
 
 
-def valid_groups(inputs: Canonical, groups: list[list[int]]) -> bool:
+def valid_groups(inputs: SortedNodes, groups: list[list[int]]) -> bool:
     """Equal layers: every group can be cut exactly where the counts say so."""
     return all(inputs.cut(group) is not None for group in groups)
 
@@ -94,7 +94,7 @@ def valid_groups(inputs: Canonical, groups: list[list[int]]) -> bool:
 def test_the_bounded_form_finds_real_pipelines_and_none_beyond_the_optimum(
     drawn: tuple[ModelCost, list[NodeOffer]],
 ) -> None:
-    inputs = Canonical(*drawn, SETTINGS)
+    inputs = SortedNodes(*drawn, SETTINGS)
     best = exact_groups(inputs.capacities, inputs.pieces)
     found = bounded_groups(inputs.capacities, inputs.pieces)
     assert valid_groups(inputs, best)

@@ -10,7 +10,7 @@ import pytest
 
 from pxd.planning.auto.problem import STAGE_OVERHEAD_S
 from pxd.planning.links import HOP_S, Link
-from pxd.planning.model import Measured, ModelCost, NodeOffer
+from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PipelineEstimate, PlanInputs, Workload
 from tests.planning.clusters import SETTINGS, replanned
@@ -148,8 +148,8 @@ def test_one_more_token_in_the_prompt_is_little_more_work() -> None:
 
 
 def test_measured_figures_are_what_is_expected() -> None:
-    a = node("a", measured=Measured(0, 1, 7 * MS, 0.5 * MS))
-    b = node("b", measured=Measured(1, 3, 11 * MS, 0.25 * MS))
+    a = node("a", measured=MeasuredSpeed(0, 1, 7 * MS, 0.5 * MS))
+    b = node("b", measured=MeasuredSpeed(1, 3, 11 * MS, 0.25 * MS))
     found = estimated(model(3, lm_head_bytes=10**9), (a, 0, 1), (b, 1, 3))
     assert [stage.decode_s for stage in found.stages] == pytest.approx([7 * MS, 11 * MS])
     assert [stage.prefill_s for stage in found.stages] == pytest.approx([500 * MS, 250 * MS])
@@ -158,7 +158,7 @@ def test_measured_figures_are_what_is_expected() -> None:
 
 def test_measured_figures_carry_over_to_other_layers_in_proportion() -> None:
     # Three layers took twice their roofline, so the fourth is taken to do so too.
-    slow = node("a", measured=Measured(0, 3, 2 * (3 * MS + OVER)))
+    slow = node("a", measured=MeasuredSpeed(0, 3, 2 * (3 * MS + OVER)))
     found = estimated(model(4), (slow, 0, 4))
     assert found.token_s == pytest.approx(2 * (4 * MS + OVER))
 

@@ -4,7 +4,7 @@ from itertools import combinations, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.capacity import Budget, StageSizes, budget
+from pxd.planning.capacity import Budget, StageSizes, budget_of
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.strategies.given_order import clamp, water_fill
 from tests.planning.allocations import SETTINGS, models, offers
@@ -51,7 +51,7 @@ def test_sound_and_complete_where_every_node_can_hold_every_piece(
     cost: ModelCost, nodes: list[NodeOffer], data: st.DataObject
 ) -> None:
     sizes = StageSizes(cost, SETTINGS.min_kv_tokens)
-    rooms = [budget(node, cost, SETTINGS) for node in nodes] or rooms_of(0)
+    rooms = [budget_of(node, cost, SETTINGS) for node in nodes] or rooms_of(0)
     goal = len(sizes.cuts) - 1
     targets = sorted(data.draw(st.integers(0, goal)) for _ in rooms)
     ways, found = every_cut(sizes, rooms), clamp(sizes, rooms, targets)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.planning.links import Link
-from pxd.planning.model import Experts, Measured, ModelCost, NodeOffer
+from pxd.planning.model import Experts, MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, PlanInputs
 
@@ -36,7 +36,7 @@ def costs(draw: st.DrawFn) -> ModelCost:
         windows=draw(perhaps),
         state_bytes=draw(perhaps),
         experts=draw(st.one_of(st.just(()), experts)),
-        head_flops=draw(SIZES),
+        lm_head_flops=draw(SIZES),
         compute_scale=draw(st.sampled_from((0.001, 1.0, 1000.0))),
         hidden_size=draw(SIZES),
         activation_bytes=draw(st.integers(1, 16)),
@@ -48,7 +48,7 @@ def costs(draw: st.DrawFn) -> ModelCost:
 def all_inputs(draw: st.DrawFn) -> PlanInputs:
     names = "abc"[: draw(st.integers(1, 3))]
     layers = st.integers(0, 6)
-    measured = st.one_of(st.none(), st.builds(Measured, layers, layers, SECONDS, SECONDS))
+    measured = st.one_of(st.none(), st.builds(MeasuredSpeed, layers, layers, SECONDS, SECONDS))
     offers = [
         NodeOffer(
             name,

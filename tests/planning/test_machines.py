@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.machines import MACHINES, Machine, find_machine
+from pxd.planning.machines import MACHINES, MachineSpec, find_machine
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_a_machine_is_found_however_it_is_spelt(spelling: str, name: str) -> Non
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_every_machine_has_figures_a_source_and_a_name_of_its_own(machine: Machine) -> None:
+def test_every_machine_has_figures_a_source_and_a_name_of_its_own(machine: MachineSpec) -> None:
     assert find_machine(machine.name) is machine
     assert find_machine(f"{machine.name} {machine.memory_gib:g} GB") is machine
     assert machine.source.split()[0] in ("NVIDIA", "AMD", "Apple")

@@ -10,7 +10,7 @@ from tests.planning.vectors import GPUS, KINDS, OTHER_SHARES, SHARES, VECTORS, m
 
 def capacity(gpu: str, share: float, *, embedding: bool = False, head: bool = False) -> int:
     room = math.floor(GPUS[gpu]["num_gpus"] * GPUS[gpu]["memory_gb"] * 2**30 * share)
-    return layer_capacity(room, model(8), embedding=embedding, head=head)
+    return layer_capacity(room, model(8), embedding=embedding, lm_head=head)
 
 
 @pytest.mark.parametrize("gpu", KINDS)
@@ -20,7 +20,7 @@ def test_capacity_at_both_ends_of_the_model(gpu: str) -> None:
         "plain": capacity(gpu, share),
         "embed": capacity(gpu, share, embedding=True),
         "lm_head": capacity(gpu, share, head=True),
-        "embed+lm_head(untied)": capacity(gpu, share, embedding=True, head=True),
+        "embed+lm_head(untied)": capacity(gpu, share, embedding=True, lm_head=True),
     }
     assert found == VECTORS["capacities"][gpu]
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from pxd.planning.auto.cutting import REDUNDANCY_SHARE, as_cut, value_of
 from pxd.planning.auto.exact_search import best_partitions
-from pxd.planning.auto.local_search import Improver
+from pxd.planning.auto.local_search import LocalSearch
 from pxd.planning.auto.problem import Problem
 from pxd.planning.model import Chain, NodeOffer
 from pxd.planning.planner import describe_plan, plan_cluster
@@ -108,7 +108,7 @@ def test_the_search_makes_the_last_two_one_only_for_much(
 ) -> None:
     problem = Problem(inputs)
     apart = [as_cut(problem, chain) for chain in APART]
-    improved = Improver(problem, range(2)).improve(apart, 10_000_000)
+    improved = LocalSearch(problem, range(2)).improve(apart, 10_000_000)
     assert len(improved) == pipelines
     assert pipelines == 2 or value_of(improved) * NEAR > value_of(apart)
 

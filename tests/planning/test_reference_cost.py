@@ -45,7 +45,7 @@ def test_sizes_of_the_vectors() -> None:
     assert expert.bytes_each == DERIVED["ffn_param_bytes_one_expert"]
     assert cost.layer_bytes[0] == DERIVED["decoder_layer_io_bytes(roofline=False)"]
     assert cost.layer_bytes[0] - 128 * expert.bytes_each == DERIVED["attention_param_bytes"]
-    assert cost.head_flops == DERIVED["lm_head_flops(1)"]
+    assert cost.lm_head_flops == DERIVED["lm_head_flops(1)"]
 
 
 @pytest.mark.parametrize(
@@ -70,10 +70,10 @@ def test_capacities(gpu: str) -> None:
     cost = to_model_cost(model())
     room = math.floor(VECTORS["gpus"][gpu]["memory_gb"] * 2**30 * 0.5)
     found = {
-        "plain": layer_capacity(room, cost, embedding=False, head=False),
-        "embed": layer_capacity(room, cost, embedding=True, head=False),
-        "lm_head": layer_capacity(room, cost, embedding=False, head=True),
-        "embed+lm_head(untied)": layer_capacity(room, cost, embedding=True, head=True),
+        "plain": layer_capacity(room, cost, embedding=False, lm_head=False),
+        "embed": layer_capacity(room, cost, embedding=True, lm_head=False),
+        "lm_head": layer_capacity(room, cost, embedding=False, lm_head=True),
+        "embed+lm_head(untied)": layer_capacity(room, cost, embedding=True, lm_head=True),
     }
     assert found == VECTORS["capacities"][gpu]
 
@@ -81,7 +81,7 @@ def test_capacities(gpu: str) -> None:
 def test_capacities_follow_the_ratio() -> None:
     rooms = [math.floor(gpu["memory_gb"] * 2**30 * 0.65) for gpu in VECTORS["gpus"].values()]
     cost = to_model_cost(model())
-    plain = [layer_capacity(room, cost, embedding=False, head=False) for room in rooms]
+    plain = [layer_capacity(room, cost, embedding=False, lm_head=False) for room in rooms]
     assert plain == [17, 8, 6, 5]
 
 
@@ -101,7 +101,7 @@ def test_roofline_latency(node: dict[str, Any]) -> None:
 
 def test_compute_bounds_a_slow_chip() -> None:
     stage = ReferenceStage(
-        layers=2, embedding=False, head=False, tflops=1, bandwidth=1e6, requests=8
+        layers=2, embedding=False, lm_head=False, tflops=1, bandwidth=1e6, requests=8
     )
     flops = DERIVED["decoder_layer_flops"]["b8_t1_s4096"]
     # 8-bit weights multiply 1.6 times as fast as 16-bit ones

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import Inventory, as_cut
+from pxd.planning.auto.cutting import LoadedRanges, as_cut
 from pxd.planning.auto.problem import Problem
 from pxd.planning.model import Chain, ModelCost, NodeOffer
 from pxd.planning.spares import stand_by
@@ -10,13 +10,13 @@ from tests.planning.clusters import GIB, inputs_of, model_of, offer
 
 EIGHT = model_of(8)
 PAIR: Chain = (("a", 0, 4), ("b", 4, 8))
-HELD: Inventory = {}
+HELD: LoadedRanges = {}
 
 
 def standing(
     chains: Sequence[Chain],
     spares: Sequence[NodeOffer],
-    held: Inventory = HELD,
+    held: LoadedRanges = HELD,
     model: ModelCost = EIGHT,
 ) -> dict[str, tuple[int, int]]:
     """What the spares hold beside pipelines of cards that hold five layers each."""

@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd.chat.grammars import Calls, write_grammar
+from pxd.chat.grammars import ToolConstraint, write_grammar
 from pxd.chat.reasoning import ReasoningParser
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
-from pxd.chat.tokenizer_worker import Written
+from pxd.chat.tokenizer_worker import CompiledGrammar
 from pxd.chat.tool_formats import PLAIN
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
@@ -138,7 +138,7 @@ class FakeTokenizer:
     def knows(self, token: int) -> bool:
         return token < VOCABULARY
 
-    def thoughts(self, prompt: list[int]) -> ReasoningParser:
+    def reasoning_parser(self, prompt: list[int]) -> ReasoningParser:
         return ReasoningParser(None)
 
     def piece(self, token: int) -> bytes:
@@ -174,15 +174,15 @@ class InThisProcess:
     async def write_grammar(
         self,
         constraint: Constraint | None,
-        calls: Calls | None,
+        calls: ToolConstraint | None,
         prompt: list[int],
         *,
         is_chat: bool,
         tenant: str,
-    ) -> Written:
+    ) -> CompiledGrammar:
         vocabulary = self.vocabulary if is_chat else self.vocabulary.without_chat()
         thinks = vocabulary.thinks(prompt)
-        return Written(write_grammar(vocabulary, constraint, calls, thinks=thinks), 0.0)
+        return CompiledGrammar(write_grammar(vocabulary, constraint, calls, thinks=thinks), 0.0)
 
     async def validate(self, schema: str, text: str, *, tenant: str) -> None:
         if wrong := violation(schema, text):

@@ -24,8 +24,8 @@ def test_partners_are_the_nodes_of_the_same_pipelines() -> None:
 
 def test_problems_of_several_sources_stand_side_by_side() -> None:
     cluster = view("a")
-    cluster.tell_problem("disk", "it is full")
-    cluster.tell_problem("audit", "the plan is odd")
+    cluster.report_problem("disk", "it is full")
+    cluster.report_problem("audit", "the plan is odd")
     assert cluster.record.problem == "it is full; the plan is odd"
-    cluster.tell_problem("disk", "")
+    cluster.report_problem("disk", "")
     assert cluster.record.problem == "the plan is odd"

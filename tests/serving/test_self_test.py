@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.chat.probes import Probe, Probes
+from pxd.chat.probes import ProbePrompt, ProbePrompts
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.readiness import readiness
 from pxd.serving.requests.generation import NotReady
@@ -25,14 +25,14 @@ from tests.serving.harness import ArithmeticExecutor, FakeTokenizer, ServingClus
 from tests.serving.pipeline.test_executor_trouble import Frail
 from tests.serving.test_serving import ask, expected
 
-PROBES = Probes(
-    tuple(Probe((n, n + 1), n + 2) for n in range(8)),
-    tuple(Probe((n, n + 1), n + 2) for n in range(20, 26)),
+PROBES = ProbePrompts(
+    tuple(ProbePrompt((n, n + 1), n + 2) for n in range(8)),
+    tuple(ProbePrompt((n, n + 1), n + 2) for n in range(20, 26)),
 )
 
 
 class Tokenizer(FakeTokenizer):
-    async def probes(self) -> Probes:
+    async def probes(self) -> ProbePrompts:
         return PROBES
 
 
@@ -143,7 +143,10 @@ async def test_one_kind_of_text_is_enough() -> None:
         return [((before[-1] + 1 if before[0] >= 20 else 90, 0.0),) for before in prompts]
 
     assert await find_warning(likeliest, PROBES) == ""
-    assert await find_warning(likeliest, Probes(PROBES.sentences, PROBES.sentences)) == LIKE_NOISE
+    assert (
+        await find_warning(likeliest, ProbePrompts(PROBES.sentences, PROBES.sentences))
+        == LIKE_NOISE
+    )
 
 
 @pytest.mark.parametrize(("times", "warning"), [(1, ""), (8, TOO_SURE)])

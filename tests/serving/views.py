@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from pxd.cluster.records import NodeRecord
-from pxd.identity import State
+from pxd.identity import NodeState
 from pxd.serving.cluster import Cluster
 
 NOW = 1_800_000_000.0
@@ -50,7 +50,7 @@ class Described:
 class Remembered:
     """In place of a file. `full` is a disk that takes nothing."""
 
-    def __init__(self, state: State = State()) -> None:  # noqa: B008
+    def __init__(self, state: NodeState = NodeState()) -> None:  # noqa: B008
         self.state = state
         self.full = False
         self.saves = 0

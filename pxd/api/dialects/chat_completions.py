@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import MAX_ANSWERS, Answer, Call, Dialect, ResponseFormatter, event
+from pxd.api.answers import MAX_CHOICES, ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
 from pxd.api.fields import (
     MAX_MESSAGES,
@@ -61,16 +61,16 @@ class ChatCall(msgspec.Struct):
     custom: CustomCall | None = None
     id: str | None = None
 
-    def call(self, number: int, place: str) -> ToolCall:
+    def call(self, number: int, param: str) -> ToolCall:
         id = self.id or f"call_{number}"
         if self.custom:
             return ToolCall(id, self.custom.name, custom_arguments(self.custom.input))
         if self.function is None:
-            raise _missing(f"{place}.tool_calls[{number}].function")
+            raise _missing(f"{param}.tool_calls[{number}].function")
         return ToolCall(id, self.function.name, arguments_text(self.function.arguments))
 
 
-class Custom(msgspec.Struct):
+class CustomTool(msgspec.Struct):
     name: Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_NAME)]
     description: str | None = None
     format: CustomFormat | None = None
@@ -79,18 +79,18 @@ class Custom(msgspec.Struct):
 class ChatTool(msgspec.Struct):
     type: Literal["function", "custom"] = "function"
     function: Function | None = None
-    custom: Custom | None = None
+    custom: CustomTool | None = None
 
-    def tool(self, place: str) -> Tool:
+    def tool(self, param: str) -> Tool:
         if self.type == "function" and self.function:
             return FunctionTool(self.function).tool()
         if self.type == "custom" and self.custom:
             return custom_tool(self.custom.name, self.custom.description or "", self.custom.format)
-        raise _missing(f"{place}.{self.type}")
+        raise _missing(f"{param}.{self.type}")
 
 
-def _missing(place: str) -> InvalidRequest:
-    return InvalidRequest(f"{place}: this field is required", param=place)
+def _missing(param: str) -> InvalidRequest:
+    return InvalidRequest(f"{param}: this field is required", param=param)
 
 
 class ChatMessage(msgspec.Struct):
@@ -119,18 +119,18 @@ class AllowedTools(msgspec.Struct):
 class ToolChoice(msgspec.Struct):
     type: Literal["function", "custom", "allowed_tools"]
     function: Function | None = None
-    custom: Custom | None = None
+    custom: CustomTool | None = None
     allowed_tools: AllowedTools | None = None
 
 
-class Reasoning(msgspec.Struct):
+class OpenRouterReasoning(msgspec.Struct):
     """OpenRouter's way to say how much to think."""
 
     effort: str | None = None
     enabled: bool | None = None
 
 
-class Thinking(msgspec.Struct):
+class DeepSeekThinking(msgspec.Struct):
     """DeepSeek's and GLM's way to say whether to think."""
 
     type: str
@@ -140,7 +140,7 @@ class ChatRequest(SamplingFields, kw_only=True):
     messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     max_completion_tokens: TokenCount | None = None
-    n: Annotated[int, Meta(ge=1, le=MAX_ANSWERS)] | None = None
+    n: Annotated[int, Meta(ge=1, le=MAX_CHOICES)] | None = None
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     stream: bool | None = None
@@ -150,8 +150,8 @@ class ChatRequest(SamplingFields, kw_only=True):
     parallel_tool_calls: bool | None = None
     response_format: ResponseFormat | None = None
     reasoning_effort: str | None = None
-    reasoning: Reasoning | None = None
-    thinking: Thinking | None = None
+    reasoning: OpenRouterReasoning | None = None
+    thinking: DeepSeekThinking | None = None
     enable_thinking: bool | None = None
     continue_final_message: bool | None = None
     add_generation_prompt: bool | None = None
@@ -160,11 +160,11 @@ class ChatRequest(SamplingFields, kw_only=True):
     session_id: Label | None = None
 
 
-def dialect() -> Dialect:
-    return Dialect({"/v1/chat/completions": read})
+def dialect() -> ApiDialect:
+    return ApiDialect({"/v1/chat/completions": read})
 
 
-def read(body: bytes) -> tuple[Call, "ChatFormatter"]:
+def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     """Raises `InvalidRequest`, with `param` naming the field where there is one."""
     request = decode_body(body, ChatRequest)
     tools, must_call = _offered(request.tools or (), request.tool_choice)
@@ -177,7 +177,7 @@ def read(body: bytes) -> tuple[Call, "ChatFormatter"]:
     generation = request.generation(
         max_tokens=request.max_completion_tokens,
         constraint=form.constraint("response_format") if form else None,
-        options=thinking_options(_thinking_wish(request)),
+        options=thinking_options(_reasoning_effort(request)),
         logprobs=_logprobs_wanted(request),
         tools=tools,
         must_call=must_call,
@@ -186,17 +186,17 @@ def read(body: bytes) -> tuple[Call, "ChatFormatter"]:
     messages = tuple(
         _message(message, f"messages[{number}]") for number, message in enumerate(request.messages)
     )
-    call = Call(
+    parsed = ApiRequest(
         model=request.model or None,
         prompts=(messages,),
         generation=generation,
-        choices=request.n or 1,
+        n=request.n or 1,
         stream=bool(request.stream),
         user=request.user or "",
         session=request.session_id or request.prompt_cache_key or "",
     )
     custom = {tool.custom.name for tool in request.tools or () if tool.custom}
-    return call, ChatFormatter(custom, include_usage=bool(options and options.include_usage))
+    return parsed, ChatFormatter(custom, include_usage=bool(options and options.include_usage))
 
 
 def _offered(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
@@ -211,16 +211,16 @@ def _offered(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], 
     return offered(known, "required", [chosen.name] if chosen else [])
 
 
-def _thinking_wish(request: ChatRequest) -> str | bool | None:
-    reasoning = request.reasoning or Reasoning()
-    wishes = (
+def _reasoning_effort(request: ChatRequest) -> str | bool | None:
+    reasoning = request.reasoning or OpenRouterReasoning()
+    settings = (
         request.reasoning_effort,
         reasoning.effort,
         reasoning.enabled,
         request.enable_thinking,
         request.thinking.type != "disabled" if request.thinking else None,
     )
-    return next((wish for wish in wishes if wish is not None), None)
+    return next((setting for setting in settings if setting is not None), None)
 
 
 def _logprobs_wanted(request: ChatRequest) -> int | None:
@@ -233,35 +233,35 @@ def _logprobs_wanted(request: ChatRequest) -> int | None:
     return None
 
 
-def _message(message: ChatMessage, place: str) -> Message:
+def _message(message: ChatMessage, param: str) -> Message:
     if message.function_call is not None:
-        raise refused(f"{place}.function_call", "it is out of date; use `tool_calls`")
+        raise refused(f"{param}.function_call", "it is out of date; use `tool_calls`")
     for kind in ("audio", "images"):
         if getattr(message, kind):
-            raise text_only(kind, f"{place}.{kind}")
+            raise text_only(kind, f"{param}.{kind}")
     return Message(
         message.role,
-        joined((content_text(message.content, f"{place}.content"), message.refusal or "")),
+        joined((content_text(message.content, f"{param}.content"), message.refusal or "")),
         message.reasoning_content or message.reasoning or "",
-        tuple(call.call(number, place) for number, call in enumerate(message.tool_calls or ())),
+        tuple(call.call(number, param) for number, call in enumerate(message.tool_calls or ())),
         message.tool_call_id or "",
         message.name or "",
     )
 
 
-def usage(answers: Sequence[Answer], choices: int) -> dict[str, Any]:
-    """`choices` answers to each prompt have computed it once."""
-    prompt = sum(answer.prompt_tokens for answer in answers[::choices])
-    completion = sum(answer.tokens for answer in answers)
+def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
+    """`n` answers to each prompt have computed it once."""
+    prompt = sum(choice.prompt_tokens for choice in choices[::n])
+    completion = sum(choice.tokens for choice in choices)
     return {
         "prompt_tokens": prompt,
         "completion_tokens": completion,
         "total_tokens": prompt + completion,
         "prompt_tokens_details": {
-            "cached_tokens": sum(answer.cached_tokens for answer in answers[::choices])
+            "cached_tokens": sum(choice.cached_tokens for choice in choices[::n])
         },
         "completion_tokens_details": {
-            "reasoning_tokens": sum(answer.reasoning_tokens for answer in answers)
+            "reasoning_tokens": sum(choice.reasoning_tokens for choice in choices)
         },
     }
 
@@ -274,30 +274,30 @@ class ChatFormatter(ResponseFormatter):
         self._began = 0
         self._head: dict[str, Any] = {}
 
-    def _head_of(self, answers: Sequence[Answer], kind: str) -> dict[str, Any]:
+    def _head_of(self, choices: Sequence[Choice], kind: str) -> dict[str, Any]:
         return {
-            "id": f"chatcmpl-{answers[0].id}",
+            "id": f"chatcmpl-{choices[0].id}",
             "object": kind,
             "created": int(time.time()),
-            "model": answers[0].model,
+            "model": choices[0].model,
         }
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
+    def whole(self, choices: Sequence[Choice]) -> Any:
         return {
-            **self._head_of(answers, "chat.completion"),
-            "choices": [_choice(answer, self._custom) for answer in answers],
-            "usage": usage(answers, len(answers)),
+            **self._head_of(choices, "chat.completion"),
+            "choices": [_choice_json(choice, self._custom) for choice in choices],
+            "usage": usage(choices, len(choices)),
         }
 
-    def begin(self, answers: Sequence[Answer]) -> bytes:
-        self._head = self._head_of(answers, "chat.completion.chunk")
+    def begin(self, choices: Sequence[Choice]) -> bytes:
+        self._head = self._head_of(choices, "chat.completion.chunk")
         return b""
 
-    def piece(self, answer: Answer, delta: Delta, /) -> bytes:
+    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
         # A comment, which clients skip. pxd's own page shows it.
-        data = b": recovered\n\n" if answer.recovered else b""
-        data += self._role(answer)
-        piece: dict[str, Any] = {"reasoning_content": delta.thought} if delta.thought else {}
+        data = b": recovered\n\n" if choice.recovered else b""
+        data += self._role(choice)
+        piece: dict[str, Any] = {"reasoning_content": delta.reasoning} if delta.reasoning else {}
         if delta.text or (delta.logprobs and not piece):
             piece["content"] = delta.text
         if delta.calls:
@@ -305,18 +305,18 @@ class ChatFormatter(ResponseFormatter):
                 {"index": call.index, **_call(call, self._custom)} for call in delta.calls
             ]
         if piece:
-            data += self._chunk(answer.index, piece, logprobs=delta.logprobs)
-        if answer.finish:
-            data += self._chunk(answer.index, {}, finish=answer.finish)
+            data += self._chunk(choice.index, piece, logprobs=delta.logprobs)
+        if choice.finish:
+            data += self._chunk(choice.index, {}, finish=choice.finish)
         return data
 
-    def keep_alive(self, answer: Answer) -> bytes:
-        return self._role(answer) or self._chunk(answer.index, {"content": ""})
+    def keep_alive(self, choice: Choice) -> bytes:
+        return self._role(choice) or self._chunk(choice.index, {"content": ""})
 
-    def _role(self, answer: Answer) -> bytes:
+    def _role(self, choice: Choice) -> bytes:
         """The first chunks of an answer and of all before it, unless they were sent. OpenAI's
         library fails if choices begin out of order."""
-        new = range(self._began, answer.index + 1)
+        new = range(self._began, choice.index + 1)
         self._began += len(new)
         return b"".join(self._chunk(index, {"role": "assistant", "content": ""}) for index in new)
 
@@ -336,11 +336,11 @@ class ChatFormatter(ResponseFormatter):
         chunk = {**self._head, "choices": [choice]}
         return event(chunk | {"usage": None} if self._include_usage else chunk)
 
-    def end(self, answers: Sequence[Answer]) -> bytes:
+    def end(self, choices: Sequence[Choice]) -> bytes:
         data = b"data: [DONE]\n\n"
         if self._include_usage:
             data = (
-                event({**self._head, "choices": [], "usage": usage(answers, len(answers))}) + data
+                event({**self._head, "choices": [], "usage": usage(choices, len(choices))}) + data
             )
         return data
 
@@ -355,18 +355,18 @@ def _call(call: ToolCall | CallDelta, custom: Container[str]) -> dict[str, Any]:
     }
 
 
-def _choice(answer: Answer, custom: Container[str]) -> dict[str, Any]:
-    message: dict[str, Any] = {"role": "assistant", "content": answer.text, "refusal": None}
-    if answer.thought:
-        message["reasoning_content"] = answer.thought
-    if answer.calls:
-        message["content"] = answer.text or None
-        message["tool_calls"] = [_call(call, custom) for call in answer.calls]
+def _choice_json(choice: Choice, custom: Container[str]) -> dict[str, Any]:
+    message: dict[str, Any] = {"role": "assistant", "content": choice.text, "refusal": None}
+    if choice.reasoning:
+        message["reasoning_content"] = choice.reasoning
+    if choice.calls:
+        message["content"] = choice.text or None
+        message["tool_calls"] = [_call(call, custom) for call in choice.calls]
     return {
-        "index": answer.index,
+        "index": choice.index,
         "message": message,
-        "logprobs": logprobs_object(answer.logprobs) if answer.logprobs else None,
-        "finish_reason": answer.finish,
+        "logprobs": logprobs_object(choice.logprobs) if choice.logprobs else None,
+        "finish_reason": choice.finish,
     }
 
 

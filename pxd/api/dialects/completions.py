@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from pxd.api.answers import MAX_ANSWERS, Answer, Call, Dialect, ResponseFormatter, event
+from pxd.api.answers import MAX_CHOICES, ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.dialects.chat_completions import StreamOptions, usage
 from pxd.api.fields import Label, SamplingFields, decode_body
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
@@ -23,7 +23,7 @@ Texts = (
 class CompletionRequest(SamplingFields, kw_only=True):
     prompt: Texts
     model: Name | None = None
-    n: Annotated[int, Meta(ge=1, le=MAX_ANSWERS)] | None = None
+    n: Annotated[int, Meta(ge=1, le=MAX_CHOICES)] | None = None
     logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     echo: bool | None = None
     stream: bool | None = None
@@ -31,11 +31,11 @@ class CompletionRequest(SamplingFields, kw_only=True):
     user: Label | None = None
 
 
-def dialect() -> Dialect:
-    return Dialect({"/v1/completions": read})
+def dialect() -> ApiDialect:
+    return ApiDialect({"/v1/completions": read})
 
 
-def read(body: bytes) -> tuple[Call, ResponseFormatter]:
+def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, CompletionRequest)
     echo = bool(request.echo)
@@ -47,123 +47,123 @@ def read(body: bytes) -> tuple[Call, ResponseFormatter]:
         score_prompt=echo and request.logprobs is not None,
     )
     options = request.stream_options
-    call = Call(
+    parsed = ApiRequest(
         model=request.model or None,
         prompts=prompts_of(request.prompt, "prompt"),
         generation=generation,
-        choices=request.n or 1,
+        n=request.n or 1,
         stream=bool(request.stream),
         user=request.user or "",
     )
     usage_wanted = bool(options and options.include_usage)
-    reply = CompletionFormatter(
-        choices=call.choices, echo=echo, only_echo=limit == 0, include_usage=usage_wanted
+    formatter = CompletionFormatter(
+        n=parsed.n, echo=echo, only_echo=limit == 0, include_usage=usage_wanted
     )
-    return call, reply
+    return parsed, formatter
 
 
-def prompts_of(given: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
+def prompts_of(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
     """Raises `InvalidRequest`."""
-    if isinstance(given, str):
-        return (given,)
-    tokens = tuple(part for part in given if isinstance(part, int))
+    if isinstance(texts, str):
+        return (texts,)
+    tokens = tuple(part for part in texts if isinstance(part, int))
     if not tokens:
-        return tuple(part if isinstance(part, str) else tuple(part) for part in given)  # type: ignore[arg-type]
-    if len(tokens) < len(given):
+        return tuple(part if isinstance(part, str) else tuple(part) for part in texts)  # type: ignore[arg-type]
+    if len(tokens) < len(texts):
         raise InvalidRequest(f"{field}: send either texts or token ids", param=field)
     return (tokens,)
 
 
 class CompletionFormatter(ResponseFormatter):
-    def __init__(self, *, choices: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
-        self._choices = choices
+    def __init__(self, *, n: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
+        self._n = n
         self.echoes, self._only_echo, self._include_usage = echo, only_echo, include_usage
         # How long the text of each answer is so far.
         self._written: dict[int, int] = {}
         self._head: dict[str, Any] = {}
 
-    def _head_of(self, answers: Sequence[Answer]) -> dict[str, Any]:
+    def _head_of(self, choices: Sequence[Choice]) -> dict[str, Any]:
         return {
-            "id": f"cmpl-{answers[0].id}",
+            "id": f"cmpl-{choices[0].id}",
             "object": "text_completion",
             "created": int(time.time()),
-            "model": answers[0].model,
+            "model": choices[0].model,
         }
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
-        choices = []
-        for index, answer in enumerate(answers):
-            text, scored = self._shown(answer, answer.text, answer.logprobs, first=True)
-            choices.append(_choice(index, text, scored, answer.finish))
+    def whole(self, choices: Sequence[Choice]) -> Any:
+        entries = []
+        for index, choice in enumerate(choices):
+            text, logprobs = self._shown(choice, choice.text, choice.logprobs, first=True)
+            entries.append(_choice_json(index, text, logprobs, choice.finish))
         return {
-            **self._head_of(answers),
-            "choices": choices,
-            "usage": self._usage(answers),
+            **self._head_of(choices),
+            "choices": entries,
+            "usage": self._usage(choices),
         }
 
     def _shown(
-        self, answer: Answer, text: str, scored: Sequence[TokenLogprobs], *, first: bool
+        self, choice: Choice, text: str, logprobs: Sequence[TokenLogprobs], *, first: bool
     ) -> tuple[str, Sequence[TokenLogprobs]]:
         """A piece of the answer with its prompt, as far as the client wants to see them."""
         if self._only_echo:
-            text, scored = "", ()
+            text, logprobs = "", ()
         if self.echoes and first:
-            text, scored = answer.prompt + text, [*answer.prompt_logprobs, *scored]
-        return text, scored
+            text, logprobs = choice.prompt + text, [*choice.prompt_logprobs, *logprobs]
+        return text, logprobs
 
-    def _usage(self, answers: Sequence[Answer]) -> dict[str, Any]:
-        told = usage(answers, self._choices)
+    def _usage(self, choices: Sequence[Choice]) -> dict[str, Any]:
+        counts = usage(choices, self._n)
         if self._only_echo:
-            told |= {"completion_tokens": 0, "total_tokens": told["prompt_tokens"]}
-        return told
+            counts |= {"completion_tokens": 0, "total_tokens": counts["prompt_tokens"]}
+        return counts
 
-    def begin(self, answers: Sequence[Answer]) -> bytes:
-        self._head = self._head_of(answers)
+    def begin(self, choices: Sequence[Choice]) -> bytes:
+        self._head = self._head_of(choices)
         return b""
 
-    def piece(self, answer: Answer, delta: Delta, /) -> bytes:
-        first = answer.index not in self._written
-        text, scored = self._shown(answer, delta.text, delta.logprobs, first=first)
-        begin = self._written.get(answer.index, 0)
-        self._written[answer.index] = begin + len(text)
-        if not text and not scored and not answer.finish:
+    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
+        first = choice.index not in self._written
+        text, logprobs = self._shown(choice, delta.text, delta.logprobs, first=first)
+        begin = self._written.get(choice.index, 0)
+        self._written[choice.index] = begin + len(text)
+        if not text and not logprobs and not choice.finish:
             return b""
-        choice = _choice(answer.index, text, scored, answer.finish or None, begin)
-        return event({**self._head, "choices": [choice]})
+        entry = _choice_json(choice.index, text, logprobs, choice.finish or None, begin)
+        return event({**self._head, "choices": [entry]})
 
-    def keep_alive(self, answer: Answer) -> bytes:
-        return event({**self._head, "choices": [_choice(answer.index, "", (), None)]})
+    def keep_alive(self, choice: Choice) -> bytes:
+        return event({**self._head, "choices": [_choice_json(choice.index, "", (), None)]})
 
-    def end(self, answers: Sequence[Answer]) -> bytes:
+    def end(self, choices: Sequence[Choice]) -> bytes:
         data = b"data: [DONE]\n\n"
         if self._include_usage:
-            data = event({**self._head, "choices": [], "usage": self._usage(answers)}) + data
+            data = event({**self._head, "choices": [], "usage": self._usage(choices)}) + data
         return data
 
 
-def _choice(
-    index: int, text: str, scored: Sequence[TokenLogprobs], finish: str | None, begin: int = 0
+def _choice_json(
+    index: int, text: str, logprobs: Sequence[TokenLogprobs], finish: str | None, begin: int = 0
 ) -> dict[str, Any]:
     """`text` is the part of the answer from the character `begin` on."""
     return {
         "index": index,
         "text": text,
-        "logprobs": _logprobs(scored, begin) if scored else None,
+        "logprobs": _logprobs(logprobs, begin) if logprobs else None,
         "finish_reason": finish,
     }
 
 
-def _logprobs(scored: Sequence[TokenLogprobs], begin: int) -> dict[str, Any]:
+def _logprobs(logprobs: Sequence[TokenLogprobs], begin: int) -> dict[str, Any]:
     """OpenAI's older shape. The first token of a prompt follows nothing, and has no probability."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    lengths = [begin, *(len(decoder.decode(each.token.piece)) for each in scored)]
+    lengths = [begin, *(len(decoder.decode(each.token.piece)) for each in logprobs)]
     return {
-        "tokens": [_name(each.token) for each in scored],
-        "token_logprobs": [each.token.logprob for each in scored],
+        "tokens": [_name(each.token) for each in logprobs],
+        "token_logprobs": [each.token.logprob for each in logprobs],
         "top_logprobs": [
             # The likeliest comes last, because parts of characters may share a name.
             {_name(other): other.logprob for other in reversed(each.top)} or None
-            for each in scored
+            for each in logprobs
         ],
         "text_offset": list(accumulate(lengths))[:-1],
     }

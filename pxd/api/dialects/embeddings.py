@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, ResponseFormatter
+from pxd.api.answers import ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.completions import Texts, prompts_of
 from pxd.api.fields import Label, decode_body
 from pxd.serving.requests.generation import Generation
@@ -41,33 +41,37 @@ class OldEmbeddingsRequest(msgspec.Struct, kw_only=True):
     model: Name
 
 
-def dialect() -> Dialect:
-    return Dialect(
+def dialect() -> ApiDialect:
+    return ApiDialect(
         {"/v1/embeddings": read, "/api/embed": read_embed, "/api/embeddings": read_old_embeddings}
     )
 
 
-def read(body: bytes) -> tuple[Call, ResponseFormatter]:
+def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, EmbeddingRequest)
-    call = _call(request.model, request.input, request.dimensions, request.user or "")
-    return call, EmbeddingFormatter(packed=request.encoding_format == "base64")
+    parsed = _embedding_request(
+        request.model, request.input, request.dimensions, request.user or ""
+    )
+    return parsed, EmbeddingFormatter(packed=request.encoding_format == "base64")
 
 
-def read_embed(body: bytes) -> tuple[Call, ResponseFormatter]:
+def read_embed(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, EmbedRequest)
-    return _call(request.model, request.input, request.dimensions), EmbedFormatter()
+    return _embedding_request(request.model, request.input, request.dimensions), EmbedFormatter()
 
 
-def read_old_embeddings(body: bytes) -> tuple[Call, ResponseFormatter]:
+def read_old_embeddings(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OldEmbeddingsRequest)
-    return _call(request.model, request.prompt), OldEmbeddingsFormatter()
+    return _embedding_request(request.model, request.prompt), OldEmbeddingsFormatter()
 
 
-def _call(model: str | None, texts: Texts, dimensions: int | None = None, user: str = "") -> Call:
-    return Call(
+def _embedding_request(
+    model: str | None, texts: Texts, dimensions: int | None = None, user: str = ""
+) -> ApiRequest:
+    return ApiRequest(
         model=model or None,
         prompts=prompts_of(texts, "input"),
         generation=Generation(embeds=True, dimensions=dimensions, max_tokens=1),
@@ -84,15 +88,15 @@ class EmbeddingFormatter(ResponseFormatter):
     def __init__(self, *, packed: bool) -> None:
         self._packed = packed
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
-        tokens = sum(answer.prompt_tokens for answer in answers)
+    def whole(self, choices: Sequence[Choice]) -> Any:
+        tokens = sum(choice.prompt_tokens for choice in choices)
         return {
             "object": "list",
             "data": [
-                {"object": "embedding", "index": index, "embedding": self._shown(answer.embedding)}
-                for index, answer in enumerate(answers)
+                {"object": "embedding", "index": index, "embedding": self._shown(choice.embedding)}
+                for index, choice in enumerate(choices)
             ],
-            "model": answers[0].model,
+            "model": choices[0].model,
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
         }
 
@@ -106,17 +110,17 @@ class EmbedFormatter(ResponseFormatter):
     def __init__(self) -> None:
         self._began = time.monotonic_ns()
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
+    def whole(self, choices: Sequence[Choice]) -> Any:
         return {
-            "model": answers[0].model,
-            "embeddings": [_as_json(answer.embedding) for answer in answers],
+            "model": choices[0].model,
+            "embeddings": [_as_json(choice.embedding) for choice in choices],
             "total_duration": time.monotonic_ns() - self._began,
             "load_duration": 0,
-            "prompt_eval_count": sum(answer.prompt_tokens for answer in answers),
+            "prompt_eval_count": sum(choice.prompt_tokens for choice in choices),
         }
 
 
 class OldEmbeddingsFormatter(ResponseFormatter):
-    def whole(self, answers: Sequence[Answer]) -> Any:
-        [answer] = answers
-        return {"embedding": list(answer.embedding)}
+    def whole(self, choices: Sequence[Choice]) -> Any:
+        [choice] = choices
+        return {"embedding": list(choice.embedding)}

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Read, ResponseFormatter, event
+from pxd.api.answers import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter, event
 from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
@@ -43,15 +43,15 @@ begin like the one before, and each turn would compute the whole conversation.""
 _MAX_NESTING = 8
 
 
-class Source(msgspec.Struct):
+class DocumentSource(msgspec.Struct):
     """Of a document."""
 
     type: str = ""
     data: str = ""
-    content: "str | list[Block] | None" = None
+    content: "str | list[ContentBlock] | None" = None
 
 
-class Block(msgspec.Struct):
+class ContentBlock(msgspec.Struct):
     type: str = "text"
     text: str = ""
     thinking: str = ""
@@ -60,14 +60,14 @@ class Block(msgspec.Struct):
     input: dict[str, Any] | None = None
     tool_use_id: str = ""
     tool_name: str = ""
-    content: "str | list[Block] | None" = None
+    content: "str | list[ContentBlock] | None" = None
     is_error: bool | None = None
-    source: Source | str | None = None
+    source: DocumentSource | str | None = None
     title: str | None = None
     context: str | None = None
 
 
-Blocks = str | Annotated[list[Block], Meta(max_length=MAX_MESSAGES)]
+Blocks = str | Annotated[list[ContentBlock], Meta(max_length=MAX_MESSAGES)]
 
 
 class Turn(msgspec.Struct):
@@ -76,7 +76,7 @@ class Turn(msgspec.Struct):
     content: Blocks
 
 
-class ToolOffer(msgspec.Struct):
+class AnthropicTool(msgspec.Struct):
     type: str | None = None
     name: str = ""
     description: str | None = None
@@ -101,13 +101,13 @@ class ToolOffer(msgspec.Struct):
         return Tool(tool.name, description, tool.parameters, bool(self.strict))
 
 
-class Choice(msgspec.Struct):
+class AnthropicToolChoice(msgspec.Struct):
     type: Literal["auto", "any", "tool", "none"]
     name: str = ""
     disable_parallel_tool_use: bool = False
 
 
-class Thinking(msgspec.Struct):
+class ThinkingConfig(msgspec.Struct):
     type: str
 
 
@@ -125,9 +125,9 @@ class CountRequest(msgspec.Struct, kw_only=True):
     messages: Annotated[list[Turn], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     system: Blocks | None = None
-    tools: Annotated[list[ToolOffer], Meta(max_length=MAX_TOOLS)] | None = None
-    tool_choice: Choice | None = None
-    thinking: Thinking | None = None
+    tools: Annotated[list[AnthropicTool], Meta(max_length=MAX_TOOLS)] | None = None
+    tool_choice: AnthropicToolChoice | None = None
+    thinking: ThinkingConfig | None = None
     output_config: OutputConfig | None = None
 
 
@@ -141,12 +141,12 @@ class MessagesRequest(CountRequest, kw_only=True):
     stream: bool | None = None
 
 
-def dialect() -> Dialect:
+def dialect() -> ApiDialect:
     routes: dict[str, Read] = {"/v1/messages": read, "/v1/messages/count_tokens": read_count}
-    return Dialect(routes, "/v1/messages", error_body)
+    return ApiDialect(routes, "/v1/messages", error_body)
 
 
-def read(body: bytes) -> tuple[Call, ResponseFormatter]:
+def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, MessagesRequest)
     choice, config = request.tool_choice, request.output_config or OutputConfig()
@@ -164,21 +164,23 @@ def read(body: bytes) -> tuple[Call, ResponseFormatter]:
         constraint=json_schema(form.schema) if form else None,
         template_options=_options(request),
     )
-    call = Call(
+    parsed = ApiRequest(
         model=request.model or None,
         prompts=(_chat(request),),
         generation=generation,
         stream=bool(request.stream),
     )
-    return call, MessagesFormatter(generation.stop, request.max_tokens)
+    return parsed, MessagesFormatter(generation.stop, request.max_tokens)
 
 
-def read_count(body: bytes) -> tuple[Call, Callable[[int], Any]]:
+def read_count(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, CountRequest)
     generation = Generation(tools=_tools(request)[0], template_options=_options(request))
-    call = Call(model=request.model or None, prompts=(_chat(request),), generation=generation)
-    return call, lambda tokens: {"input_tokens": tokens}
+    parsed = ApiRequest(
+        model=request.model or None, prompts=(_chat(request),), generation=generation
+    )
+    return parsed, lambda tokens: {"input_tokens": tokens}
 
 
 def _options(request: CountRequest) -> dict[str, Any]:
@@ -194,59 +196,63 @@ def _tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
     match request.tool_choice:
         case None:
             return offered(tools, None)
-        case Choice(type="tool", name=name):
+        case AnthropicToolChoice(type="tool", name=name):
             return offered(tools, "required", [name])
-        case Choice(type="any"):
+        case AnthropicToolChoice(type="any"):
             return offered(tools, "required")
-        case Choice(type=choice):
+        case AnthropicToolChoice(type=choice):
             return offered(tools, choice)  # type: ignore[arg-type]
 
 
 def _chat(request: CountRequest) -> tuple[Message, ...]:
-    blocks = [Block("text", request.system)] if isinstance(request.system, str) else request.system
+    blocks = (
+        [ContentBlock("text", request.system)]
+        if isinstance(request.system, str)
+        else request.system
+    )
     texts = (_text([block], "system", number) for number, block in enumerate(blocks or ()))
-    told = joined(CHANGING_LINE.sub("", text) for text in texts)
-    chat = [Message("system", told)] if told else []
+    system = joined(CHANGING_LINE.sub("", text) for text in texts)
+    chat = [Message("system", system)] if system else []
     for number, turn in enumerate(request.messages):
         chat += _turn(turn, f"messages[{number}].content")
     return tuple(chat)
 
 
-def _turn(turn: Turn, place: str) -> list[Message]:
+def _turn(turn: Turn, param: str) -> list[Message]:
     role: Any = {"ctx": "user", "msg": "user"}.get(turn.role, turn.role)
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
-    texts, thoughts, calls, results = [], [], [], []
+    texts, reasonings, calls, results = [], [], [], []
     for number, block in enumerate(turn.content):
         match block.type:
             case "thinking":
-                thoughts.append(block.thinking)
+                reasonings.append(block.thinking)
             case "redacted_thinking":
                 # Another maker's server wrote it, and nobody else can read it.
                 pass
             case "tool_use":
                 calls.append(ToolCall(block.id, block.name, arguments_text(block.input)))
             case "tool_result":
-                result = _text(block.content, f"{place}[{number}].content")
+                result = _text(block.content, f"{param}[{number}].content")
                 result = f"Error: {result}" if block.is_error else result
-                results.append(Message("tool", result, answers=block.tool_use_id))
+                results.append(Message("tool", result, tool_call_id=block.tool_use_id))
             case _:
-                texts.append(_text([block], place, number))
-    text, thought = joined(texts), joined(thoughts)
-    said = text or thought or calls or not results
-    own = [Message(role, text, thought, tuple(calls))] if said else []
+                texts.append(_text([block], param, number))
+    text, reasoning = joined(texts), joined(reasonings)
+    said = text or reasoning or calls or not results
+    own = [Message(role, text, reasoning, tuple(calls))] if said else []
     return [*results, *own]
 
 
-def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
+def _text(content: str | list[ContentBlock] | None, param: str, first: int = 0) -> str:
     if content is None or isinstance(content, str):
         return content or ""
-    if place.count(".content") > _MAX_NESTING:
+    if param.count(".content") > _MAX_NESTING:
         # Each level would copy all text below it.
-        raise InvalidRequest(f"{place}: these blocks are nested too deeply", param=place)
+        raise InvalidRequest(f"{param}: these blocks are nested too deeply", param=param)
     texts = []
     for number, block in enumerate(content, first):
-        where, source = f"{place}[{number}]", block.source
+        where, source = f"{param}[{number}]", block.source
         # Of documents and search results.
         texts += [block.title or "", source if isinstance(source, str) else "", block.context or ""]
         match block.type:
@@ -256,7 +262,10 @@ def _text(content: str | list[Block] | None, place: str, first: int = 0) -> str:
                 texts.append(block.tool_name)
             case "search_result":
                 texts.append(_text(block.content, f"{where}.content"))
-            case "document" if isinstance(source, Source) and source.type in ("text", "content"):
+            case "document" if isinstance(source, DocumentSource) and source.type in (
+                "text",
+                "content",
+            ):
                 texts.append(source.data or _text(source.content, f"{where}.source.content"))
             case other:
                 raise text_only(other, where)
@@ -269,45 +278,45 @@ class MessagesFormatter(ResponseFormatter):
         self._blocks = 0
         self._open = ""
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
-        [answer] = answers
+    def whole(self, choices: Sequence[Choice]) -> Any:
+        [choice] = choices
         content: list[dict[str, Any]] = []
-        if answer.thought:
-            content.append({"type": "thinking", "thinking": answer.thought, "signature": ""})
-        if answer.text or not answer.calls:
-            content.append({"type": "text", "text": answer.text})
-        content += [_tool_use(call) for call in answer.calls]
-        return self._message(answer) | {"content": content}
+        if choice.reasoning:
+            content.append({"type": "thinking", "thinking": choice.reasoning, "signature": ""})
+        if choice.text or not choice.calls:
+            content.append({"type": "text", "text": choice.text})
+        content += [_tool_use(call) for call in choice.calls]
+        return self._message(choice) | {"content": content}
 
-    def _message(self, answer: Answer) -> dict[str, Any]:
+    def _message(self, choice: Choice) -> dict[str, Any]:
         return {
-            "id": f"msg_{answer.id}",
+            "id": f"msg_{choice.id}",
             "type": "message",
             "role": "assistant",
-            "model": answer.model,
+            "model": choice.model,
             "content": [],
-            **self._end(answer),
-            "usage": _usage(answer),
+            **self._end(choice),
+            "usage": _usage(choice),
         }
 
-    def _end(self, answer: Answer) -> dict[str, str | None]:
-        if answer.stopped_by in self._stops:
-            return {"stop_reason": "stop_sequence", "stop_sequence": answer.stopped_by}
-        if answer.finish == "length" and answer.tokens < self._max_tokens:
+    def _end(self, choice: Choice) -> dict[str, str | None]:
+        if choice.stopped_by in self._stops:
+            return {"stop_reason": "stop_sequence", "stop_sequence": choice.stopped_by}
+        if choice.finish == "length" and choice.tokens < self._max_tokens:
             return {"stop_reason": "model_context_window_exceeded", "stop_sequence": None}
-        return {"stop_reason": _REASONS.get(answer.finish), "stop_sequence": None}
+        return {"stop_reason": _REASONS.get(choice.finish), "stop_sequence": None}
 
-    def begin(self, answers: Sequence[Answer]) -> bytes:
-        return self._event("message_start", message=self._message(answers[0]))
+    def begin(self, choices: Sequence[Choice]) -> bytes:
+        return self._event("message_start", message=self._message(choices[0]))
 
     def _event(self, kind: str, **fields: Any) -> bytes:
         return event({"type": kind, **fields}, kind)
 
-    def piece(self, _: Answer, delta: Delta, /) -> bytes:
+    def piece(self, _: Choice, delta: Delta, /) -> bytes:
         data = b""
-        if delta.thought:
+        if delta.reasoning:
             data += self._turn_to("thinking", {"type": "thinking", "thinking": "", "signature": ""})
-            data += self._grow({"type": "thinking_delta", "thinking": delta.thought})
+            data += self._grow({"type": "thinking_delta", "thinking": delta.reasoning})
         if delta.text:
             data += self._turn_to("text", {"type": "text", "text": ""})
             data += self._grow({"type": "text_delta", "text": delta.text})
@@ -318,7 +327,7 @@ class MessagesFormatter(ResponseFormatter):
                 data += self._grow({"type": "input_json_delta", "partial_json": call.arguments})
         return data
 
-    def keep_alive(self, _: Answer, /) -> bytes:
+    def keep_alive(self, _: Choice, /) -> bytes:
         # Anthropic's libraries drop pings, so the timers of programs above them need a delta.
         data, kind = self._event("ping"), self._open
         if kind in ("text", "thinking"):
@@ -344,11 +353,11 @@ class MessagesFormatter(ResponseFormatter):
         self._blocks += 1
         return data
 
-    def end(self, answers: Sequence[Answer]) -> bytes:
-        [answer] = answers
+    def end(self, choices: Sequence[Choice]) -> bytes:
+        [choice] = choices
         return (
             self._close()
-            + self._event("message_delta", delta=self._end(answer), usage=_usage(answer))
+            + self._event("message_delta", delta=self._end(choice), usage=_usage(choice))
             + self._event("message_stop")
         )
 
@@ -359,12 +368,12 @@ class MessagesFormatter(ResponseFormatter):
 _REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
 
 
-def _usage(answer: Answer) -> dict[str, int]:
+def _usage(choice: Choice) -> dict[str, int]:
     return {
-        "input_tokens": answer.prompt_tokens - answer.cached_tokens,
-        "cache_read_input_tokens": answer.cached_tokens,
+        "input_tokens": choice.prompt_tokens - choice.cached_tokens,
+        "cache_read_input_tokens": choice.cached_tokens,
         "cache_creation_input_tokens": 0,
-        "output_tokens": answer.tokens,
+        "output_tokens": choice.tokens,
     }
 
 

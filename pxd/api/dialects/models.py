@@ -27,7 +27,7 @@ class ShowRequest(msgspec.Struct):
     name: Name = ""
 
 
-class Models:
+class ModelRoutes:
     """A model's date is when this daemon's API came up: it knows no better."""
 
     def __init__(self, daemon: Daemon) -> None:

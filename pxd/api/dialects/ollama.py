@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, Read, ResponseFormatter
+from pxd.api.answers import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
 from pxd.api.fields import (
@@ -41,7 +41,7 @@ VERSION = "0.13.5"
 """The release of Ollama whose API this is; clients ask for it."""
 
 
-class Options(msgspec.Struct, kw_only=True):
+class OllamaOptions(msgspec.Struct, kw_only=True):
     temperature: Annotated[float, Meta(ge=0, le=100)] | None = None
     top_p: Probability | None = None
     top_k: Count | None = None
@@ -76,7 +76,7 @@ class OllamaMessage(msgspec.Struct):
     name: str | None = None
 
 
-class Common(msgspec.Struct, kw_only=True):
+class OllamaRequest(msgspec.Struct, kw_only=True):
     model: Name
     stream: bool | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
@@ -85,31 +85,31 @@ class Common(msgspec.Struct, kw_only=True):
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
 
-    def call(self, prompt: Any, **more: Any) -> Call:
-        given = decode_body(msgspec.json.encode(self.options or {}), Options, "options.")
+    def parsed(self, prompt: Any, **more: Any) -> ApiRequest:
+        options = decode_body(msgspec.json.encode(self.options or {}), OllamaOptions, "options.")
         form = self.format
-        limit = given.num_predict
-        penalises = given.repeat_penalty or given.presence_penalty or given.frequency_penalty
+        limit = options.num_predict
+        penalises = options.repeat_penalty or options.presence_penalty or options.frequency_penalty
         generation = Generation(
             # -1 means no limit, and -2 as much as the context has room for.
             max_tokens=limit if limit is not None and limit > 0 else None,
-            temperature=given.temperature,
-            top_p=given.top_p,
-            top_k=given.top_k,
-            min_p=given.min_p,
-            repetition_penalty=given.repeat_penalty,
-            penalty_window=given.repeat_last_n,
+            temperature=options.temperature,
+            top_p=options.top_p,
+            top_k=options.top_k,
+            min_p=options.min_p,
+            repetition_penalty=options.repeat_penalty,
+            penalty_window=options.repeat_last_n,
             default_penalty_window=REPEAT_LAST_N if penalises else None,
-            presence_penalty=given.presence_penalty or 0.0,
-            frequency_penalty=given.frequency_penalty or 0.0,
-            seed=None if given.seed is None or given.seed < 0 else given.seed % (1 << 63),
-            stop=stop_strings(given.stop),
+            presence_penalty=options.presence_penalty or 0.0,
+            frequency_penalty=options.frequency_penalty or 0.0,
+            seed=None if options.seed is None or options.seed < 0 else options.seed % (1 << 63),
+            stop=stop_strings(options.stop),
             logprobs=self.top_logprobs or 0 if self.logprobs else None,
             constraint=(ANY_OBJECT if form == "json" else json_schema(form)) if form else None,
             template_options=thinking_options(self.think),
             **more,
         )
-        return Call(
+        return ApiRequest(
             model=self.model,
             prompts=(prompt,),
             generation=generation,
@@ -117,25 +117,25 @@ class Common(msgspec.Struct, kw_only=True):
         )
 
 
-class ChatRequest(Common, kw_only=True):
+class OllamaChatRequest(OllamaRequest, kw_only=True):
     messages: Annotated[list[OllamaMessage], Meta(max_length=MAX_MESSAGES)] | None = None
     tools: Annotated[list[FunctionTool], Meta(max_length=MAX_TOOLS)] | None = None
 
 
-class GenerateRequest(Common, kw_only=True):
+class OllamaGenerateRequest(OllamaRequest, kw_only=True):
     prompt: str | None = None
     system: str | None = None
     raw: bool | None = None
 
 
-def dialect() -> Dialect:
+def dialect() -> ApiDialect:
     routes: dict[str, Read] = {"/api/chat": read_chat, "/api/generate": read_generate}
-    return Dialect(routes, "/api/", error_body)
+    return ApiDialect(routes, "/api/", error_body)
 
 
-def read_chat(body: bytes) -> tuple[Call, Any]:
+def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
     """Raises `InvalidRequest`."""
-    request = decode_body(body, ChatRequest)
+    request = decode_body(body, OllamaChatRequest)
     chat = []
     for number, message in enumerate(request.messages or ()):
         if message.images:
@@ -148,28 +148,28 @@ def read_chat(body: bytes) -> tuple[Call, Any]:
             )
             for at, call in enumerate(message.tool_calls or ())
         )
-        text, thought = message.content or "", message.thinking or ""
-        answers, name = message.tool_call_id or "", message.tool_name or message.name or ""
-        chat.append(Message(message.role, text, thought, calls, answers, name))
+        text, reasoning = message.content or "", message.thinking or ""
+        tool_call_id, name = message.tool_call_id or "", message.tool_name or message.name or ""
+        chat.append(Message(message.role, text, reasoning, calls, tool_call_id, name))
     if not chat:
         return _load(request, _chat_part)
     tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
-    return request.call(tuple(chat), tools=tools), OllamaFormatter(_chat_part)
+    return request.parsed(tuple(chat), tools=tools), OllamaFormatter(_chat_part)
 
 
-def read_generate(body: bytes) -> tuple[Call, Any]:
+def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
     """Raises `InvalidRequest`."""
-    request = decode_body(body, GenerateRequest)
+    request = decode_body(body, OllamaGenerateRequest)
     if not request.prompt:
         return _load(request, _text_part)
     if request.raw and request.system:
         raise refused("system", "a raw prompt has no template to put it into; write it there")
-    told = (Message("system", request.system),) if request.system else ()
-    chat = (*told, Message("user", request.prompt))
-    return request.call(request.prompt if request.raw else chat), OllamaFormatter(_text_part)
+    system = (Message("system", request.system),) if request.system else ()
+    chat = (*system, Message("user", request.prompt))
+    return request.parsed(request.prompt if request.raw else chat), OllamaFormatter(_text_part)
 
 
-def _load(request: Common, part: Any) -> tuple[Call, Callable[[int], Any]]:
+def _load(request: OllamaRequest, part: Any) -> tuple[ApiRequest, Callable[[int], Any]]:
     """Without a prompt, clients want the model to be ready, or to be unloaded. Neither is theirs
     to decide here, but they learn whether it is served."""
 
@@ -177,17 +177,17 @@ def _load(request: Common, part: Any) -> tuple[Call, Callable[[int], Any]]:
         line = {"model": request.model, "created_at": _now(), **part("", "", ())}
         return line | {"done": True, "done_reason": "load"}
 
-    return request.call((Message("user", ""),)), loaded
+    return request.parsed((Message("user", ""),)), loaded
 
 
 def _now() -> str:
     return datetime.now(UTC).isoformat().replace("+00:00", "Z")
 
 
-def _chat_part(text: str, thought: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
+def _chat_part(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": text}
-    if thought:
-        message["thinking"] = thought
+    if reasoning:
+        message["thinking"] = reasoning
     if calls:
         message["tool_calls"] = [
             {
@@ -199,8 +199,8 @@ def _chat_part(text: str, thought: str, calls: Sequence[ToolCall]) -> dict[str, 
     return {"message": message}
 
 
-def _text_part(text: str, thought: str, _: Sequence[ToolCall]) -> dict[str, Any]:
-    return {"response": text} | ({"thinking": thought} if thought else {})
+def _text_part(text: str, reasoning: str, _: Sequence[ToolCall]) -> dict[str, Any]:
+    return {"response": text} | ({"thinking": reasoning} if reasoning else {})
 
 
 class OllamaFormatter(ResponseFormatter):
@@ -212,45 +212,45 @@ class OllamaFormatter(ResponseFormatter):
         self._first = 0
         self._last = Delta("", 0)
 
-    def _line(self, answer: Answer, new: Delta | Answer, *calls: ToolCall) -> dict[str, Any]:
-        line = {"model": answer.model, "created_at": _now(), "done": bool(answer.finish)}
+    def _line(self, choice: Choice, new: Delta | Choice, *calls: ToolCall) -> dict[str, Any]:
+        line = {"model": choice.model, "created_at": _now(), "done": bool(choice.finish)}
         if new.logprobs:
             line["logprobs"] = logprobs_object(new.logprobs)["content"]
-        return {**line, **self._part(new.text, new.thought, calls)}
+        return {**line, **self._part(new.text, new.reasoning, calls)}
 
-    def _figures(self, answer: Answer) -> dict[str, Any]:
+    def _statistics(self, choice: Choice) -> dict[str, Any]:
         """Durations in nanoseconds."""
         now = time.monotonic_ns()
         first = self._first or now
         return {
-            "done_reason": "length" if answer.finish == "length" else "stop",
+            "done_reason": "length" if choice.finish == "length" else "stop",
             "total_duration": now - self._began,
             "load_duration": 0,
-            "prompt_eval_count": answer.prompt_tokens,
+            "prompt_eval_count": choice.prompt_tokens,
             "prompt_eval_duration": first - self._began,
-            "eval_count": answer.tokens,
+            "eval_count": choice.tokens,
             "eval_duration": now - first,
         }
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
-        [answer] = answers
-        return self._line(answer, answer, *answer.calls) | self._figures(answer)
+    def whole(self, choices: Sequence[Choice]) -> Any:
+        [choice] = choices
+        return self._line(choice, choice, *choice.calls) | self._statistics(choice)
 
-    def piece(self, answer: Answer, delta: Delta, /) -> bytes:
+    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
         self._first = self._first or time.monotonic_ns()
-        if answer.finish:
+        if choice.finish:
             self._last = delta
-        if answer.finish or not (delta.text or delta.thought):
+        if choice.finish or not (delta.text or delta.reasoning):
             return b""
-        return msgspec.json.encode(self._line(answer, delta)) + b"\n"
+        return msgspec.json.encode(self._line(choice, delta)) + b"\n"
 
-    def keep_alive(self, answer: Answer) -> bytes:
-        return msgspec.json.encode(self._line(answer, Delta("", 0))) + b"\n"
+    def keep_alive(self, choice: Choice) -> bytes:
+        return msgspec.json.encode(self._line(choice, Delta("", 0))) + b"\n"
 
-    def end(self, answers: Sequence[Answer]) -> bytes:
-        [answer] = answers
+    def end(self, choices: Sequence[Choice]) -> bytes:
+        [choice] = choices
         # Arguments come whole in this dialect, so calls are in the last line.
-        line = self._line(answer, self._last, *answer.calls) | self._figures(answer)
+        line = self._line(choice, self._last, *choice.calls) | self._statistics(choice)
         return msgspec.json.encode(line) + b"\n"
 
     def failure(self, error: ApiError) -> bytes:

@@ -10,7 +10,7 @@ ITEM_BYTES = 160
 """What an item takes beside its JSON."""
 
 
-class Stored(msgspec.Struct, frozen=True):
+class StoredResponse(msgspec.Struct, frozen=True):
     """A conversation as the JSON of its items. `named` are those that have an id."""
 
     items: list[bytes]
@@ -23,10 +23,10 @@ class Stored(msgspec.Struct, frozen=True):
 
 class ResponseStore:
     def __init__(self) -> None:
-        self._stored: defaultdict[str, OrderedDict[str, Stored]] = defaultdict(OrderedDict)
+        self._stored: defaultdict[str, OrderedDict[str, StoredResponse]] = defaultdict(OrderedDict)
         self._sizes: Counter[str] = Counter()
 
-    def get(self, owner: str, response: str) -> Stored | None:
+    def get(self, owner: str, response: str) -> StoredResponse | None:
         """None if it is forgotten, or belongs to somebody else."""
         own = self._stored.get(owner)
         if own is None or response not in own:
@@ -34,7 +34,7 @@ class ResponseStore:
         own.move_to_end(response)
         return own[response]
 
-    def add(self, owner: str, response: str, stored: Stored) -> None:
+    def add(self, owner: str, response: str, stored: StoredResponse) -> None:
         self._stored[owner][response] = stored
         self._sizes[owner] += stored.size
         while self._sizes.total() > MAX_STORED_BYTES:

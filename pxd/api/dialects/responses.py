@@ -12,10 +12,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import Answer, Call, Dialect, ResponseFormatter, event
+from pxd.api.answers import ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.client_tools import custom_arguments
 from pxd.api.dialects.chat_completions import logprobs_object
-from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, Stored
+from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, StoredResponse
 from pxd.api.dialects.responses_tools import (
     ClientTools,
     FlatChoice,
@@ -57,7 +57,7 @@ SEAL = "pxd:"
 """Begins thoughts that clients send back unread. With them, the prompt goes on as it was cached."""
 
 
-class Part(ContentPart, omit_defaults=True):
+class ItemPart(ContentPart, omit_defaults=True):
     """A part of a message or a tool's result. A shell has one without a type for each command."""
 
     encrypted_content: str = ""
@@ -66,7 +66,7 @@ class Part(ContentPart, omit_defaults=True):
     outcome: dict[str, Any] | None = None
 
 
-Parts = str | Annotated[list[Part], Meta(max_length=MAX_MESSAGES)] | None
+Parts = str | Annotated[list[ItemPart], Meta(max_length=MAX_MESSAGES)] | None
 
 
 class Item(msgspec.Struct, omit_defaults=True):
@@ -102,7 +102,7 @@ class TextOptions(msgspec.Struct):
     format: ResponseFormat | None = None
 
 
-class Reasoning(msgspec.Struct):
+class ReasoningOptions(msgspec.Struct):
     effort: str | None = None
 
 
@@ -115,7 +115,7 @@ class ResponsesRequest(SamplingFields, kw_only=True):
     tool_choice: Literal["auto", "none", "required"] | FlatChoice | None = None
     parallel_tool_calls: bool | None = None
     text: TextOptions | None = None
-    reasoning: Reasoning | None = None
+    reasoning: ReasoningOptions | None = None
     include: list[str] | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     previous_response_id: str | None = None
@@ -125,11 +125,11 @@ class ResponsesRequest(SamplingFields, kw_only=True):
     prompt_cache_key: Label | None = None
 
 
-def _forgotten(place: str, name: str) -> InvalidRequest:
+def _forgotten(param: str, name: str) -> InvalidRequest:
     return InvalidRequest(
-        f"{place}: this node does not remember {name[:64]!r}; send the whole conversation as "
+        f"{param}: this node does not remember {name[:64]!r}; send the whole conversation as "
         "`input`",
-        param=place,
+        param=param,
         code="previous_response_not_found",
     )
 
@@ -142,17 +142,17 @@ def _too_long() -> InvalidRequest:
     )
 
 
-def dialect() -> Dialect:
-    return Dialect({}, "/v1/responses", error_body, {"/v1/responses": Responses().read})
+def dialect() -> ApiDialect:
+    return ApiDialect({}, "/v1/responses", error_body, {"/v1/responses": ResponsesParser().read})
 
 
-class Responses:
+class ResponsesParser:
     """Reads requests; one for each node, as it stores responses."""
 
     def __init__(self) -> None:
         self._store = ResponseStore()
 
-    def read(self, body: bytes, owner: str = "") -> tuple[Call, ResponseFormatter]:
+    def read(self, body: bytes, owner: str = "") -> tuple[ApiRequest, ResponseFormatter]:
         """Only requests of the same `owner` find a stored response. Raises `InvalidRequest`."""
         request = decode_body(body, ResponsesRequest)
         given = request.input
@@ -161,7 +161,7 @@ class Responses:
         messages = _messages(chat, len(chat) - len(new))
         if not messages:
             raise InvalidRequest("input: there is nothing to answer", param="input")
-        told = (Message("system", request.instructions),) if request.instructions else ()
+        system = (Message("system", request.instructions),) if request.instructions else ()
         form = request.text.format if request.text else None
         added = (tool for item in chat for tool in item.tools or ())
         client_tools = ClientTools([*(request.tools or ()), *added])
@@ -175,9 +175,9 @@ class Responses:
             must_call=must_call,
             one_call=request.parallel_tool_calls is False,
         )
-        call = Call(
+        parsed = ApiRequest(
             model=request.model or None,
-            prompts=((*told, *messages),),
+            prompts=((*system, *messages),),
             generation=generation,
             stream=bool(request.stream),
             user=request.user or "",
@@ -185,12 +185,12 @@ class Responses:
             referenced_bytes=referenced,
         )
         store = None if request.store is False else partial(self._keep, owner)
-        return call, ResponsesFormatter(request, chat, store, client_tools)
+        return parsed, ResponsesFormatter(request, chat, store, client_tools)
 
     def _expand(self, owner: str, before: str | None, new: list[Item]) -> tuple[list[Item], int]:
         """The whole conversation, and the bytes that its references add. They are measured before
         they are decoded, since a short request can name one long item many times."""
-        stored = self._store.get(owner, before) if before else Stored([], {})
+        stored = self._store.get(owner, before) if before else StoredResponse([], {})
         if stored is None:
             raise _forgotten("previous_response_id", before or "")
         parts = list(stored.items)
@@ -213,7 +213,7 @@ class Responses:
     def _keep(self, owner: str, response: str, chat: list[Item]) -> None:
         items = [msgspec.json.encode(item) for item in chat]
         named = {item.id: text for item, text in zip(chat, items, strict=True) if item.id}
-        self._store.add(owner, response, Stored(items, named))
+        self._store.add(owner, response, StoredResponse(items, named))
 
 
 def _messages(chat: Sequence[Item], before: int) -> list[Message]:
@@ -226,7 +226,7 @@ def _messages(chat: Sequence[Item], before: int) -> list[Message]:
             continue
         # A turn of the assistant is reasoning, then one text, then calls.
         goes_on = bool(turns) and turns[-1][0].role == message.role == "assistant"
-        if goes_on and not (said and (message.content or message.thought)):
+        if goes_on and not (said and (message.content or message.reasoning)):
             turns[-1].append(message)
         else:
             turns.append([message])
@@ -235,19 +235,21 @@ def _messages(chat: Sequence[Item], before: int) -> list[Message]:
     return [_joined(turn) for turn in turns]
 
 
-def _message(item: Item, place: str) -> Message | None:
+def _message(item: Item, param: str) -> Message | None:
     """None for an item that has nothing for the model to read. Raises `InvalidRequest`."""
     match item.type:
         case "message":
-            return Message(item.role or "user", content_text(item.content, f"{place}.content"))
+            return Message(item.role or "user", content_text(item.content, f"{param}.content"))
         case "agent_message":
             # Between Codex's agents. It takes a call's argument for encrypted, but pxd's are not.
             parts = item.content if isinstance(item.content, list) else ()
-            texts = [Part(text=p.encrypted_content) if p.encrypted_content else p for p in parts]
-            return Message("user", content_text(texts or item.content, f"{place}.content"))
+            texts = [
+                ItemPart(text=p.encrypted_content) if p.encrypted_content else p for p in parts
+            ]
+            return Message("user", content_text(texts or item.content, f"{param}.content"))
         case "reasoning":
             sealed = item.encrypted_content or ""
-            text = content_text(item.content or item.summary, f"{place}.content")
+            text = content_text(item.content or item.summary, f"{param}.content")
             own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else text
             return Message("assistant", "", own)
         case "additional_tools" | "web_search_call":
@@ -262,9 +264,9 @@ def _message(item: Item, place: str) -> Message | None:
             return Message("assistant", "", calls=(call,))
         case kind if kind == "tool_search_output" or kind.removesuffix("_output") in _CALLS:
             name = function_name(item.namespace, item.name) if item.name else ""
-            answers = item.call_id or item.id or ""
-            return Message("tool", _output(item, place), answers=answers, name=name)
-    raise refused(f"{place}.type", f"pxd cannot read items of type {item.type[:64]!r}")
+            call_id = item.call_id or item.id or ""
+            return Message("tool", _output(item, param), tool_call_id=call_id, name=name)
+    raise refused(f"{param}.type", f"pxd cannot read items of type {item.type[:64]!r}")
 
 
 def _arguments(call: Item) -> str:
@@ -277,12 +279,12 @@ def _arguments(call: Item) -> str:
     return arguments_text(call.arguments or call.operation)
 
 
-def _output(item: Item, place: str) -> str:
+def _output(item: Item, param: str) -> str:
     if item.type == "tool_search_output":
         return f"Tools found: {', '.join(names_of(item.tools or ())) or 'none'}"
     if item.type == "shell_call_output" and isinstance(item.output, list):
         return msgspec.json.encode(item.output).decode()
-    text = content_text(item.output, f"{place}.output")
+    text = content_text(item.output, f"{param}.output")
     # A patch may have nothing but its status.
     return joined((item.status or "", text)) if item.type == "apply_patch_call_output" else text
 
@@ -294,7 +296,7 @@ def _joined(turn: list[Message]) -> Message:
     return Message(
         "assistant",
         joined(each.content for each in turn),
-        joined(each.thought for each in turn),
+        joined(each.reasoning for each in turn),
         tuple(call for each in turn for call in each.calls),
     )
 
@@ -317,33 +319,33 @@ class ResponsesFormatter(ResponseFormatter):
         self._number = 0
         self._items: list[dict[str, Any]] = []
 
-    def whole(self, answers: Sequence[Answer]) -> Any:
-        [answer] = answers
+    def whole(self, choices: Sequence[Choice]) -> Any:
+        [choice] = choices
         calls = tuple(
             CallDelta(index, call.arguments, call.id, call.name)
-            for index, call in enumerate(answer.calls)
+            for index, call in enumerate(choice.calls)
         )
         self.piece(
-            answer, Delta(answer.text, 0, None, tuple(answer.logprobs), answer.thought, calls)
+            choice, Delta(choice.text, 0, None, tuple(choice.logprobs), choice.reasoning, calls)
         )
-        self.end(answers)
-        return self._response(answer)
+        self.end(choices)
+        return self._response(choice)
 
-    def _response(self, answer: Answer) -> dict[str, Any]:
-        status = {"": "in_progress", "length": "incomplete"}.get(answer.finish, "completed")
+    def _response(self, choice: Choice) -> dict[str, Any]:
+        status = {"": "in_progress", "length": "incomplete"}.get(choice.finish, "completed")
         request = self._request
         usage = {
-            "input_tokens": answer.prompt_tokens,
+            "input_tokens": choice.prompt_tokens,
             "input_tokens_details": {
-                "cached_tokens": answer.cached_tokens,
+                "cached_tokens": choice.cached_tokens,
                 "cache_write_tokens": 0,
             },
-            "output_tokens": answer.tokens,
-            "output_tokens_details": {"reasoning_tokens": answer.reasoning_tokens},
-            "total_tokens": answer.prompt_tokens + answer.tokens,
+            "output_tokens": choice.tokens,
+            "output_tokens_details": {"reasoning_tokens": choice.reasoning_tokens},
+            "total_tokens": choice.prompt_tokens + choice.tokens,
         }
         return {
-            "id": f"resp_{answer.id}",
+            "id": f"resp_{choice.id}",
             "object": "response",
             "created_at": self._created,
             "status": status,
@@ -353,7 +355,7 @@ class ResponsesFormatter(ResponseFormatter):
             ),
             "instructions": request.instructions,
             "max_output_tokens": request.max_output_tokens,
-            "model": answer.model,
+            "model": choice.model,
             "output": self._items,
             "parallel_tool_calls": request.parallel_tool_calls is not False,
             "previous_response_id": request.previous_response_id,
@@ -365,7 +367,7 @@ class ResponsesFormatter(ResponseFormatter):
             "tools": [tool for tool in request.tools or () if tool.type == "function"],
             "top_p": request.top_p,
             "truncation": "disabled",
-            "usage": usage if answer.finish else None,
+            "usage": usage if choice.finish else None,
             "metadata": {},
         }
 
@@ -375,23 +377,23 @@ class ResponsesFormatter(ResponseFormatter):
 
     def _of_item(self, kind: str, **fields: Any) -> bytes:
         """An event on the last item."""
-        place = {"item_id": self._items[-1]["id"], "output_index": len(self._items) - 1}
-        return self._event(f"response.{kind}", **place, **fields)
+        ids = {"item_id": self._items[-1]["id"], "output_index": len(self._items) - 1}
+        return self._event(f"response.{kind}", **ids, **fields)
 
-    def begin(self, answers: Sequence[Answer]) -> bytes:
-        response = self._response(answers[0])
+    def begin(self, choices: Sequence[Choice]) -> bytes:
+        response = self._response(choices[0])
         return self._event("response.created", response=response) + self._event(
             "response.in_progress", response=response
         )
 
-    def piece(self, answer: Answer, delta: Delta, /) -> bytes:
+    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
         data = b""
-        if delta.thought:
-            data += self._turn_to("reasoning", answer)
-            self._items[-1]["content"][0]["text"] += delta.thought
-            data += self._of_item("reasoning_text.delta", content_index=0, delta=delta.thought)
+        if delta.reasoning:
+            data += self._turn_to("reasoning", choice)
+            self._items[-1]["content"][0]["text"] += delta.reasoning
+            data += self._of_item("reasoning_text.delta", content_index=0, delta=delta.reasoning)
         if delta.text:
-            data += self._turn_to("message", answer)
+            data += self._turn_to("message", choice)
             scored = logprobs_object(delta.logprobs)["content"]
             part = self._items[-1]["content"][0]
             part["text"] += delta.text
@@ -406,7 +408,7 @@ class ResponsesFormatter(ResponseFormatter):
                 if field:
                     grown, item[field] = item[field], ""
                 data += self._close() + self._open(
-                    item["type"], answer, item | {"call_id": call.id}
+                    item["type"], choice, item | {"call_id": call.id}
                 )
             if grown and self._items[-1]["type"] in _STREAMED:
                 field, events = _STREAMED[self._items[-1]["type"]]
@@ -414,25 +416,25 @@ class ResponsesFormatter(ResponseFormatter):
                 data += self._of_item(f"{events}.delta", delta=grown)
         return data
 
-    def keep_alive(self, answer: Answer) -> bytes:
-        return self._event("response.in_progress", response=self._response(answer))
+    def keep_alive(self, choice: Choice) -> bytes:
+        return self._event("response.in_progress", response=self._response(choice))
 
-    def _turn_to(self, kind: str, answer: Answer) -> bytes:
+    def _turn_to(self, kind: str, choice: Choice) -> bytes:
         """Have an item of this kind be the one that grows."""
         if self._items and self._items[-1]["type"] == kind:
             return b""
         data = self._close()
         if kind == "message":
             part = {"type": "output_text", "text": "", "annotations": [], "logprobs": []}
-            data += self._open(kind, answer, {"role": "assistant", "content": []})
+            data += self._open(kind, choice, {"role": "assistant", "content": []})
         else:
             part = {"type": "reasoning_text", "text": ""}
-            data += self._open(kind, answer, {"summary": [], "content": []})
+            data += self._open(kind, choice, {"summary": [], "content": []})
         self._items[-1]["content"] = [part]
         return data + self._of_item("content_part.added", content_index=0, part=part)
 
-    def _open(self, kind: str, answer: Answer, content: dict[str, Any]) -> bytes:
-        name = f"{_PREFIXES[kind]}_{answer.id}_{len(self._items)}"
+    def _open(self, kind: str, choice: Choice, content: dict[str, Any]) -> bytes:
+        name = f"{_PREFIXES[kind]}_{choice.id}_{len(self._items)}"
         item = {"id": name, "type": kind, "status": "in_progress", **content}
         self._items.append(item)
         return self._event(
@@ -462,19 +464,19 @@ class ResponsesFormatter(ResponseFormatter):
             "response.output_item.done", output_index=len(self._items) - 1, item=item
         )
 
-    def end(self, answers: Sequence[Answer]) -> bytes:
-        [answer] = answers
-        data = b"" if self._items else self._turn_to("message", answer)
-        status = "incomplete" if answer.finish == "length" else "completed"
+    def end(self, choices: Sequence[Choice]) -> bytes:
+        [choice] = choices
+        data = b"" if self._items else self._turn_to("message", choice)
+        status = "incomplete" if choice.finish == "length" else "completed"
         data += self._close(status)
         if self._store is not None:
             said = msgspec.convert(self._items, list[Item])
-            self._store(f"resp_{answer.id}", [*self._chat, *said])
-        return data + self._event(f"response.{status}", response=self._response(answer))
+            self._store(f"resp_{choice.id}", [*self._chat, *said])
+        return data + self._event(f"response.{status}", response=self._response(choice))
 
     def failure(self, error: ApiError) -> bytes:
-        told = {"code": error.code or error.type, "message": error.message, "param": error.param}
-        return self._event("error", **told)
+        fields = {"code": error.code or error.type, "message": error.message, "param": error.param}
+        return self._event("error", **fields)
 
 
 _CALLS = {

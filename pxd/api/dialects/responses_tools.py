@@ -61,7 +61,7 @@ def function_name(namespace: str | None, name: str) -> str:
     return f"{namespace.removesuffix('__')}__{name}"
 
 
-class Origin(msgspec.Struct, frozen=True):
+class ToolOrigin(msgspec.Struct, frozen=True):
     """How the client knows a tool."""
 
     type: str
@@ -75,10 +75,10 @@ class ClientTools:
     def __init__(self, tools: Iterable[FlatTool]) -> None:
         """Raises `InvalidRequest`."""
         self._functions: dict[str, Tool] = {}
-        self._origins: dict[str, Origin] = {}
+        self._origins: dict[str, ToolOrigin] = {}
         others = []
         for namespace, tool in _flattened(tools):
-            origin = Origin(tool.type, tool.name or tool.type, namespace)
+            origin = ToolOrigin(tool.type, tool.name or tool.type, namespace)
             name = function_name(namespace, origin.name)
             function = _function(name, tool)
             if function is None:
@@ -115,7 +115,7 @@ class ClientTools:
     def item(self, function: str, arguments: str) -> dict[str, Any]:
         """The output item for a call, without ids and status."""
         name, *ambiguous = self._names(FlatChoice("function", function))
-        unknown = Origin("function", function)
+        unknown = ToolOrigin("function", function)
         origin = unknown if ambiguous else self._origins.get(name, unknown)
         named = {"name": origin.name} | (
             {"namespace": origin.namespace} if origin.namespace else {}
@@ -161,12 +161,16 @@ def _flattened(tools: Iterable[FlatTool]) -> Iterator[tuple[str | None, FlatTool
 
 def _function(name: str, tool: FlatTool) -> Tool | None:
     """None for a tool that does not run at the client."""
-    description, place = tool.description or "", tool.environment or Environment("local")
+    description, environment = tool.description or "", tool.environment or Environment("local")
     if tool.type == "custom":
         return custom_tool(name, description, tool.format)
-    if tool.type in _PREDEFINED and place.type == "local":
+    if tool.type in _PREDEFINED and environment.type == "local":
         function = predefined_tool(name, _PREDEFINED[tool.type])
-        skills = f" Skills: {msgspec.json.encode(place.skills).decode()}" if place.skills else ""
+        skills = (
+            f" Skills: {msgspec.json.encode(environment.skills).decode()}"
+            if environment.skills
+            else ""
+        )
         return msgspec.structs.replace(function, description=function.description + skills)
     if tool.type == "function" or (tool.type, tool.execution) == ("tool_search", "client"):
         return Tool(name, description, tool.parameters or {}, bool(tool.strict))

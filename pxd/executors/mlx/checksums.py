@@ -9,7 +9,7 @@ from mlx.utils import tree_flatten
 
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage
 from pxd.executors.self_check import WORDS_PER_SUM
-from pxd.planning.cost.tensors import EMBEDDING, HEAD
+from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 
 
 def weights_of(stage: MlxStage) -> dict[str, mx.array]:
@@ -19,11 +19,11 @@ def weights_of(stage: MlxStage) -> dict[str, mx.array]:
         return everything
     prefix = stage.layer_prefix
     ends = {name: array for name, array in everything.items() if not name.startswith(prefix)}
-    embeds = stage.first or (stage.last and not any(map(HEAD.search, ends)))
+    embeds = stage.first or (stage.last and not any(map(LM_HEAD.search, ends)))
     found = {
         name: array
         for name, array in ends.items()
-        if (embeds if EMBEDDING.search(name) else stage.last and HEAD.search(name))
+        if (embeds if EMBEDDING.search(name) else stage.last and LM_HEAD.search(name))
         or (stage.last and array.ndim == 1)
     }
     for number, layer in enumerate(stage.own_layers, stage.start):

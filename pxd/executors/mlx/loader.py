@@ -30,7 +30,7 @@ from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
 from pxd.executors.protocol import ExecutorError, Progress
 from pxd.executors.stage_memory import stage_bytes
 from pxd.models.describe import Checkpoint
-from pxd.planning.cost.tensors import EMBEDDING, HEAD
+from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 from pxd.weights.safetensors import read_header
 
 Weights = dict[str, mx.array]
@@ -256,7 +256,7 @@ class _Loading:
 def _is_copy(name: str, weights: Weights) -> bool:
     """Whether this is an output projection that equals the embedding, for a model whose code uses
     the embedding instead."""
-    return HEAD.search(name) is not None and any(
+    return LM_HEAD.search(name) is not None and any(
         EMBEDDING.search(other) and other != name and mx.array_equal(weight, weights[name]).item()
         for other, weight in weights.items()
     )

@@ -11,7 +11,7 @@ import msgspec
 
 from pxd.identity import write_private
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
-from pxd.p2p.address.own_addresses import Local, Medium
+from pxd.p2p.address.own_addresses import LocalAddress, Medium
 from pxd.p2p.recent import Recent
 from pxd.wire import DECODE_ERRORS
 
@@ -62,7 +62,7 @@ class AddressBook:
         self._pinned = pinned or {}
         self._clock = clock
         self._addresses: Recent[str, tuple[Address, ...]] = Recent(PEERS)
-        self._told: Recent[str, frozenset[Address]] = Recent(PEERS)
+        self._announced: Recent[str, frozenset[Address]] = Recent(PEERS)
         self._seen: Recent[str, float] = Recent(PEERS)
         self.changed = False
 
@@ -113,10 +113,10 @@ class AddressBook:
         merged = tuple(dict.fromkeys((*kept, *addresses)))[:ADDRESSES_PER_PEER]
         if merged and merged != known:
             self._put(peer, merged)
-        news = peer in self._addresses and self._told.get(peer) != frozenset(addresses)
-        if news:
-            self._told[peer] = frozenset(addresses)
-        return news
+        changed = peer in self._addresses and self._announced.get(peer) != frozenset(addresses)
+        if changed:
+            self._announced[peer] = frozenset(addresses)
+        return changed
 
     def worked(self, address: Address) -> None:
         """Note that the peer was admitted on a connection to this address."""
@@ -147,7 +147,7 @@ _ELSEWHERE: Nearness = (Medium.WIRELESS + 1, 0)
 _ASTRAY: Nearness = (Medium.TUNNEL + 1, 0)
 
 
-def routes(addresses: Iterable[Address], among: Sequence[Local]) -> tuple[Address, ...]:
+def routes(addresses: Iterable[Address], among: Sequence[LocalAddress]) -> tuple[Address, ...]:
     """`addresses` in a form that a machine with the addresses `among` can dial; pure.
 
     Addresses in a subnet of this machine come first, by the fastest interface, then those beyond a
@@ -177,7 +177,7 @@ def routes(addresses: Iterable[Address], among: Sequence[Local]) -> tuple[Addres
     return tuple(address for *_, address in ranked[:ROUTES])
 
 
-def nearness(host: str, among: Sequence[Local]) -> Nearness | None:
+def nearness(host: str, among: Sequence[LocalAddress]) -> Nearness | None:
     """Rank the path to the IP address `host`, with its zone. None if it is not an IP address."""
     plain, _, zone = host.partition("%")
     try:
@@ -188,5 +188,5 @@ def nearness(host: str, among: Sequence[Local]) -> Nearness | None:
     return min(map(_near, ways), default=_ASTRAY if ip.is_link_local else _ELSEWHERE)
 
 
-def _near(local: Local) -> Nearness:
+def _near(local: LocalAddress) -> Nearness:
     return local.medium, -local.speed

@@ -13,7 +13,7 @@ import msgspec
 import psutil
 import trio
 
-from pxd.p2p.address.sleep_and_moves import INTERVAL, Moved, Watch
+from pxd.p2p.address.sleep_and_moves import INTERVAL, NetworkChange, NetworkMonitor
 
 log = logging.getLogger("pxd.p2p")
 
@@ -42,7 +42,7 @@ class Medium(IntEnum):
     TUNNEL = 3
 
 
-class Local(msgspec.Struct, frozen=True):
+class LocalAddress(msgspec.Struct, frozen=True):
     """An IP address of this machine on an interface that is up."""
 
     host: str
@@ -79,7 +79,7 @@ class Local(msgspec.Struct, frozen=True):
         return ip.version == network.version and ip in network
 
 
-def local_addresses() -> tuple[Local, ...]:
+def local_addresses() -> tuple[LocalAddress, ...]:
     """All addresses of interfaces that are up, loopback included. Takes under a millisecond."""
     stats = psutil.net_if_stats()
     found = []
@@ -91,12 +91,12 @@ def local_addresses() -> tuple[Local, ...]:
             if address.family in (socket.AF_INET, socket.AF_INET6):
                 host = address.address.partition("%")[0]
                 found.append(
-                    Local(host, name, _network(host, address.netmask), _medium(name), speed)
+                    LocalAddress(host, name, _network(host, address.netmask), _medium(name), speed)
                 )
     return tuple(found)
 
 
-def reachable_hosts(listening: Iterable[str], among: Sequence[Local]) -> list[str]:
+def reachable_hosts(listening: Iterable[str], among: Sequence[LocalAddress]) -> list[str]:
     """IP addresses, without zones, to advertise for sockets bound to the IP addresses `listening`.
 
     A wildcard stands for every address `among` those of its family that others may reach, which
@@ -118,7 +118,7 @@ def reachable_hosts(listening: Iterable[str], among: Sequence[Local]) -> list[st
     return list(dict.fromkeys(named + hosts))
 
 
-def _few_global(locals_: Sequence[Local]) -> list[Local]:
+def _few_global(locals_: Sequence[LocalAddress]) -> list[LocalAddress]:
     counts: Counter[str] = Counter()
     kept = []
     for local in locals_:
@@ -130,11 +130,11 @@ def _few_global(locals_: Sequence[Local]) -> list[Local]:
     return kept
 
 
-def _likelihood(local: Local) -> tuple[bool, bool, int]:
+def _likelihood(local: LocalAddress) -> tuple[bool, bool, int]:
     return local.medium is Medium.TUNNEL, local.ip.is_link_local, local.ip.version
 
 
-def _is_reachable(local: Local) -> bool:
+def _is_reachable(local: LocalAddress) -> bool:
     ip = local.ip
     if ip.is_loopback or ip.is_unspecified or local.inside:
         return False
@@ -182,10 +182,10 @@ class OwnAddresses:
         """The IP addresses to tell others, the likeliest to be reachable first."""
         return reachable_hosts(self.bound, self.locals)[:MAX_ADDRESSES]
 
-    async def run(self, moved: Callable[[Moved], None]) -> None:
+    async def run(self, moved: Callable[[NetworkChange], None]) -> None:
         """Call `moved` for every move."""
         self.locals = local_addresses()
-        watch = Watch(trio.current_time(), time.time(), self._outside())
+        monitor = NetworkMonitor(trio.current_time(), time.time(), self._outside())
         while True:
             await trio.sleep(INTERVAL)
             try:
@@ -193,8 +193,8 @@ class OwnAddresses:
             except OSError as error:
                 # There may be no free file descriptor, for example. That does not mean a move.
                 log.debug("cannot look up this machine's addresses: %s", error)
-            if news := watch.look(trio.current_time(), time.time(), self._outside()):
-                moved(news)
+            if change := monitor.poll(trio.current_time(), time.time(), self._outside()):
+                moved(change)
                 self.moved.set()
                 self.moved = trio.Event()
 

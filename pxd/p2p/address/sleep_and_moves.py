@@ -9,7 +9,7 @@ SLEPT = 5.0
 """A look that is this many seconds late means that the machine, or this process, has slept."""
 
 
-class Moved(msgspec.Struct, frozen=True):
+class NetworkChange(msgspec.Struct, frozen=True):
     """A change of this machine's network, or a time during which it slept."""
 
     slept: float = 0.0
@@ -28,7 +28,7 @@ class Moved(msgspec.Struct, frozen=True):
         return "; ".join(words)
 
 
-class Watch:
+class NetworkMonitor:
     """Compares one look with the next. Pure; times are in seconds.
 
     A steady clock stops while some systems sleep, and a wall clock may be set. The clock that
@@ -40,13 +40,13 @@ class Watch:
         self._wall = wall
         self._addresses = addresses
 
-    def look(self, steady: float, wall: float, addresses: frozenset[str]) -> Moved | None:
+    def poll(self, steady: float, wall: float, addresses: frozenset[str]) -> NetworkChange | None:
         """What changed since the last look, which was due `INTERVAL` ago; None if nothing."""
         late = max(steady - self._steady, wall - self._wall) - INTERVAL
-        moved = Moved(
+        moved = NetworkChange(
             slept=late if late > SLEPT else 0.0,
             lost=self._addresses - addresses,
             gained=addresses - self._addresses,
         )
         self._steady, self._wall, self._addresses = steady, wall, addresses
-        return moved if moved != Moved() else None
+        return moved if moved != NetworkChange() else None

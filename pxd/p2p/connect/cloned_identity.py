@@ -23,13 +23,13 @@ log = logging.getLogger("pxd.p2p")
 PROTOCOL = "/pxd/copied/1"
 """Opening a stream of this protocol is the whole message."""
 
-ANSWER_WITHIN = 2.0
+PING_TIMEOUT = 2.0
 """How many seconds an earlier life has to prove that it continues."""
 
-FIRST_DELAY, LONGEST_DELAY = 0.5, 30.0
+FIRST_DELAY, MAX_DELAY = 0.5, 30.0
 
 
-class Copies:
+class CloneDetector:
     """Finds nodes with the same identity. `found` is set if this node started later than its copy,
     and so must take a new identity."""
 
@@ -49,7 +49,7 @@ class Copies:
         if session is None or session.instance == connection.instance or not session.alive:
             return False
         known = session.connection
-        if not await known.muxer.answers(ANSWER_WITHIN):
+        if not await known.muxer.answers(PING_TIMEOUT):
             return False
         later = connection if connection.instance > session.instance else known
         log.warning(
@@ -65,9 +65,9 @@ class Copies:
             log.debug("%s cannot be told that it is a copy: %s", later.address, error)
         return later is connection
 
-    async def look(self, host: Host, addresses: Sequence[Address]) -> None:
+    async def check(self, host: Host, addresses: Sequence[Address]) -> None:
         """Connect to `addresses`, where a node with this identity runs; `host` notices a copy."""
-        backoff = Backoff(FIRST_DELAY, LONGEST_DELAY, random.Random())
+        backoff = Backoff(FIRST_DELAY, MAX_DELAY, random.Random())
         left = list(addresses)
         while left:
             for address in tuple(left):

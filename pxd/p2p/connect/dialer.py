@@ -13,7 +13,7 @@ from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import OwnAddresses
 from pxd.p2p.connect.host import DialFailed, Host
 from pxd.p2p.connect.sessions import Session, Sessions
-from pxd.p2p.nat.relay import Circuits
+from pxd.p2p.nat.relay import RelayClient
 from pxd.p2p.network import PeerUnreachable, StartSoon
 
 log = logging.getLogger("pxd.p2p")
@@ -46,14 +46,14 @@ class Dialer:
         sessions: Sessions,
         book: AddressBook,
         own: OwnAddresses,
-        circuits: Circuits,
+        relay_client: RelayClient,
     ) -> None:
         self._start_soon = start_soon
         self._host = host
         self._sessions = sessions
         self._book = book
         self._own = own
-        self._circuits = circuits
+        self._relay_client = relay_client
         self._attempts: dict[str, _Attempt] = {}
 
     async def reach(self, peer: str) -> Session:
@@ -161,9 +161,9 @@ class Dialer:
     async def _try_relays(
         self, peer: str, failures: list[DialFailed], success: trio.CancelScope
     ) -> None:
-        for relay in self._circuits.towards(peer):
+        for relay in self._relay_client.towards(peer):
             try:
-                await self._circuits.dial(relay, peer)
+                await self._relay_client.dial(relay, peer)
             except DialFailed as error:
                 if error.reason in REFUSED:
                     self._note(f"a node behind the relay {relay.peer}", peer, error)
@@ -187,15 +187,15 @@ def _refusals(failures: list[DialFailed]) -> list[DialFailed]:
 class Backoff:
     """Increases the delay between attempts, with jitter, so that nodes do not try in step."""
 
-    def __init__(self, first: float, longest: float, rng: random.Random) -> None:
+    def __init__(self, first: float, maximum: float, rng: random.Random) -> None:
         self._first = first
-        self._longest = longest
+        self._maximum = maximum
         self._rng = rng
         self._failures = 0
 
     def next(self) -> float:
         """Seconds to wait: half to all of ``first * 2 ** failures``, at most `longest`."""
-        delay = min(self._longest, self._first * 2.0 ** min(self._failures, 32))
+        delay = min(self._maximum, self._first * 2.0 ** min(self._failures, 32))
         self._failures += 1
         return delay * self._rng.uniform(0.5, 1.0)
 

@@ -18,15 +18,15 @@ from pxd.p2p.connect import key_proof
 from pxd.p2p.connect.invitation import Invitation
 from pxd.p2p.connect.key_proof import KeyProof, ProofFailed
 from pxd.p2p.connect.refusals import Refusals
-from pxd.p2p.connect.stranger_limits import Penalties, PendingConnections
+from pxd.p2p.connect.stranger_limits import HandshakeLimiter, PendingConnections
 from pxd.p2p.network import StartSoon
 from pxd.p2p.transport.noise import (
     NOISE,
-    Identity,
+    Libp2pIdentity,
     NoiseConnection,
     TcpStream,
     Transport,
-    answer,
+    accept_protocol,
     select,
 )
 from pxd.p2p.transport.tcp import cause_of
@@ -87,7 +87,7 @@ class Route(NamedTuple):
         return "punched" if self.punched else "direct"
 
     @property
-    def patience(self) -> float:
+    def admission_timeout(self) -> float:
         """How many seconds admission may take."""
         return RELAYED_ADMISSION_TIMEOUT if self.relay else ADMISSION_TIMEOUT
 
@@ -154,7 +154,7 @@ class Connection:
 
     async def offer_proof(self, stream: YamuxStream) -> None:
         """Raises `StreamClosed` if the dialer asks for anything else."""
-        await answer([key_proof.PROTOCOL], stream)
+        await accept_protocol([key_proof.PROTOCOL], stream)
         if not self.awaits_proof:
             raise StreamClosed("one key proof is enough")
         self._proof_stream = stream
@@ -190,7 +190,7 @@ class Host:
     def __init__(
         self,
         start_soon: StartSoon,
-        identity: Identity,
+        identity: Libp2pIdentity,
         proof: KeyProof,
         refusals: Refusals,
         attend: Callable[[Connection], Awaitable[None]],
@@ -207,7 +207,7 @@ class Host:
         self._attend = attend
         self._copied = copied
         self._pending = PendingConnections()
-        self._penalties = Penalties()
+        self._handshake_limiter = HandshakeLimiter()
         self._connections: set[Connection] = set()
         self._stopping = False
 
@@ -250,7 +250,7 @@ class Host:
         """Like `dial`, but over an existing `transport` to `peer`."""
         connection = None
         try:
-            with trio.move_on_after(route.patience):
+            with trio.move_on_after(route.admission_timeout):
                 secured = await self._identity.secure_outbound(transport, peer)
                 connection = self._keep(secured, route, dialled=True)
                 await connection.decided.wait()
@@ -265,7 +265,7 @@ class Host:
             elif not connection.admitted.is_set():
                 connection.muxer.abort("not admitted")
         if connection is None:
-            raise _no_answer(route.patience)
+            raise _no_answer(route.admission_timeout)
         if not connection.admitted.is_set():
             failure = connection.failure or ProofFailed("protocol", connection.muxer.reason)
             raise DialFailed(failure.reason, str(failure))
@@ -288,15 +288,15 @@ class Host:
         """
         connection = None
         caller = route.host or peer
-        if not self._penalties.allows(caller, trio.current_time()):
+        if not self._handshake_limiter.allows(caller, trio.current_time()):
             self.refusals.warn(caller, "", "too-many-failures", _HUNG_UP.format(caller))
             transport.reset()
             return
         try:
-            with self._pending.admit(caller, within=route.patience):
+            with self._pending.admit(caller, within=route.admission_timeout):
                 invitation = self.invitation
                 invited = [invitation.protocol] if invitation else []
-                if await answer([NOISE, *invited], transport) != NOISE and invitation:
+                if await accept_protocol([NOISE, *invited], transport) != NOISE and invitation:
                     await invitation.serve(transport, caller)
                     return
                 secured = await self._identity.secure_inbound(transport)
@@ -320,9 +320,9 @@ class Host:
     def _judge(self, caller: str, connection: Connection | None) -> None:
         """Count inbound connections that were not admitted, whatever the reason: they cost work."""
         if connection and connection.admitted.is_set():
-            self._penalties.admitted(caller, trio.current_time())
+            self._handshake_limiter.admitted(caller, trio.current_time())
         else:
-            self._penalties.failed(caller, trio.current_time())
+            self._handshake_limiter.failed(caller, trio.current_time())
 
     def _keep(self, secured: NoiseConnection, route: Route, *, dialled: bool) -> Connection:
         connection = Connection(secured, route, dialled=dialled)
@@ -358,7 +358,7 @@ class Host:
 
     async def _has_proved(self, connection: Connection) -> bool:
         try:
-            with trio.move_on_after(connection.route.patience):
+            with trio.move_on_after(connection.route.admission_timeout):
                 connection.instance = await connection.prove(self._proof)
                 if connection.peer == self._identity.peer_id:
                     if connection.instance < self._proof.instance:
@@ -388,7 +388,7 @@ class Host:
                 return
             await connection.admitted.wait()
             with trio.fail_after(STREAM_TIMEOUT):
-                protocol = await answer(self.handlers, stream)
+                protocol = await accept_protocol(self.handlers, stream)
             await self.handlers[protocol](connection, stream)
             stream.finish()
         except (StreamClosed, trio.TooSlowError) as error:

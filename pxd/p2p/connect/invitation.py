@@ -21,14 +21,14 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from spake2 import SPAKE2_A, SPAKE2_B, SPAKEError
 from spake2.ed25519_basic import NotOnCurve
 
-from pxd.identity import InvitationState, Invited
+from pxd.identity import InvitationState, InvitationStatus
 from pxd.p2p.transport.noise import TcpStream, Transport, select
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.wire import Buffer
 
 log = logging.getLogger("pxd.p2p")
 
-DIGITS, ROOM_DIGITS = 9, 2
+DIGITS, PREFIX_DIGITS = 9, 2
 LASTS_S = 600.0
 TRIES = 3
 """A code is void after as many wrong ones. A new machine also shows it to no more than so many that
@@ -46,7 +46,7 @@ _WORDS: dict[bytes, Reason] = {b"u": "used", b"v": "void", b"e": "expired", b"w"
 """How a member begins its messages. Its share of SPAKE2 has that first byte anyway."""
 
 
-class CodeRefused(Exception):
+class InvitationRefused(Exception):
     """The other end gave no ticket."""
 
     def __init__(self, reason: Reason) -> None:
@@ -56,7 +56,7 @@ class CodeRefused(Exception):
 
 def protocol_of(code: str) -> str:
     """What the two speak: it names the room."""
-    return f"/pxd/join/1/{code[:ROOM_DIGITS]}"
+    return f"/pxd/join/1/{code[:PREFIX_DIGITS]}"
 
 
 class Invitation:
@@ -77,9 +77,9 @@ class Invitation:
             return "void"
         return "open" if trio.current_time() < self._until else "expired"
 
-    def view(self) -> Invited:
+    def view(self) -> InvitationStatus:
         left = max(0.0, self._until - trio.current_time())
-        return Invited(self.code, self.state(), round(left, 1), self._used_by, self._wrong)
+        return InvitationStatus(self.code, self.state(), round(left, 1), self._used_by, self._wrong)
 
     async def serve(self, stream: Transport, caller: str) -> None:
         """Answer `redeem`. The caller sets the deadline. Raises `StreamClosed`."""
@@ -112,44 +112,44 @@ class Invitation:
         await stream.write(word)
 
 
-class Guesses:
+class CodeAttempts:
     """Counts the machines that were shown a code and did not know it."""
 
     def __init__(self) -> None:
         self.left = TRIES
 
 
-async def redeem(code: str, stream: TcpStream, guesses: Guesses) -> str:
+async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
     """Show `code` to the machine at the other end; return its ticket.
 
-    Raises `CodeRefused`, and `StreamClosed` if it does not follow the protocol. The caller sets the
-    deadline.
+    Raises `InvitationRefused`, and `StreamClosed` if it does not follow the protocol. The caller
+    sets the deadline.
     """
     try:
         await select(protocol_of(code), stream)
     except StreamClosed as error:
-        raise CodeRefused("unknown") from error
+        raise InvitationRefused("unknown") from error
     side = SPAKE2_A(code.encode())
     mine = await trio.to_thread.run_sync(side.start)
     await _expect(_SHARE, stream)
     key = await _agree(side, _SHARE + await stream.read(SHARE_BYTES - 1))
     # The proof tells the other end whether what it took for the code is right.
-    if not guesses.left:
-        raise CodeRefused("wrong")
-    guesses.left -= 1
+    if not attempts.left:
+        raise InvitationRefused("wrong")
+    attempts.left -= 1
     await stream.write(mine + _proof(key))
     await _expect(_TICKET, stream)
     size = int.from_bytes(await stream.read(2), "big")
     try:
         return ChaCha20Poly1305(key).decrypt(_ONLY_ONCE, await stream.read(size), None).decode()
     except (InvalidTag, ValueError) as error:
-        raise CodeRefused("wrong") from error
+        raise InvitationRefused("wrong") from error
 
 
 async def _expect(word: bytes, stream: TcpStream) -> None:
     heard = await stream.read(1)
     if heard != word:
-        raise CodeRefused(_WORDS.get(heard, "unknown"))
+        raise InvitationRefused(_WORDS.get(heard, "unknown"))
 
 
 async def _agree(side: Any, share: Buffer) -> bytes:

@@ -97,7 +97,7 @@ class Hello(NamedTuple):
         return cls(*_HELLO.unpack(await stream.read(_HELLO.size)))
 
 
-class Exchange:
+class ProofTranscript:
     """What a proof covers. `session` is the hash of the Noise handshake. The hellos are encoded."""
 
     def __init__(
@@ -151,7 +151,7 @@ class KeyProof:
                 # An older listener checks the version only after it has read a MAC.
                 await stream.write(bytes(MAC_BYTES))
                 _fail_version(theirs.version)
-            exchange = Exchange(session, self._peer_id, peer, mine.encode(), theirs.encode())
+            exchange = ProofTranscript(session, self._peer_id, peer, mine.encode(), theirs.encode())
             macs = b"".join(exchange.mac(key, "dialer") for key in keys)
             await stream.write(bytes([len(keys)]) + macs)
             word = bytes(await stream.read(_WORD_BYTES))
@@ -181,7 +181,7 @@ class KeyProof:
                 await _refuse(stream, "version")
                 _fail_version(theirs.version)
             macs = await _read_macs(stream)
-            exchange = Exchange(session, peer, self._peer_id, theirs.encode(), mine.encode())
+            exchange = ProofTranscript(session, peer, self._peer_id, theirs.encode(), mine.encode())
             key = exchange.prover(macs, self._admission.keys(), "dialer")
             if key is None or peer in self._admission.banned:
                 failure = self._judge(exchange, macs, peer, has_key=key is not None)
@@ -194,7 +194,7 @@ class KeyProof:
         return theirs.instance
 
     def _judge(
-        self, exchange: Exchange, macs: list[bytes], peer: str, *, has_key: bool
+        self, exchange: ProofTranscript, macs: list[bytes], peer: str, *, has_key: bool
     ) -> ProofFailed:
         """Explain a refusal. Only peers with a present or old cluster key get details."""
         had_key = exchange.prover(macs, self._admission.retired(), "dialer") is not None

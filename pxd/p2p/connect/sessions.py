@@ -50,7 +50,7 @@ class Session:
         usable = [c for c in usable if not c.relay] or usable
         if not usable:
             raise PeerUnreachable(f"lost the connection to {self.peer}")
-        sure = [c for c in usable if not c.muxer.doubted] or usable
+        sure = [c for c in usable if not c.muxer.unconfirmed] or usable
         return ([c for c in sure if c.dialled == by_the_lesser] or sure)[-1]
 
     @property

@@ -1,9 +1,10 @@
 """Limits connections that have not proved the cluster key, so that members still get through.
 
-`PendingConnections` limits how many wait for admission at once. `Penalties` keeps a token bucket
-per address. A failed handshake or proof takes a token, and tokens return over time. While there is
-none, connections from that address are closed as soon as they are accepted. An address from which a
-member was admitted, which may be a whole household behind one router, has a far larger bucket.
+`PendingConnections` limits how many wait for admission at once. `HandshakeLimiter` keeps a token
+bucket per address. A failed handshake or proof takes a token, and tokens return over time. While
+there is none, connections from that address are closed as soon as they are accepted. An address
+from which a member was admitted, which may be a whole household behind one router, has a far larger
+bucket.
 """
 
 import ipaddress
@@ -23,7 +24,7 @@ TRUSTED_FOR = 3600.0
 """Seconds after the last admission from an address."""
 
 
-class Penalties:
+class HandshakeLimiter:
     """Pure. `now` is any steadily growing number of seconds; `host` is an IP address."""
 
     def __init__(self, capacity: int = CAPACITY) -> None:

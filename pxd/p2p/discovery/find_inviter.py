@@ -9,15 +9,15 @@ import trio
 from pxd.p2p.address.address_book import routes
 from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import local_addresses
-from pxd.p2p.connect.invitation import CodeRefused, Guesses, Reason, redeem
-from pxd.p2p.discovery.mdns import Heard, NoMulticast, look_around
+from pxd.p2p.connect.invitation import CodeAttempts, InvitationRefused, Reason, redeem
+from pxd.p2p.discovery.mdns import Announcement, NoMulticast, browse_lan
 from pxd.p2p.transport.noise import TcpStream
 from pxd.p2p.transport.yamux import StreamClosed
 
 SEARCH_S = 10.0
 AFTER_REFUSAL_S = 3.0
 """How long to go on searching once a machine has refused the code."""
-CONNECT_S, ANSWER_S = 3.0, 5.0
+CONNECT_S, REPLY_S = 3.0, 5.0
 
 _NEW = "`pxd invite` there makes a new one"
 _REASONS: dict[Reason, str] = {
@@ -42,7 +42,7 @@ class _Search:
         """Why nobody could be asked there, by host."""
         self._code = code
         self._done = done
-        self._guesses = Guesses()
+        self._attempts = CodeAttempts()
 
     async def ask(self, addresses: tuple[Address, ...]) -> None:
         """Show the code to the machine with these addresses."""
@@ -60,10 +60,10 @@ class _Search:
 
     async def _show(self, stream: TcpStream, host: str) -> None:
         try:
-            with trio.fail_after(ANSWER_S):
-                self.ticket = await redeem(self._code, stream, self._guesses)
+            with trio.fail_after(REPLY_S):
+                self.ticket = await redeem(self._code, stream, self._attempts)
             self._done.cancel()
-        except CodeRefused as error:
+        except InvitationRefused as error:
             self.refused[host] = error.reason
             if error.reason != "unknown":
                 soon = trio.current_time() + AFTER_REFUSAL_S
@@ -115,9 +115,9 @@ async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str
 async def _ask_all(search: _Search, nursery: trio.Nursery) -> None:
     among, asked = local_addresses(), set[str]()
 
-    def found(heard: Heard) -> None:
+    def found(heard: Announcement) -> None:
         if heard.addresses and heard.peer not in asked:
             asked.add(heard.peer)
             nursery.start_soon(search.ask, routes(heard.addresses, among))
 
-    await look_around(found)
+    await browse_lan(found)

@@ -15,7 +15,7 @@ from pxd.p2p.network import StartSoon
 log = logging.getLogger("pxd.p2p")
 
 FIRST_DELAY = 0.5
-LONGEST_DELAY = 30.0
+MAX_DELAY = 30.0
 REFUSED_DELAY = 60.0
 """In seconds. A peer that refused this node will do so again until a person changes something."""
 
@@ -83,7 +83,7 @@ class KeepConnected:
             self.seek(peer)
 
     async def _pursue(self, target: _Target) -> None:
-        backoff = Backoff(FIRST_DELAY, LONGEST_DELAY, self._rng)
+        backoff = Backoff(FIRST_DELAY, MAX_DELAY, self._rng)
         while True:
             target.poke = trio.Event()
             if target.afresh:
@@ -147,26 +147,26 @@ class Rerouting:
         self._sessions = sessions
         self._book = book
         self._own = own
-        self._looking: set[str] = set()
-        self._news: set[str] = set()
+        self._checking: set[str] = set()
+        self._pending: set[str] = set()
 
-    async def look(self, peer: str) -> None:
+    async def check(self, peer: str) -> None:
         """Try paths that are better than the current one, at once and a few more times."""
         if self._sessions.own_id > peer:
             return
-        self._news.add(peer)
-        if peer in self._looking:
+        self._pending.add(peer)
+        if peer in self._checking:
             return
-        self._looking.add(peer)
+        self._checking.add(peer)
         try:
-            while peer in self._news:
-                self._news.discard(peer)
+            while peer in self._pending:
+                self._pending.discard(peer)
                 for delay in DELAYS:
                     await trio.sleep(delay)
-                    if peer in self._news or not await self._improve(peer):
+                    if peer in self._pending or not await self._improve(peer):
                         break
         finally:
-            self._looking.discard(peer)
+            self._checking.discard(peer)
 
     async def _improve(self, peer: str) -> bool:
         """Returns whether there is a better path that could not be used."""

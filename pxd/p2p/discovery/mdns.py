@@ -23,7 +23,7 @@ from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange
 
 from pxd.p2p.address.multiaddrs import Address, parse_address
 from pxd.p2p.address.own_addresses import (
-    Local,
+    LocalAddress,
     OwnAddresses,
     local_addresses,
     reachable_hosts,
@@ -39,7 +39,7 @@ LOOKUP_TIMEOUT_MS = 3000
 FOUND_QUEUE = 256
 CLOSE_TRIES = 3
 CAPACITY = 256
-LOOK_AGAIN = 5.0
+RETRY_AFTER = 5.0
 """Seconds until a failed search is retried, and between checks for a new key."""
 
 DUAL_STACK = sys.platform == "linux"
@@ -54,7 +54,7 @@ def badge(cluster_key: bytes, peer_id: str) -> str:
     return hmac.digest(cluster_key, message, "sha256")[:8].hex()
 
 
-class Heard(NamedTuple):
+class Announcement(NamedTuple):
     """An announcement by a member or by a node with another key, or a node's goodbye."""
 
     kind: Literal["member", "stranger", "gone"]
@@ -62,7 +62,7 @@ class Heard(NamedTuple):
     addresses: tuple[Address, ...] = ()
 
 
-class Sighting(msgspec.Struct, frozen=True):
+class DiscoveredNode(msgspec.Struct, frozen=True):
     """The latest announcement of a node, `age_s` seconds ago. `addresses` are multiaddrs."""
 
     peer: str
@@ -70,14 +70,14 @@ class Sighting(msgspec.Struct, frozen=True):
     age_s: float
 
 
-class Discovered(msgspec.Struct, frozen=True):
+class DiscoveryStatus(msgspec.Struct, frozen=True):
     """The nodes that were found on the local network."""
 
     mdns: str
     """Why multicast does not work; empty while it does."""
-    heard: tuple[Sighting, ...]
+    heard: tuple[DiscoveredNode, ...]
     """Members of this cluster."""
-    foreign: tuple[Sighting, ...]
+    foreign: tuple[DiscoveredNode, ...]
     """Nodes with another cluster key."""
 
 
@@ -85,10 +85,10 @@ _Seen = Recent[str, tuple[tuple[Address, ...], float]]
 """The latest announcement per node, and when it came."""
 
 
-def _told(seen: _Seen) -> tuple[Sighting, ...]:
+def _discovered(seen: _Seen) -> tuple[DiscoveredNode, ...]:
     now = time.monotonic()
     return tuple(
-        Sighting(peer, tuple(map(str, addresses)), round(now - at, 3))
+        DiscoveredNode(peer, tuple(map(str, addresses)), round(now - at, 3))
         for peer, (addresses, at) in seen.items()
     )
 
@@ -117,10 +117,12 @@ class LanDiscovery:
         self._members: _Seen = Recent(CAPACITY)
         self._foreign: _Seen = Recent(CAPACITY)
 
-    def discovered(self) -> Discovered:
-        return Discovered(self._problem, _told(self._members), _told(self._foreign))
+    def discovered(self) -> DiscoveryStatus:
+        return DiscoveryStatus(
+            self._problem, _discovered(self._members), _discovered(self._foreign)
+        )
 
-    async def run(self, found: Callable[[Heard], None]) -> None:
+    async def run(self, found: Callable[[Announcement], None]) -> None:
         """Call `found` with announcements of members, and of other nodes with this peer id."""
         while True:
             hosts, [key, *_] = self._own.hosts(), self._admission.keys()
@@ -129,13 +131,13 @@ class LanDiscovery:
                 nursery.start_soon(self._speak, hosts, found)
                 # After a change of networks or keys, announce this machine under the new ones.
                 while not moved.is_set() and self._admission.keys()[0] == key:
-                    with trio.move_on_after(LOOK_AGAIN):
+                    with trio.move_on_after(RETRY_AFTER):
                         await moved.wait()
                     if self._problem:
                         break
                 nursery.cancel_scope.cancel()
 
-    async def _speak(self, hosts: list[str], found: Callable[[Heard], None]) -> None:
+    async def _speak(self, hosts: list[str], found: Callable[[Announcement], None]) -> None:
         try:
             async with _announcements(partial(self._start, hosts)) as announcements:
                 self._problem = ""
@@ -158,7 +160,7 @@ class LanDiscovery:
             )
         self._problem = problem
 
-    def _hear(self, heard: Heard, found: Callable[[Heard], None]) -> None:
+    def _hear(self, heard: Announcement, found: Callable[[Announcement], None]) -> None:
         if heard.peer == self._peer_id:
             found(heard)
             return
@@ -179,7 +181,9 @@ class LanDiscovery:
                     heard.addresses[0].host,
                 )
 
-    def _start(self, hosts: list[str], hand_over: Callable[[Heard], None]) -> zeroconf.Zeroconf:
+    def _start(
+        self, hosts: list[str], hand_over: Callable[[Announcement], None]
+    ) -> zeroconf.Zeroconf:
         """Blocks for about a second; run it in a worker thread."""
         info = ServiceInfo(
             SERVICE,
@@ -206,14 +210,14 @@ class NoMulticast(Exception):
     """Multicast does not work; the message says why."""
 
 
-async def look_around(found: Callable[[Heard], None]) -> None:
+async def browse_lan(found: Callable[[Announcement], None]) -> None:
     """Call `found` with what all nodes on the local network announce, without being one.
 
     Raises `NoMulticast`.
     """
     among = local_addresses()
 
-    def start(hand_over: Callable[[Heard], None]) -> zeroconf.Zeroconf:
+    def start(hand_over: Callable[[Announcement], None]) -> zeroconf.Zeroconf:
         service = open_multicast(
             interfaces_to_use(reachable_hosts(("0.0.0.0", "::"), among), among)
         )
@@ -227,14 +231,14 @@ async def look_around(found: Callable[[Heard], None]) -> None:
 
 @asynccontextmanager
 async def _announcements(
-    start: Callable[[Callable[[Heard], None]], zeroconf.Zeroconf],
-) -> "AsyncIterator[trio.MemoryReceiveChannel[Heard]]":
+    start: Callable[[Callable[[Announcement], None]], zeroconf.Zeroconf],
+) -> "AsyncIterator[trio.MemoryReceiveChannel[Announcement]]":
     """Run the zeroconf library, which has threads of its own. `start` blocks, and has them hand
     over what they hear."""
-    send, receive = trio.open_memory_channel[Heard](FOUND_QUEUE)
+    send, receive = trio.open_memory_channel[Announcement](FOUND_QUEUE)
     token = trio.lowlevel.current_trio_token()
 
-    def hand_over(heard: Heard) -> None:
+    def hand_over(heard: Announcement) -> None:
         try:
             token.run_sync_soon(_offer, send, heard)
         except trio.RunFinishedError:
@@ -254,7 +258,7 @@ async def _announcements(
 
 def _browse(
     service: zeroconf.Zeroconf,
-    hand_over: Callable[[Heard], None],
+    hand_over: Callable[[Announcement], None],
     keys: Callable[[], tuple[bytes, ...]],
     own_name: str,
 ) -> None:
@@ -262,7 +266,7 @@ def _browse(
 
     def changed(name: str, state_change: ServiceStateChange, **_: object) -> None:
         if state_change is ServiceStateChange.Removed:
-            hand_over(Heard("gone", name.removesuffix(f".{SERVICE}").partition("-")[0]))
+            hand_over(Announcement("gone", name.removesuffix(f".{SERVICE}").partition("-")[0]))
         elif name != f"{own_name}.{SERVICE}":
             look_up(name)
 
@@ -297,7 +301,7 @@ def open_multicast(hosts: list[str]) -> zeroconf.Zeroconf:
     )
 
 
-def interfaces_to_use(hosts: list[str], among: tuple[Local, ...]) -> list[str]:
+def interfaces_to_use(hosts: list[str], among: tuple[LocalAddress, ...]) -> list[str]:
     """Choose addresses for multicast: all IPv4 ones, and one of IPv6 per interface."""
     interface_of = {local.host: local.interface for local in among}
     taken: set[str] = set()
@@ -312,7 +316,7 @@ def interfaces_to_use(hosts: list[str], among: tuple[Local, ...]) -> list[str]:
     return chosen
 
 
-def read_announcement(info: ServiceInfo, *keys: bytes) -> Heard:
+def read_announcement(info: ServiceInfo, *keys: bytes) -> Announcement:
     """Parse an announcement. A member is a node that shows the badge of one of `keys`.
 
     Raises ValueError for an announcement that makes no sense.
@@ -324,7 +328,7 @@ def read_announcement(info: ServiceInfo, *keys: bytes) -> Heard:
     hosts = (host.partition("%")[0] for host in info.parsed_addresses(IPVersion.All))
     addresses = [str(Address(host, info.port or 0, peer)) for host in hosts][:ADDRESSES_PER_PEER]
     known = tuple(parse_address(address) for address in addresses)
-    return Heard("member" if member else "stranger", peer, known)
+    return Announcement("member" if member else "stranger", peer, known)
 
 
 def _close(service: zeroconf.Zeroconf) -> None:
@@ -339,7 +343,7 @@ def _close(service: zeroconf.Zeroconf) -> None:
     log.warning("cannot end the search for other nodes cleanly; some threads are left behind")
 
 
-def _offer(send: "trio.MemorySendChannel[Heard]", heard: Heard) -> None:
+def _offer(send: "trio.MemorySendChannel[Announcement]", heard: Announcement) -> None:
     try:
         send.send_nowait(heard)
     except trio.WouldBlock:

@@ -28,8 +28,8 @@ FRAMES = 16
 LONG_ENOUGH_S = 0.03
 """A round that takes this long is the last one; the next would take four times as long at most."""
 
-ANSWER_TIMEOUT_S = 5.0
-LONGEST_S = 12.0
+REPLY_TIMEOUT_S = 5.0
+MAX_DURATION_S = 12.0
 """Time limit of a measurement. Afterwards the receiver accepts another one."""
 
 FROM_ONE_PEER_S = 60.0
@@ -43,27 +43,29 @@ _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
 _RoundIndex = Annotated[int, msgspec.Meta(ge=0, lt=len(ROUNDS))]
 
 
-class Begin(msgspec.Struct, frozen=True):
+class BeginMeasurement(msgspec.Struct, frozen=True):
     """Asks for permission to send measurement `number`. A refusal is an error."""
 
     number: _Number
 
 
-class Sent(msgspec.Struct, frozen=True):
+class RoundSent(msgspec.Struct, frozen=True):
     """Says that a round is on its way. The answer comes once the round has arrived."""
 
     number: _Number
     round: _RoundIndex
 
 
-class Took(msgspec.Struct, frozen=True):
+class RoundDuration(msgspec.Struct, frozen=True):
     """Seconds from the first frame of the round to the last."""
 
-    seconds: Annotated[float, msgspec.Meta(ge=0, le=LONGEST_S)]
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=MAX_DURATION_S)]
 
 
-BEGIN: Method[Begin, None] = Method("pxd.bandwidth.begin", Begin, type(None), limit=256)
-SENT = Method("pxd.bandwidth.sent", Sent, Took, limit=256)
+BEGIN: Method[BeginMeasurement, None] = Method(
+    "pxd.bandwidth.begin", BeginMeasurement, type(None), limit=256
+)
+SENT = Method("pxd.bandwidth.sent", RoundSent, RoundDuration, limit=256)
 
 
 class Interrupted(Exception):
@@ -92,7 +94,7 @@ class _Incoming:
     def took(self, round_: int) -> float:
         """Seconds that a complete round took."""
         first, *_, last = self.arrivals[round_]
-        return min(last - first, LONGEST_S)
+        return min(last - first, MAX_DURATION_S)
 
     def running(self, now: float) -> bool:
         complete = [index for index, event in enumerate(self.complete) if event.is_set()]
@@ -102,7 +104,7 @@ class _Incoming:
         return now < self.until and not over
 
 
-class Meter:
+class BandwidthProber:
     """Measures, and lets others measure; one measurement at a time, and none while `busy()`.
 
     The owner passes on the `wire.Filler` frames that arrive.
@@ -121,7 +123,7 @@ class Meter:
         network.serve(SENT, self._on_sent)
 
     async def measure(self, peer: str) -> float:
-        """Measure the GB/s of payload from this node to `peer`; takes at most `LONGEST_S`.
+        """Measure the GB/s of payload from this node to `peer`; takes at most `MAX_DURATION_S`.
 
         Raises `Interrupted`, or `NetworkError` if the peer is busy and refuses.
         """
@@ -129,9 +131,9 @@ class Meter:
             raise Interrupted
         self._measuring = True
         try:
-            with trio.move_on_after(LONGEST_S):
+            with trio.move_on_after(MAX_DURATION_S):
                 return await self._measure(peer)
-            raise CallTimeout(f"a measurement of the link to {peer} took over {LONGEST_S:g} s")
+            raise CallTimeout(f"a measurement of the link to {peer} took over {MAX_DURATION_S:g} s")
         finally:
             self._measuring = False
 
@@ -139,7 +141,7 @@ class Meter:
         # Random bytes, because something on the path may compress.
         self._filler = self._filler or os.urandom(ROUNDS[-1] // FRAMES)
         number = next(self._numbers)
-        await self._network.call(peer, BEGIN, Begin(number), timeout=ANSWER_TIMEOUT_S)
+        await self._network.call(peer, BEGIN, BeginMeasurement(number), timeout=REPLY_TIMEOUT_S)
         rate = 0.0
         for index, size in enumerate(ROUNDS):
             body = memoryview(self._filler)[: size // FRAMES]
@@ -149,8 +151,8 @@ class Meter:
                 if self._busy():
                     raise Interrupted
                 await self._network.send(peer, frame, body)
-            sent = Sent(number, index)
-            took = await self._network.call(peer, SENT, sent, timeout=ANSWER_TIMEOUT_S)
+            sent = RoundSent(number, index)
+            took = await self._network.call(peer, SENT, sent, timeout=REPLY_TIMEOUT_S)
             # The time that the first frame took is unknown.
             rate = len(body) * (FRAMES - 1) / max(took.seconds, _MIN_S) / 1e9
             if took.seconds >= LONG_ENOUGH_S:
@@ -172,7 +174,7 @@ class Meter:
     def _in_use(self) -> bool:
         return self._incoming is not None and self._incoming.running(trio.current_time())
 
-    async def _on_begin(self, peer: str, begin: Begin) -> None:
+    async def _on_begin(self, peer: str, begin: BeginMeasurement) -> None:
         """Raises `CallFailed`: "busy" or "too-often"."""
         now = trio.current_time()
         if self._measuring or self._in_use() or self._busy():
@@ -181,14 +183,14 @@ class Meter:
         if since < FROM_ONE_PEER_S or not self._allowance.take(now):
             raise CallFailed("too-often", "this node was measured a short while ago")
         self._granted[peer] = now
-        self._incoming = _Incoming(peer, begin.number, now + LONGEST_S)
+        self._incoming = _Incoming(peer, begin.number, now + MAX_DURATION_S)
 
-    async def _on_sent(self, peer: str, sent: Sent) -> Took:
+    async def _on_sent(self, peer: str, sent: RoundSent) -> RoundDuration:
         incoming = self._incoming
         if incoming is None or (incoming.peer, incoming.number) != (peer, sent.number):
             raise CallFailed("unknown-measurement", "this node knows nothing of it")
-        with trio.move_on_after(ANSWER_TIMEOUT_S):
+        with trio.move_on_after(REPLY_TIMEOUT_S):
             await incoming.complete[sent.round].wait()
-            return Took(incoming.took(sent.round))
+            return RoundDuration(incoming.took(sent.round))
         arrived = len(incoming.arrivals[sent.round])
         raise CallFailed("incomplete", f"{arrived} of {FRAMES} frames arrived")

@@ -11,23 +11,23 @@ from pxd.p2p.network import Method, Network
 SAMPLES = 3
 
 
-class ClockSays(msgspec.Struct, frozen=True):
+class ClockReading(msgspec.Struct, frozen=True):
     """The answering node's wall clock when the call arrived, in seconds since the epoch."""
 
     now: Annotated[float, msgspec.Meta(ge=-1e15, le=1e15)]
 
 
-CLOCK: Method[None, ClockSays] = Method("pxd.clock", type(None), ClockSays)
+CLOCK: Method[None, ClockReading] = Method("pxd.clock", type(None), ClockReading)
 
 
-class Offset(msgspec.Struct, frozen=True):
+class ClockOffset(msgspec.Struct, frozen=True):
     """The peer's clock is ahead of this one's by `seconds`, give or take `uncertainty`."""
 
     seconds: float
     uncertainty: float
 
 
-class Clock:
+class ClockProber:
     """Serves `CLOCK` and asks others. `wall` counts from the epoch, `steady` from any time."""
 
     def __init__(
@@ -38,18 +38,18 @@ class Clock:
         self._wall = wall
         self._steady = steady
 
-    async def serve(self, _: str, __: None) -> ClockSays:
-        return ClockSays(self._wall())
+    async def serve(self, _: str, __: None) -> ClockReading:
+        return ClockReading(self._wall())
 
-    async def compare(self, network: Network, peer: str, *, timeout: float) -> Offset:
+    async def compare(self, network: Network, peer: str, *, timeout: float) -> ClockOffset:
         """Return the best of `SAMPLES`, each within `timeout` seconds. Raises `NetworkError`."""
-        best: Offset | None = None
+        best: ClockOffset | None = None
         for _ in range(SAMPLES):
             before, began = self._wall(), self._steady()
-            answer = await network.call(peer, CLOCK, None, timeout=timeout)
+            response = await network.call(peer, CLOCK, None, timeout=timeout)
             rtt = self._steady() - began
             # The peer answers at once, so its times of receipt and of sending are the same.
-            offset = Offset(answer.now - (before + rtt / 2), rtt / 2)
+            offset = ClockOffset(response.now - (before + rtt / 2), rtt / 2)
             if best is None or offset.uncertainty < best.uncertainty:
                 best = offset
         assert best is not None

@@ -20,7 +20,7 @@ from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
 from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.network import CallFailed, Method
 from pxd.p2p.recent import Recent
-from pxd.p2p.transport.noise import Identity, TcpStream
+from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream
 from pxd.p2p.transport.tcp import cause_of
 
 log = logging.getLogger("pxd.p2p")
@@ -43,7 +43,7 @@ class DialBack(msgspec.Struct, frozen=True):
     data_port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
 
 
-class Dialled(msgspec.Struct, frozen=True, array_like=True):
+class DialResult(msgspec.Struct, frozen=True, array_like=True):
     """The results for one address: for the listen port, and for the data port on the same host."""
 
     address: Annotated[str, msgspec.Meta(max_length=512)]
@@ -51,14 +51,16 @@ class Dialled(msgspec.Struct, frozen=True, array_like=True):
     data: Outcome
 
 
-class DialBackAnswer(msgspec.Struct, frozen=True):
-    results: Annotated[tuple[Dialled, ...], msgspec.Meta(max_length=MAX_ADDRESSES)]
+class DialBackResponse(msgspec.Struct, frozen=True):
+    results: Annotated[tuple[DialResult, ...], msgspec.Meta(max_length=MAX_ADDRESSES)]
 
 
-DIAL = Method("pxd.reach.dial", DialBack, DialBackAnswer)
+DIAL = Method("pxd.reach.dial", DialBack, DialBackResponse)
 
 
-async def probe(host: str, port: int, peer: str = "", identity: Identity | None = None) -> Outcome:
+async def probe(
+    host: str, port: int, peer: str = "", identity: Libp2pIdentity | None = None
+) -> Outcome:
     """Connect anew and see whether anything answers or, with an `identity`, whether `peer` does.
 
     Takes at most `PROBE_TIMEOUT` seconds. The connection closes before the key proof, so it never
@@ -84,13 +86,13 @@ async def probe(host: str, port: int, peer: str = "", identity: Identity | None 
     return "timeout"
 
 
-class Reach:
+class DialBackService:
     """Serves `DIAL`. `addresses_of(peer)` returns the addresses in the peer's record as this node
     knows it; `host_of(peer)` the IP address at the other end of the connection with it."""
 
     def __init__(
         self,
-        identity: Identity,
+        identity: Libp2pIdentity,
         addresses_of: Callable[[str], Sequence[str]],
         host_of: Callable[[str], str | None],
     ) -> None:
@@ -100,10 +102,10 @@ class Reach:
         self._running = 0
         self._allowance: Recent[str, TokenBucket] = Recent(REQUESTERS)
 
-    async def serve(self, peer: str, request: DialBack) -> DialBackAnswer:
+    async def serve(self, peer: str, request: DialBack) -> DialBackResponse:
         """Raises `CallFailed`: "too-often", "busy", or "no-address" if no record is known."""
-        told = direct(self._addresses_of(peer))
-        addresses = list(dict.fromkeys(parse_peer_addresses(peer, told)))[:MAX_ADDRESSES]
+        announced = direct(self._addresses_of(peer))
+        addresses = list(dict.fromkeys(parse_peer_addresses(peer, announced)))[:MAX_ADDRESSES]
         if not addresses:
             raise CallFailed("no-address", "the record known here names no address")
         if self._running >= AT_ONCE:
@@ -119,7 +121,7 @@ class Reach:
 
     async def _dial(
         self, addresses: list[Address], data_port: int, loopback: bool
-    ) -> DialBackAnswer:
+    ) -> DialBackResponse:
         listen: dict[Address, Outcome] = {}
         data: dict[Address, Outcome] = {}
         here = local_addresses()
@@ -138,9 +140,11 @@ class Reach:
                     nursery.start_soon(dial, listen, address, *way, self._identity)
                     if data_port:
                         nursery.start_soon(dial, data, address, way.host, data_port)
-        return DialBackAnswer(
+        return DialBackResponse(
             tuple(
-                Dialled(str(address), listen.get(address, "skipped"), data.get(address, "skipped"))
+                DialResult(
+                    str(address), listen.get(address, "skipped"), data.get(address, "skipped")
+                )
                 for address in addresses
             )
         )

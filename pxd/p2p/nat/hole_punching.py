@@ -35,7 +35,7 @@ AGAIN_AFTER = 0.2
 """Seconds until a call that was rejected within a round is repeated."""
 
 FIRST_DELAY = 15.0
-LONGEST_DELAY = 600.0
+MAX_DELAY = 600.0
 """The longest pause, in seconds, between attempts to replace a relay. Pauses double up to this."""
 
 _STAYS = (
@@ -53,7 +53,7 @@ class Punch(msgspec.Struct, frozen=True):
 
     hosts: Annotated[tuple[_Host, ...], msgspec.Meta(max_length=HOSTS)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
-    answer_takes: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT)] = 0.0
+    response_delay: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT)] = 0.0
     """Seconds until the sender has the answer and calls. Some routers reject a call that comes
     before one from the inside, and then both are lost."""
 
@@ -63,7 +63,7 @@ OBSERVED: Method[None, str] = Method("pxd.nat.observed", type(None), _Host, limi
 """Returns the IP address at the other end of the connection; empty if a relay is in between."""
 
 
-class Upgrades:
+class HolePuncher:
     """Replaces relayed connections with direct ones where that is possible."""
 
     def __init__(
@@ -77,7 +77,7 @@ class Upgrades:
 
     async def run(self, session: Session, connection: Connection) -> None:
         """Try until there is a direct connection to the peer of this relayed one."""
-        backoff = Backoff(FIRST_DELAY, LONGEST_DELAY, random.Random())
+        backoff = Backoff(FIRST_DELAY, MAX_DELAY, random.Random())
         # The dialer has just tried all addresses. The other end begins with hole punching.
         delay = FIRST_DELAY if connection.dialled else 0.0
         said = False
@@ -103,9 +103,9 @@ class Upgrades:
             for _ in range(ROUNDS):
                 began = trio.current_time()
                 await connection.muxer.answers(CALL_TIMEOUT)
-                answer_takes = (trio.current_time() - began) / 2
+                response_delay = (trio.current_time() - began) / 2
                 with await _reserve_port() as holder:
-                    mine = Punch(hosts, holder.getsockname()[1], answer_takes)
+                    mine = Punch(hosts, holder.getsockname()[1], response_delay)
                     theirs = await rpc_calls.call(connection, PUNCH, mine, CALL_TIMEOUT)
                     if hosts and theirs.hosts:
                         await self._round(session, mine.port, theirs, accept=True)
@@ -138,7 +138,7 @@ class Upgrades:
     ) -> None:
         try:
             with holder:
-                await trio.sleep(theirs.answer_takes)
+                await trio.sleep(theirs.response_delay)
                 await self._round(session, holder.getsockname()[1], theirs, accept=False)
         finally:
             self._answering.discard(session.peer)

@@ -64,7 +64,7 @@ async def _read_peer(stream: YamuxStream) -> str:
         return await read_message(stream, _peers, MESSAGE_LIMIT)
 
 
-class Circuits:
+class RelayClient:
     """Dials peers through relays, and accepts peers that come through a relay.
 
     The relays are the members `named` in this node's ticket, and `chosen` ones.
@@ -149,7 +149,7 @@ IDLE_TIMEOUT = 30.0
 CHUNK = 64 * 1024
 
 
-class Relay:
+class RelayServer:
     """Serves `HOP` for members that are not banned."""
 
     def __init__(self, sessions: Sessions, admission: Admission) -> None:

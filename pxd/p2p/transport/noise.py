@@ -100,7 +100,7 @@ class NoiseConnection:
         return getattr(self._stream, "local_host", "")
 
 
-class Identity:
+class Libp2pIdentity:
     """Holds this node's libp2p keys, and turns byte streams into authenticated connections."""
 
     def __init__(self, seed: bytes) -> None:
@@ -122,12 +122,12 @@ class Identity:
         """Like `secure_outbound`, for a peer that has chosen `NOISE` and whose id is known only
         afterwards."""
         session = await self._noise.secure_inbound(stream)
-        await answer([YAMUX], session)
+        await accept_protocol([YAMUX], session)
         return NoiseConnection(session, stream)
 
 
 def peer_id_of(seed: bytes) -> str:
-    return Identity(seed).peer_id
+    return Libp2pIdentity(seed).peer_id
 
 
 def handshake_hash(session: Any) -> bytes:
@@ -148,22 +148,22 @@ any size, and takes twice as many round trips."""
 
 async def select(protocol: str, stream: Any) -> None:
     """Agree on `protocol` as the side that opened `stream`. Raises `StreamClosed`."""
-    await stream.write(proposal(protocol))
+    await stream.write(protocol_request(protocol))
     await expect(protocol, stream)
 
 
-def proposal(protocol: str) -> bytes:
+def protocol_request(protocol: str) -> bytes:
     """Encode a request for `protocol`. Sending more data with it saves a round trip."""
     return _line(_MULTISTREAM) + _line(protocol)
 
 
 async def expect(protocol: str, stream: Any) -> None:
-    """Read the answer to a `proposal`. Raises `StreamClosed`."""
+    """Read the answer to a `protocol_request`. Raises `StreamClosed`."""
     if await _read_line(stream) != _MULTISTREAM or await _read_line(stream) != protocol:
         raise StreamClosed(f"{protocol} is not served")
 
 
-async def answer(protocols: Collection[str], stream: Any) -> str:
+async def accept_protocol(protocols: Collection[str], stream: Any) -> str:
     """Agree on one of `protocols` as the other side. Raises `StreamClosed`."""
     if await _read_line(stream) != _MULTISTREAM:
         raise StreamClosed("it does not speak multistream")

@@ -226,14 +226,14 @@ class YamuxStream:
 class Yamux:
     """The streams of one secured connection; works while `run` runs.
 
-    `orderly` means that one end closed it on purpose, and `doubted` that `check` is waiting.
+    `orderly` means that one end closed it on purpose, and `unconfirmed` that `check` is waiting.
     """
 
     def __init__(self, secured: SecuredConnection, *, initiator: bool) -> None:
         self.closed = trio.Event()
         self.reason = ""
         self.orderly = False
-        self.doubted = False
+        self.unconfirmed = False
         self.window = INITIAL_WINDOW
         self.inbound_limit = 4
         self.receive_limit: int | None = None
@@ -249,7 +249,7 @@ class Yamux:
         self._work = trio.Event()
         self._flushed = trio.Event()
         self._heard = False
-        self._news = trio.Event()
+        self._activity = trio.Event()
         self._questions = itertools.count(_FIRST_QUESTION)
         self._answers: dict[int, trio.Event] = {}
         self._buffer = bytearray()
@@ -306,7 +306,7 @@ class Yamux:
         if self.closed.is_set():
             return
         self.reason = reason
-        self.doubted = False
+        self.unconfirmed = False
         self.closed.set()
         self._secured.abort()
         for stream in tuple(self._streams.values()):
@@ -325,17 +325,17 @@ class Yamux:
     async def check(self, within: float) -> None:
         """Ping, and `abort` unless anything arrives within `within` seconds.
 
-        Until then the connection is `doubted`: use another one if possible.
+        Until then the connection is `unconfirmed`: use another one if possible.
         """
-        if self.doubted or self.closed.is_set():
+        if self.unconfirmed or self.closed.is_set():
             return
-        self.doubted = True
-        news = self._news = trio.Event()
+        self.unconfirmed = True
+        activity = self._activity = trio.Event()
         self.control(PING, SYN, 0, 0)
         with trio.move_on_after(within):
-            await news.wait()
-        self.doubted = False
-        if not news.is_set():
+            await activity.wait()
+        self.unconfirmed = False
+        if not activity.is_set():
             self.abort(f"the peer does not answer ({within:g} s)")
 
     async def answers(self, within: float) -> bool:
@@ -422,7 +422,7 @@ class Yamux:
                         raise ProtocolViolation("more than it may send yet")
                 self._buffer += data
                 self._heard = True
-                self._news.set()
+                self._activity.set()
                 self._parse()
         except ProtocolViolation as error:
             self.abort(f"the peer broke the muxer's protocol: {error}")

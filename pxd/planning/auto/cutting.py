@@ -19,12 +19,12 @@ from pxd.planning.auto.problem import Bools, Floats, Problem, Tables
 from pxd.planning.model import Chain
 
 Load = tuple[int, int, int]
-Inventory = Mapping[str, AbstractSet[tuple[int, int]]]
+LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
 """The ranges of layers that nodes have loaded."""
 
 _SLACK = 1 + 1e-9
 _HALVINGS = 5
-_PATIENCE = (1.1, 1.25, 1.5, 2.0, 4.0)
+_RELAXATIONS = (1.1, 1.25, 1.5, 2.0, 4.0)
 """How much longer than it must the slowest stage may take, to shorten the way of a pipeline that
 breaks the latency bound."""
 _RUNNERS_UP, _FINALISTS = 2, 4
@@ -45,12 +45,12 @@ def as_chain(problem: Problem, cut: Cut) -> Chain:
 
 def as_cut(problem: Problem, chain: Chain) -> Cut:
     """The reverse of `as_chain`. Every node must be usable."""
-    order = tuple(problem.place_of[node] for node, _, _ in chain)
+    order = tuple(problem.index_of[node] for node, _, _ in chain)
     ends = tuple(problem.cut_at[end] for _, _, end in chain)
     return score(problem, order, ends)
 
 
-def renamed(problem: Problem, cut: Cut, left: list[int], held: Inventory) -> Cut:
+def renamed(problem: Problem, cut: Cut, left: list[int], held: LoadedRanges) -> Cut:
     """The same cut on nodes like its own, which are taken out of `left`.
 
     Of several that are alike it is the one that holds most of the layers already, then the first.
@@ -78,33 +78,33 @@ def best_cuts(
     break the latency bound, at several times the cost.
     """
     orders = [order for choice in choices for order in choice]
-    owners = [place for place, choice in enumerate(choices) for _ in choice]
+    owners = [index for index, choice in enumerate(choices) for _ in choice]
     if not orders or len(orders[0]) > problem.last:
         return [None] * len(choices)
     batch = max(1, _ELEMENTS // len(problem.cuts) ** 2)
-    patience = _PATIENCE if thorough else ()
+    relaxations = _RELAXATIONS if thorough else ()
     picks: list[dict[Order, tuple[float, Load]]] = [{} for _ in choices]
-    for place in range(0, len(orders), batch):
-        some = orders[place : place + batch]
-        for load, values in _first_estimates(problem, some, patience):
-            for order, owner, value in zip(some, owners[place:], values, strict=False):
+    for index in range(0, len(orders), batch):
+        some = orders[index : index + batch]
+        for load, values in _first_estimates(problem, some, relaxations):
+            for order, owner, value in zip(some, owners[index:], values, strict=False):
                 if value > picks[owner].get(order, (0.0, load))[0] * _SLACK:
                     picks[owner][order] = float(value), load
-    return [_best_of(problem, estimated, patience) for estimated in picks]
+    return [_best_of(problem, estimated, relaxations) for estimated in picks]
 
 
 def _best_of(
-    problem: Problem, estimated: dict[Order, tuple[float, Load]], patience: Sequence[float]
+    problem: Problem, estimated: dict[Order, tuple[float, Load]], relaxations: Sequence[float]
 ) -> Cut | None:
     """The best cut of those orders that seem best, each with the load that seems best for it."""
     best: Cut | None = None
     ranked = sorted(estimated, key=lambda order: -estimated[order][0])
-    for place, order in enumerate(ranked[: _FINALISTS if patience else _RUNNERS_UP]):
+    for index, order in enumerate(ranked[: _FINALISTS if relaxations else _RUNNERS_UP]):
         # Estimates are exact enough to tell more orders apart but for the latency bound.
-        if place >= _RUNNERS_UP and best and best.token_s <= problem.workload.token_limit_s:
+        if index >= _RUNNERS_UP and best and best.token_s <= problem.workload.token_limit_s:
             break
         # Halving comes to the same cuts again and again.
-        for ends in dict.fromkeys(_refined(problem, order, estimated[order][1], patience)):
+        for ends in dict.fromkeys(_refined(problem, order, estimated[order][1], relaxations)):
             scored = score(problem, order, ends)
             if best is None or scored.value > best.value * _SLACK:
                 best = scored
@@ -112,20 +112,20 @@ def _best_of(
 
 
 def _first_estimates(
-    problem: Problem, orders: Sequence[Order], patience: Sequence[float]
+    problem: Problem, orders: Sequence[Order], relaxations: Sequence[float]
 ) -> Iterator[tuple[Load, Floats]]:
     """For ever fewer requests, the value of each order as far as it is easily told; 0 for none."""
     hops = np.array([sum(problem.hops(order)) for order in orders])
-    possible = np.isfinite(_Steps(problem, orders, problem.decode(1), 1).least(np.maximum))
+    possible = np.isfinite(_Steps(problem, orders, problem.decode(1), 1).min_seconds(np.maximum))
     before = np.zeros(len(orders))
     for load in loads(len(orders[0]), problem.workload.max_requests):
         requests, waves, size = load
         steps = _Steps(problem, orders, problem.balanced(size), requests)
-        least, alone = steps.least(np.maximum), _alone(problem, orders, size)
+        fastest, alone = steps.min_seconds(np.maximum), _alone(problem, orders, size)
         value = np.zeros(len(orders))
-        for longer in (_SLACK, *patience):
-            slowest = least * longer
-            way = steps.least(np.add, slowest)
+        for longer in (_SLACK, *relaxations):
+            slowest = fastest * longer
+            way = steps.min_seconds(np.add, slowest)
             with np.errstate(invalid="ignore"):
                 speed = requests / np.maximum(waves * slowest, way + hops)
                 lateness = (way * alone + hops) / problem.workload.token_limit_s
@@ -147,13 +147,13 @@ def _alone(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
 
 
 def _refined(
-    problem: Problem, order: Order, load: Load, patience: Sequence[float]
+    problem: Problem, order: Order, load: Load, relaxations: Sequence[float]
 ) -> Iterator[tuple[int, ...]]:
     """The ends of stages that are worth a closer look."""
     requests, waves, size = load
     hops = sum(problem.hops(order))
     steps = _Steps(problem, [order], problem.balanced(size), requests)
-    low = float(steps.least(np.maximum)[0])
+    low = float(steps.min_seconds(np.maximum)[0])
     way, ends = steps.shortest_way(low * _SLACK)
     yield ends
     if waves * low < way + hops:
@@ -168,7 +168,7 @@ def _refined(
                 high = middle
         yield steps.shortest_way(high)[1]
     if way + hops > problem.workload.token_limit_s:
-        for longer in patience:
+        for longer in relaxations:
             yield steps.shortest_way(low * longer)[1]
         yield _Steps(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))[1]
 
@@ -186,17 +186,17 @@ class _Steps:
         self._count = len(orders)
         self._cuts = len(problem.cuts)
         self._seconds: list[Floats] = []
-        for place in range(kinds.shape[1]):
-            distinct, back = np.unique(kinds[:, place], return_inverse=True)
+        for index in range(kinds.shape[1]):
+            distinct, back = np.unique(kinds[:, index], return_inverse=True)
             took = sums[distinct][:, None, :] - sums[distinct][:, :, None]
             took += beside[distinct][:, None, None]
             fits: Bools = problem.fits[distinct]
             if requests > 1:
-                fits = fits & (needed <= problem.kv_rooms[distinct][:, None, None])
+                fits = fits & (needed <= problem.kv_budgets[distinct][:, None, None])
             took[~fits] = np.inf
             self._seconds.append(took if len(distinct) == 1 else took[back])
 
-    def least(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
+    def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
         """Per order: the fewest seconds of all stages joined, with none above its `limit`.
 
         Joined by `np.maximum` that is the slowest stage, by `np.add` the whole way.

@@ -34,16 +34,16 @@ class Cut(msgspec.Struct, frozen=True):
 
 
 @cache
-def loads(stages: int, most: int) -> tuple[tuple[int, int, int], ...]:
+def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
     """(requests, micro-batches, requests in each) that a pipeline is tried with, most first.
 
-    Batches are powers of two; `most` bounds the requests.
+    Batches are powers of two; `max_requests` bounds the requests.
     """
     found, batch = [], 1
-    while batch * stages <= most:
+    while batch * stages <= max_requests:
         found.append((batch * stages, stages, batch))
         batch *= 2
-    fewer = min(stages - 1, most)
+    fewer = min(stages - 1, max_requests)
     while fewer >= 1:
         found.append((fewer, fewer, 1))
         fewer //= 2
@@ -71,12 +71,12 @@ def _round(seconds: Floats, waves: int, hops: float) -> float:
 
 def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> int:
     """The number of requests of the workload's length that have room at once; at least one."""
-    most = problem.workload.max_requests
+    max_requests = problem.workload.max_requests
     for node, start, end in zip(order, (0, *ends[:-1]), ends, strict=True):
         need = problem.request_bytes[end] - problem.request_bytes[start]
         if need > 0:
-            most = min(most, int(problem.kv_rooms[problem.kinds[node]] // need))
-    return max(1, most)
+            max_requests = min(max_requests, int(problem.kv_budgets[problem.kinds[node]] // need))
+    return max(1, max_requests)
 
 
 def stage_seconds(

@@ -14,7 +14,7 @@ import numpy as np
 
 from pxd.planning.auto.cutting import best_cuts, renamed
 from pxd.planning.auto.estimate import Cut
-from pxd.planning.auto.node_orders import few_orders, most_orders, orders
+from pxd.planning.auto.node_orders import few_orders, max_orders, orders
 from pxd.planning.auto.problem import Problem
 
 MAX_DIVISIONS = 60_000
@@ -49,7 +49,7 @@ def effort_of(problem: Problem, nodes: Sequence[int], *, thrifty: bool = False) 
     tries = 0.0
     for stages in range(1, min(len(nodes), MAX_STAGES, problem.last) + 1):
         few = thrifty and stages > THRIFTY_ABOVE
-        tries += stages * most_orders(problem, stages, few=few) * float(sets[stages])
+        tries += stages * max_orders(problem, stages, few=few) * float(sets[stages])
     return tries * len(problem.cuts) ** 2
 
 
@@ -94,9 +94,9 @@ def _divisions(
     counts: Counts, chains: dict[Counts, Cut], best: dict[Counts, Division]
 ) -> Iterator[Division]:
     """The best plan without one of the nodes, and each chain beside the best plan for the rest."""
-    for place, count in enumerate(counts):
+    for index, count in enumerate(counts):
         if count:
-            yield best[(*counts[:place], count - 1, *counts[place + 1 :])]
+            yield best[(*counts[:index], count - 1, *counts[index + 1 :])]
     for part in _subsets(counts):
         if part in chains:
             value, others = best[tuple(a - b for a, b in zip(counts, part, strict=True))]

@@ -28,7 +28,7 @@ NEIGHBOURS = 4
 Nodes = tuple[int, ...]
 
 
-class Improver:
+class LocalSearch:
     """Searches among some nodes of the problem; what one search finds out, the next one knows."""
 
     def __init__(self, problem: Problem, nodes: Sequence[int]) -> None:
@@ -72,11 +72,11 @@ class Improver:
     ) -> list[Cut] | None:
         """Every pipeline with the best of its changes, if any is better with one."""
         changed = False
-        for place, cut in enumerate(cuts):
+        for index, cut in enumerate(cuts):
             near = self._spares_near(cut.order, cuts)
             better = self._best([cut], ([nodes] for nodes in changes(cut.order, near)))
             if better is not None:
-                cuts[place], changed = better[0], True
+                cuts[index], changed = better[0], True
         return cuts if changed else None
 
     def _spares_near(self, order: Nodes, cuts: list[Cut]) -> list[int]:

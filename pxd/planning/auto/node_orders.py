@@ -49,7 +49,7 @@ def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     return [_with_ends(chain, chain[0], chain[1]), chain]
 
 
-def most_orders(problem: Problem, stages: int, *, few: bool) -> int:
+def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
     """A bound on how many `orders`, or `few_orders`, of so many nodes there are."""
     if not problem.links.uniform:
         return factorial(stages) if stages <= ALL_ORDERS and not few else 4

@@ -14,9 +14,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from pxd.planning.capacity import Budget, StageSizes, budget
+from pxd.planning.capacity import Budget, StageSizes, budget_of
 from pxd.planning.links import Links
-from pxd.planning.model import Measured, ModelCost, NodeOffer
+from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
 
 Floats = npt.NDArray[np.float64]
@@ -37,13 +37,13 @@ def floats(values: object) -> Floats:
     return np.asarray(values, dtype=np.float64)
 
 
-class Kind(msgspec.Struct, frozen=True, order=True):
+class NodeClass(msgspec.Struct, frozen=True, order=True):
     """The properties that make nodes interchangeable, links apart."""
 
-    room: Budget
+    budget: Budget
     tflops: float
     bandwidth: float
-    measured: Measured
+    measured: MeasuredSpeed
 
 
 class Problem:
@@ -66,24 +66,24 @@ class Problem:
         by_id = {offer.id: offer for offer in inputs.offers}
         if len(by_id) != len(inputs.offers):
             raise ValueError("two offers of the same node")
-        rooms = {node: budget(offer, model, inputs.settings) for node, offer in by_id.items()}
-        usable = [node for node in rooms if self.sizes.holds_any(rooms[node])]
-        usable.sort(key=lambda node: (-rooms[node].weights, -rooms[node].layers, node))
+        budgets = {node: budget_of(offer, model, inputs.settings) for node, offer in by_id.items()}
+        usable = [node for node in budgets if self.sizes.holds_any(budgets[node])]
+        usable.sort(key=lambda node: (-budgets[node].weights, -budgets[node].layers, node))
         self.nodes = tuple(usable)
-        self.rooms = {node: rooms[node] for node in usable}
+        self.budgets = {node: budgets[node] for node in usable}
         self.skipping = {node for node in usable if by_id[node].skips_layers}
         """The nodes whose stage may overlap the previous one."""
-        self.place_of = {node: place for place, node in enumerate(usable)}
-        self.cut_at = {layer: place for place, layer in enumerate(self.cuts)}
+        self.index_of = {node: index for index, node in enumerate(usable)}
+        self.cut_at = {layer: index for index, layer in enumerate(self.cuts)}
         speeds = known_speeds([by_id[node] for node in usable])
         kinds = [
-            Kind(rooms[node], *speed, by_id[node].measured or Measured(0, 0))
+            NodeClass(budgets[node], *speed, by_id[node].measured or MeasuredSpeed(0, 0))
             for node, speed in zip(usable, speeds, strict=True)
         ]
         self.kind_list = sorted(set(kinds), reverse=True)
-        index = {kind: place for place, kind in enumerate(self.kind_list)}
-        self.kinds = tuple(index[kind] for kind in kinds)
-        self.kv_rooms = floats([kind.room.kv for kind in self.kind_list])
+        row_of = {kind: index for index, kind in enumerate(self.kind_list)}
+        self.kinds = tuple(row_of[kind] for kind in kinds)
+        self.kv_budgets = floats([kind.budget.kv for kind in self.kind_list])
         self.links = links or Links(inputs.links)
         self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
         """Equal for nodes that may stand for each other."""
@@ -105,10 +105,10 @@ class Problem:
     def can_hold(self, node: str, start: int, end: int) -> bool:
         """Whether layers [start, end) lie between cuts and fit the node."""
         return (
-            node in self.rooms
+            node in self.budgets
             and start in self.cut_at
             and end in self.cut_at
-            and self.sizes.fits(self.rooms[node], start, end)
+            and self.sizes.fits(self.budgets[node], start, end)
         )
 
     @cached_property
@@ -123,7 +123,7 @@ class Problem:
         fits = np.zeros((len(self.kind_list), len(self.cuts), len(self.cuts)), dtype=np.bool_)
         for row, kind in enumerate(self.kind_list):
             for start in range(self.last):
-                fits[row, start, start + 1 : self.sizes.reach(kind.room, start) + 1] = True
+                fits[row, start, start + 1 : self.sizes.reach(kind.budget, start) + 1] = True
         return fits
 
     def decode(self, batch: int) -> Tables:
@@ -141,12 +141,12 @@ class Problem:
         """
         if batch not in self._balanced:
             sums, beside = self.decode(batch)
-            answers, all_work = (
-                self._decode_roofline(batch, read, head=0)[0][:, -1]
+            decoding, all_work = (
+                self._decode_roofline(batch, read, lm_head=0)[0][:, -1]
                 for read in (0.0, batch * self.prompt / self.output)
             )
-            layers = answers * self._decode_scale
-            share = answers / np.maximum(all_work, np.finfo(float).tiny)
+            layers = decoding * self._decode_scale
+            share = decoding / np.maximum(all_work, np.finfo(float).tiny)
             sums = sums.copy()
             sums[:, -1] = layers + (sums[:, -1] - layers) * share
             self._balanced[batch] = sums, beside
@@ -157,8 +157,8 @@ class Problem:
         measured = [kind.measured.decode_s for kind in self.kind_list]
         return self._scales(self._decode_roofline(1), measured)
 
-    def _decode_roofline(self, batch: int, read: float = 0.0, *, head: int = 1) -> Tables:
-        """A step that also reads so many positions of prompts; `head` 0 leaves the head out."""
+    def _decode_roofline(self, batch: int, read: float = 0.0, *, lm_head: int = 1) -> Tables:
+        """A step that also reads so many positions of prompts; `lm_head` 0 leaves the head out."""
         seen, before = (
             np.minimum(positions, self._windows)
             for positions in (self.prompt + self.output / 2, self.prompt / 2)
@@ -166,8 +166,10 @@ class Problem:
         flops = batch * (self._flops + self._attention * seen)
         flops += read * (self._flops + self._attention * before)
         moved = self._weights_read(batch + read) + batch * (self._kv * seen + self._state)
-        head_flops = float(head * batch * (self.model.head_flops or self.model.lm_head_bytes))
-        return self._tables(flops, moved, head_flops, float(head * self.model.lm_head_bytes))
+        lm_head_flops = float(
+            lm_head * batch * (self.model.lm_head_flops or self.model.lm_head_bytes)
+        )
+        return self._tables(flops, moved, lm_head_flops, float(lm_head * self.model.lm_head_bytes))
 
     @cached_property
     def prefill(self) -> Tables:
@@ -215,13 +217,15 @@ class Problem:
                 weights[layer] -= idle * experts.bytes_each
         return np.maximum(weights, 0.0)
 
-    def _tables(self, flops: Floats, moved: Floats, head_flops: float, head_moved: float) -> Tables:
+    def _tables(
+        self, flops: Floats, moved: Floats, lm_head_flops: float, lm_head_moved: float
+    ) -> Tables:
         sums = np.empty((len(self.kind_list), len(self.cuts)))
         for row, kind in enumerate(self.kind_list):
             rate = kind.tflops * 1e12 * self.model.compute_scale
             width = kind.bandwidth * 1e9
             sums[row] = self._upto(np.maximum(flops / rate, moved / width))
-            sums[row, -1] += max(head_flops / rate, head_moved / width)
+            sums[row, -1] += max(lm_head_flops / rate, lm_head_moved / width)
         return sums, np.full(len(self.kind_list), STAGE_OVERHEAD_S)
 
     def _upto(self, per_layer: Floats) -> Floats:
@@ -237,10 +241,10 @@ def known_speeds(offers: Sequence[NodeOffer]) -> list[tuple[float, float]]:
     return list(zip(tflops, widths, strict=True))
 
 
-def _filled(figures: Sequence[float], fallback: float) -> list[float]:
-    known = [figure for figure in figures if figure > 0]
+def _filled(values: Sequence[float], fallback: float) -> list[float]:
+    known = [value for value in values if value > 0]
     mean = sum(known) / len(known) if known else fallback
-    return [figure if figure > 0 else mean for figure in figures]
+    return [value if value > 0 else mean for value in values]
 
 
 def _with_fewer_cuts(model: ModelCost) -> ModelCost:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from pxd.planning.cost.fields import Fields
+from pxd.planning.cost.fields import ConfigFields
 
 STATE_BYTES = 4
 """Recurrent states are kept in float32."""
@@ -30,7 +30,7 @@ class Mixer(msgspec.Struct, frozen=True, kw_only=True):
     flops: int = 0
 
 
-def attention(fields: Fields) -> Mixer:
+def attention(fields: ConfigFields) -> Mixer:
     """Grouped-query attention, or DeepSeek's latent attention where a `kv_lora_rank` says so."""
     if fields.maybe("kv_lora_rank"):
         return _latent(fields)
@@ -40,7 +40,7 @@ def attention(fields: Fields) -> Mixer:
     return _grouped(fields, fields.count("head_dim", max(1, hidden // heads)))
 
 
-def full_attention(fields: Fields) -> Mixer:
+def full_attention(fields: ConfigFields) -> Mixer:
     """Attention over all positions; Gemma 4 gives it larger heads than the windowed layers."""
     large = fields.maybe("global_head_dim")
     if not large:
@@ -50,18 +50,18 @@ def full_attention(fields: Fields) -> Mixer:
     return _grouped(fields, large, fields.maybe("num_global_key_value_heads"), own_values=False)
 
 
-def windowed_attention(fields: Fields) -> Mixer:
+def windowed_attention(fields: ConfigFields) -> Mixer:
     return msgspec.structs.replace(attention(fields), window=fields.count("sliding_window"))
 
 
-def borrows_cache(fields: Fields) -> bool:
+def borrows_cache(fields: ConfigFields) -> bool:
     """Whether this is one of the last layers, which read what an earlier one keeps (Gemma)."""
     shared = fields.maybe("num_kv_shared_layers") or 0
     return fields.layer >= fields.count("num_hidden_layers") - shared > 0
 
 
 def _grouped(
-    fields: Fields, key: int, kv_heads: int | None = None, *, own_values: bool = True
+    fields: ConfigFields, key: int, kv_heads: int | None = None, *, own_values: bool = True
 ) -> Mixer:
     hidden, heads = fields.count("hidden_size"), fields.count("num_attention_heads")
     usual = heads if not fields.flag("multi_query") else 1
@@ -81,7 +81,7 @@ def _grouped(
     return Mixer(matrices=matrices, kv=kv_heads * (key + value), flops=flops)
 
 
-def _latent(fields: Fields) -> Mixer:
+def _latent(fields: ConfigFields) -> Mixer:
     """MLA: what is kept of a position is one compressed latent and one rotary key.
 
     The FLOPs are those of prefill, which expands the latent; decoding is bound by memory anyway.
@@ -110,10 +110,10 @@ def _latent(fields: Fields) -> Mixer:
     return Mixer(matrices=matrices, kv=latent + rope + index, flops=flops)
 
 
-def linear_attention(fields: Fields) -> Mixer:
+def linear_attention(fields: ConfigFields) -> Mixer:
     """A gated delta rule (Qwen3-Next, Kimi Linear): one matrix of state per value head."""
     hidden, item = fields.count("hidden_size"), fields.element_bytes
-    kimi = Fields(fields.mapping("linear_attn_config"))
+    kimi = ConfigFields(fields.mapping("linear_attn_config"))
     if kimi.raw("head_dim") is not None:
         size, heads = kimi.count("head_dim"), kimi.count("num_attention_heads")
         width, kernel = heads * size, kimi.count("short_conv_kernel_size", 4)
@@ -138,7 +138,7 @@ def linear_attention(fields: Fields) -> Mixer:
     return Mixer(matrices=matrices, state=state)
 
 
-def mamba(fields: Fields) -> Mixer:
+def mamba(fields: ConfigFields) -> Mixer:
     """A selective state space: Mamba 2 where heads are configured, Mamba otherwise."""
     hidden, item = fields.count("hidden_size"), fields.element_bytes
     size, kernel = fields.count("mamba_state_size"), fields.count("mamba_conv_kernel", 4)
@@ -146,8 +146,8 @@ def mamba(fields: Fields) -> Mixer:
     if heads is None and fields.family == "mamba2":
         heads = fields.count("num_attention_heads")
     if heads:
-        head = fields.maybe("mamba_head_dim") or fields.maybe("head_dim")
-        inner = heads * (head or hidden * fields.count("mamba_expand", 2) // heads)
+        head_dim = fields.maybe("mamba_head_dim") or fields.maybe("head_dim")
+        inner = heads * (head_dim or hidden * fields.count("mamba_expand", 2) // heads)
         mixed = inner + 2 * fields.count("mamba_n_groups", 1) * size
         weights = hidden * (inner + mixed + heads)
     else:
@@ -161,7 +161,7 @@ def mamba(fields: Fields) -> Mixer:
     return Mixer(matrices=matrices, state=state)
 
 
-def short_convolution(fields: Fields) -> Mixer:
+def short_convolution(fields: ConfigFields) -> Mixer:
     """LFM2's gated convolution over a few positions."""
     hidden = fields.count("hidden_size")
     width, kernel = fields.count("conv_dim", hidden), fields.count("conv_L_cache", 3)
@@ -169,7 +169,7 @@ def short_convolution(fields: Fields) -> Mixer:
     return Mixer(matrices=matrices, state=width * (kernel - 1) * fields.element_bytes)
 
 
-def gated_recurrence(fields: Fields) -> Mixer:
+def gated_recurrence(fields: ConfigFields) -> Mixer:
     """RecurrentGemma's RG-LRU, whose gates are matrices per head."""
     hidden = fields.count("hidden_size")
     width = fields.count("lru_width", hidden)
@@ -180,17 +180,17 @@ def gated_recurrence(fields: Fields) -> Mixer:
     return Mixer(matrices=matrices, state=state)
 
 
-def rwkv(fields: Fields) -> Mixer:
+def rwkv(fields: ConfigFields) -> Mixer:
     """RWKV-7: four projections, low-rank ones for decay, gates and values, one state per head."""
-    hidden, head = fields.count("hidden_size"), fields.count("head_dim", 64)
+    hidden, head_dim = fields.count("hidden_size"), fields.count("head_dim", 64)
     names = ("decay_low_rank_dim", "a_low_rank_dim", "v_low_rank_dim", "gate_low_rank_dim")
-    low_rank = sum(fields.count(name, head) for name in names)
+    low_rank = sum(fields.count(name, head_dim) for name in names)
     matrices = {"attn.rkvo_proj": 4 * hidden**2 + 2 * hidden * low_rank}
-    state = hidden * head * STATE_BYTES + 2 * hidden * fields.element_bytes
+    state = hidden * head_dim * STATE_BYTES + 2 * hidden * fields.element_bytes
     return Mixer(matrices=matrices, state=state)
 
 
-def hybrid(fields: Fields) -> Mixer:
+def hybrid(fields: ConfigFields) -> Mixer:
     """Attention and a state space side by side in one layer."""
     one, other = attention(fields), mamba(fields)
     matrices = {**one.matrices, **other.matrices}
@@ -198,7 +198,7 @@ def hybrid(fields: Fields) -> Mixer:
 
 
 # By their names in `layer_types`; the last two are layers that do not mix positions.
-MIXERS: dict[str, Callable[[Fields], Mixer]] = {
+MIXERS: dict[str, Callable[[ConfigFields], Mixer]] = {
     "attention": full_attention,
     "full_attention": full_attention,
     "indexed_attention": full_attention,

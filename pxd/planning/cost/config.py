@@ -11,8 +11,8 @@ import msgspec
 
 from pxd.planning.cost.attention import MIXERS, Mixer
 from pxd.planning.cost.ffn import FeedForward, feed_forward
-from pxd.planning.cost.fields import MAX_POSITIONS, Fields
-from pxd.planning.cost.formats import Formats, quant_speedup
+from pxd.planning.cost.fields import MAX_POSITIONS, ConfigFields
+from pxd.planning.cost.formats import WeightSizes, quant_speedup
 from pxd.planning.cost.layers import layer_kinds
 from pxd.planning.cost.tensors import sort_tensors
 from pxd.planning.model import Experts, ModelCost
@@ -42,8 +42,8 @@ def cost_from_config(
     ends are exact, and formulas serve for speed alone. KV caches are taken to be kept in the
     model's own number format. Raises ValueError, in one line that names the field.
     """
-    fields = Fields(config)
-    formats = Formats(fields)
+    fields = ConfigFields(config)
+    formats = WeightSizes(fields)
     count, hidden = fields.count("num_hidden_layers"), fields.count("hidden_size")
     vocabulary = fields.count("vocab_size")
     own_inputs = count * (fields.maybe("hidden_size_per_layer_input") or 0)
@@ -72,7 +72,7 @@ def cost_from_config(
             Experts(network.total, network.active, layer.expert) if network.total else None
             for network, layer in zip(networks, weights, strict=True)
         ),
-        head_flops=2 * vocabulary * hidden,
+        lm_head_flops=2 * vocabulary * hidden,
         compute_scale=quant_speedup(element_bits / 8),
         hidden_size=hidden,
         activation_bytes=fields.element_bytes,
@@ -88,13 +88,13 @@ def cost_from_config(
 def within_bounds(cost: ModelCost) -> ModelCost:
     """The same cost. Raises ValueError where no machine could ever hold or compute it."""
     sizes = (*cost.layer_bytes, cost.embedding_bytes, cost.lm_head_bytes, *cost.state_bytes)
-    flops = (*cost.layer_flops, *cost.attention_flops, cost.head_flops)
+    flops = (*cost.layer_flops, *cost.attention_flops, cost.lm_head_flops)
     if sum(sizes) > MAX_TOTAL or sum(flops) > MAX_TOTAL:
         raise ValueError("the configuration describes a model of more than 2^60 bytes or FLOPs")
     return cost
 
 
-def _weights(formats: Formats, layer: int, mixer: Mixer, network: FeedForward) -> _Weights:
+def _weights(formats: WeightSizes, layer: int, mixer: Mixer, network: FeedForward) -> _Weights:
     size = expert = plain = packed = active = 0
     bits = 0.0
     for name, elements in (*mixer.matrices.items(), *network.matrices.items()):
@@ -125,7 +125,7 @@ def _measured(cost: ModelCost, tensors: Mapping[str, int]) -> ModelCost:
         cost,
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
-        lm_head_bytes=sizes.head,
+        lm_head_bytes=sizes.lm_head,
         tied=sizes.tied,
         experts=experts,
     )

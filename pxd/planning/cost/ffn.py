@@ -3,7 +3,7 @@
 import msgspec
 
 from pxd.planning.cost.attention import Matrices, borrows_cache
-from pxd.planning.cost.fields import Fields
+from pxd.planning.cost.fields import ConfigFields
 
 
 class FeedForward(msgspec.Struct, frozen=True, kw_only=True):
@@ -15,14 +15,14 @@ class FeedForward(msgspec.Struct, frozen=True, kw_only=True):
     active: int = 0
 
 
-def feed_forward(fields: Fields, kind: str) -> FeedForward:
+def feed_forward(fields: ConfigFields, kind: str) -> FeedForward:
     """Of a layer whose network is "dense", has "experts", or is not there ("none")."""
     if kind == "none":
         return FeedForward()
     return _mixture(fields) if kind == "experts" else FeedForward(matrices=_dense(fields))
 
 
-def _dense(fields: Fields) -> Matrices:
+def _dense(fields: ConfigFields) -> Matrices:
     width = fields.maybe("intermediate_size_mlp") or _width(fields)
     if borrows_cache(fields) and fields.flag("use_double_wide_mlp"):
         width *= 2
@@ -31,7 +31,7 @@ def _dense(fields: Fields) -> Matrices:
     return {**_matrices(fields, "mlp", width), "per_layer_input": own}
 
 
-def _mixture(fields: Fields) -> FeedForward:
+def _mixture(fields: ConfigFields) -> FeedForward:
     """Routed experts, the router, and the experts that all tokens share."""
     total, active = fields.count("num_experts"), fields.count("num_experts_per_tok")
     if active > total:
@@ -50,13 +50,13 @@ def _mixture(fields: Fields) -> FeedForward:
     return FeedForward(matrices=matrices, expert=expert, total=total, active=active)
 
 
-def _matrices(fields: Fields, path: str, width: int) -> Matrices:
+def _matrices(fields: ConfigFields, path: str, width: int) -> Matrices:
     gated = fields.count("mlp_matrices", 3) == 3
     names = ("gate_proj", "up_proj", "down_proj") if gated else ("up_proj", "down_proj")
     return dict.fromkeys((f"{path}.{name}" for name in names), fields.count("hidden_size") * width)
 
 
-def _width(fields: Fields) -> int:
+def _width(fields: ConfigFields) -> int:
     plain = fields.count("mlp_matrices", 3) == 2
     usual = 4 * fields.count("hidden_size") if plain else None
     width = fields.count("intermediate_size", usual) // fields.count("intermediate_parts", 1)

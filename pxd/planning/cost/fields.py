@@ -55,7 +55,7 @@ _LIMITS = {
 }
 
 
-class Fields:
+class ConfigFields:
     """A configuration: that of the language model, where it is nested, before the outer one.
 
     Behind both stands what the code of the model's family takes for granted. A list where a count
@@ -74,8 +74,8 @@ class Fields:
         implied = next((FAMILIES[family] for family in families if family in FAMILIES), {})
         self._sources: tuple[Mapping[str, Any], ...] = (text, config, implied)
 
-    def at(self, layer: int) -> "Fields":
-        return Fields(self._config, layer)
+    def at(self, layer: int) -> "ConfigFields":
+        return ConfigFields(self._config, layer)
 
     def raw(self, name: str) -> Any:
         """The first value that is not null, by any of the field's names."""

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from pxd.planning.cost.fields import Fields
+from pxd.planning.cost.fields import ConfigFields
 
 MAX_RULES = 20_000
 MAX_RULES_FOR_ALL = 1024
@@ -38,7 +38,7 @@ def quant_speedup(element_bytes: float) -> float:
     return max(0.1, (2 / element_bytes) * (0.8 if element_bytes < 2 else 1.0))
 
 
-class Format(NamedTuple):
+class WeightSize(NamedTuple):
     """`bits` of a weight, `overhead`: bytes of scales and zero points per weight, and how many
     `scales` there are per weight."""
 
@@ -50,25 +50,25 @@ class Format(NamedTuple):
         return math.ceil(elements * (self.bits / 8 + self.overhead))
 
 
-_Rule = tuple[str, Format]
+_Rule = tuple[str, WeightSize]
 """Matrices whose path, between dots, contains this text have this format."""
 
 
-class Formats:
+class WeightSizes:
     """The formats of a model's matrices. `plain` is that of everything not quantised. `float8`
     tells whether the others are floating-point numbers of 8 bits, and `packs` whether PyTorch can
     multiply by them without spreading them out, perhaps `only_on_cpus`."""
 
-    def __init__(self, fields: Fields) -> None:
+    def __init__(self, fields: ConfigFields) -> None:
         """Raises ValueError for a quantisation that cannot be right.
 
         A method that is not known counts as none, so that no memory is promised that is not there.
         """
-        self.plain = Format(8 * fields.element_bytes)
+        self.plain = WeightSize(8 * fields.element_bytes)
         self.default = self.ends = self.plain
         self.float8 = self.packs = self._float4 = False
         self._rules: dict[int | None, list[_Rule]] = {None: []}
-        self._found: dict[str, Format | None] = {}
+        self._found: dict[str, WeightSize | None] = {}
         mlx = fields.mapping("quantization")
         other = fields.mapping("quantization_config") or fields.mapping("compression_config")
         if mlx or (other and "quant_method" not in other and "bits" in other):
@@ -78,16 +78,16 @@ class Formats:
         self.packs |= self._float4
         self.only_on_cpus = self.packs and (self._float4 or fields.element_bytes == 4)
 
-    def packed(self, stored: Format) -> Format:
+    def packed(self, stored: WeightSize) -> WeightSize:
         """What PyTorch keeps: 4 or 8 bits for each weight, and 8 bytes at most for each group."""
         if not self.packs or stored.bits > 8:
             return self.plain
         if self._float4 and stored.bits == 4:
-            return Format(4, 1 / 8)  # at most: NVFP4 has two bytes for 16 weights
+            return WeightSize(4, 1 / 8)  # at most: NVFP4 has two bytes for 16 weights
         # A GPU repeats scales that too many weights share.
-        return Format(4 if stored.bits <= 4 else 8, 8 * max(stored.scales, 1 / _MAX_PACKED))
+        return WeightSize(4 if stored.bits <= 4 else 8, 8 * max(stored.scales, 1 / _MAX_PACKED))
 
-    def of(self, layer: int | None, name: str) -> Format:
+    def of(self, layer: int | None, name: str) -> WeightSize:
         """The format of a matrix such as `self_attn.q_proj`; layer None is outside the layers."""
         found = None if layer is None else _first(self._rules.get(layer, ()), name)
         if found is None:
@@ -116,7 +116,7 @@ class Formats:
         self.packs = method in ("gptq", "awq")
         self.float8 = method in _FLOAT8 or config.get("quant_algo") == "FP8"
         if method == "mxfp4":
-            self._add([("experts", Format(4, 1 / 32))])
+            self._add([("experts", WeightSize(4, 1 / 32))])
         elif method in ("compressed-tensors", "modelopt") and config.get("config_groups"):
             self._read_groups(config)
         else:
@@ -145,7 +145,7 @@ class Formats:
         self.packs = types == {"int"}
         self._float4 = types == {"float"} and not self.float8
 
-    def _add(self, rules: Iterable[tuple[Any, Format]]) -> None:
+    def _add(self, rules: Iterable[tuple[Any, WeightSize]]) -> None:
         """Take patterns such as `model.layers.*.self_attn` or `re:.*mlp.gate$`.
 
         They are never run as regular expressions: only the names of modules in them count.
@@ -170,17 +170,17 @@ class Formats:
             raise ValueError("config.json has too many quantisation rules")
 
 
-def _first(rules: Iterable[_Rule], name: str) -> Format | None:
+def _first(rules: Iterable[_Rule], name: str) -> WeightSize | None:
     return next((found for part, found in rules if part in f".{name}."), None)
 
 
-def _mlx(config: Mapping[str, Any]) -> Format:
+def _mlx(config: Mapping[str, Any]) -> WeightSize:
     mode = config.get("mode", "affine")
     # affine: a 16-bit scale and a 16-bit bias per group; the others: one byte of scale
     return _grouped(_bits(config, "bits"), config, 4.0 if mode == "affine" else 1.0, 64)
 
 
-def _by_method(method: Any, config: Mapping[str, Any]) -> Format | None:
+def _by_method(method: Any, config: Mapping[str, Any]) -> WeightSize | None:
     if method in ("gptq", "awq", "auto-round", "autoround", "intel/auto-round"):
         bits = _bits(config, "bits") if "bits" in config else _bits(config, "w_bit")
         return _grouped(bits, config, 2.0 + bits / 8, 128)
@@ -188,20 +188,24 @@ def _by_method(method: Any, config: Mapping[str, Any]) -> Format | None:
         if config.get("load_in_4bit", config.get("_load_in_4bit")):
             # blocks of 64 with a float32 each, or, of those, blocks of 256 in one byte
             double = bool(config.get("bnb_4bit_use_double_quant"))
-            return Format(4, (1 + 4 / 256) / 64 if double else 4 / 64)
-        return Format(8)
+            return WeightSize(4, (1 + 4 / 256) / 64 if double else 4 / 64)
+        return WeightSize(8)
     if method in _FLOAT8 or method == "eetq":
         block = config.get("weight_block_size")
         sides = block[:2] if isinstance(block, list | tuple) else ()
         area = math.prod(side for side in sides if isinstance(side, int) and 0 < side < _MAX_GROUP)
-        return Format(8, 4 / area if sides else 0.0)
+        return WeightSize(8, 4 / area if sides else 0.0)
     algorithm = str(config.get("quant_algo", ""))[:40].upper()
     if algorithm:
-        return Format(4, 1 / 16) if "FP4" in algorithm else Format(4 if "W4" in algorithm else 8)
+        return (
+            WeightSize(4, 1 / 16)
+            if "FP4" in algorithm
+            else WeightSize(4 if "W4" in algorithm else 8)
+        )
     return _grouped(_bits(config, "bits"), config, 4.0) if "bits" in config else None
 
 
-def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 0) -> Format:
+def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 0) -> WeightSize:
     """A format with `scale` bytes for each group; rows without groups have next to none."""
     group = config.get("group_size")
     group = usual if group is None else group
@@ -209,7 +213,7 @@ def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 
         raise ValueError("config.json says a quantisation group_size that cannot be right")
     if config.get("type") == "float" and bits == 4:
         scale = 1.0
-    return Format(bits, scale / group, 1 / group) if group > 0 else Format(bits)
+    return WeightSize(bits, scale / group, 1 / group) if group > 0 else WeightSize(bits)
 
 
 def _bits(config: Mapping[str, Any], name: str) -> float:

@@ -4,12 +4,12 @@ from collections.abc import Set
 from itertools import cycle, islice
 
 from pxd.planning.cost.attention import MIXERS
-from pxd.planning.cost.fields import MAX_LAYERS, Fields
+from pxd.planning.cost.fields import MAX_LAYERS, ConfigFields
 
 _LETTERS = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 
 
-def layer_kinds(fields: Fields, layers: int) -> list[tuple[str, str]]:
+def layer_kinds(fields: ConfigFields, layers: int) -> list[tuple[str, str]]:
     """For each layer a key of `attention.MIXERS`, and a kind for `ffn.feed_forward`.
 
     Raises ValueError.
@@ -32,13 +32,13 @@ def layer_kinds(fields: Fields, layers: int) -> list[tuple[str, str]]:
     return [(mixer, "experts" if at in experts else "dense") for at, mixer in enumerate(mixers)]
 
 
-def _mixers(fields: Fields, layers: int) -> list[str]:
+def _mixers(fields: ConfigFields, layers: int) -> list[str]:
     """What mixes positions in each layer, where `layer_types` does not say so."""
     same = fields.raw("mixer")
     if same in ("mamba", "hybrid", "rwkv"):
         return [same] * layers
     everywhere = range(layers)
-    kimi = Fields(fields.mapping("linear_attn_config")).indices("full_attn_layers")
+    kimi = ConfigFields(fields.mapping("linear_attn_config")).indices("full_attn_layers")
     full: Set[int]
     if kimi is not None:
         others, full = "linear_attention", {layer - 1 for layer in kimi}
@@ -53,12 +53,12 @@ def _mixers(fields: Fields, layers: int) -> list[str]:
     return ["full_attention" if layer in full else others for layer in everywhere]
 
 
-def _periodic(fields: Fields, name: str, layers: int) -> set[int]:
+def _periodic(fields: ConfigFields, name: str, layers: int) -> set[int]:
     period, offset = fields.count(f"{name}_period"), fields.maybe(f"{name}_offset") or 0
     return {layer for layer in range(layers) if layer % period == offset}
 
 
-def _windowed(fields: Fields, layers: int) -> set[int]:
+def _windowed(fields: ConfigFields, layers: int) -> set[int]:
     """Layers whose attention sees the last positions only."""
     everywhere = range(layers)
     # Qwen's configurations name a window even where it is off, which is also the default.
@@ -75,7 +75,7 @@ def _windowed(fields: Fields, layers: int) -> set[int]:
     return {layer for layer in everywhere if layer >= first}
 
 
-def _expert_layers(fields: Fields, layers: int) -> set[int]:
+def _expert_layers(fields: ConfigFields, layers: int) -> set[int]:
     """Layers with experts; the others of the model are dense."""
     # One expert is no choice: some configurations write dense models like that.
     if (fields.maybe("num_experts") or 0) <= 1:

@@ -102,7 +102,7 @@ def to_model_cost(fields: CostFields, *, mlx: bool = False) -> ModelCost:
         layer_flops=(2 * (attention + ffn * active),) * layers,
         attention_flops=(2 * heads * (fields.key_size + fields.value_size),) * layers,
         experts=(experts if fields.num_local_experts else None,) * layers,
-        head_flops=2 * hidden * fields.vocab_size,
+        lm_head_flops=2 * hidden * fields.vocab_size,
         compute_scale=quant_speedup(stored * factor),
         hidden_size=hidden,
     )

@@ -11,17 +11,18 @@ IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|image|mtp)")
 EMBEDDING = re.compile(
     r"(^|\.)(embed_tokens|wte|tok_embeddings|word_embeddings|embeddings?|embed_in|embed)\."
 )
-HEAD = re.compile(r"(^|\.)(lm_head|output|embed_out|head|ff_out)\.")
+LM_HEAD = re.compile(r"(^|\.)(lm_head|output|embed_out|head|ff_out)\.")
 _EXPERTS = re.compile(r"\.(experts|switch_mlp|switch_glu)\.")
 
 
 class TensorSizes(msgspec.Struct, frozen=True):
-    """Bytes. `head` counts a tied projection too; `experts` are all routed ones of each layer."""
+    """Bytes. `lm_head` counts a tied projection too; `experts` are all routed ones of each
+    layer."""
 
     layers: tuple[int, ...]
     experts: tuple[int, ...]
     embedding: int
-    head: int
+    lm_head: int
     tied: bool
 
 
@@ -43,15 +44,15 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
             continue
         if IGNORED.search(name) and not EMBEDDING.search(name):
             continue
-        tied = tied and not (HEAD.search(name) and not IGNORED.search(name))
+        tied = tied and not (LM_HEAD.search(name) and not IGNORED.search(name))
         if EMBEDDING.search(name):
             embedding += size
         else:
             other += size
     if prefix is None:
         layer_bytes, other = [-(-other // layers)] * layers, 0
-    head = other + (embedding if tied else 0)
-    return TensorSizes(tuple(layer_bytes), tuple(expert_bytes), embedding, head, tied)
+    lm_head = other + (embedding if tied else 0)
+    return TensorSizes(tuple(layer_bytes), tuple(expert_bytes), embedding, lm_head, tied)
 
 
 def find_layers(tensors: Iterable[str], layers: int | None) -> tuple[str | None, int | None]:

@@ -12,8 +12,8 @@ from math import ceil
 
 from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.strategies.greedy import greedy
-from pxd.planning.strategies.input_order import Canonical, Capacity
-from pxd.planning.strategies.packing import Groups, Packing, fit
+from pxd.planning.strategies.input_order import Capacity, SortedNodes
+from pxd.planning.strategies.packing import Groups, PipelinePacker, fit
 
 EXACT_NODES = 14
 SEARCH_STEPS = 15_000
@@ -30,7 +30,7 @@ def dynamic(
     """
     candidates: list[tuple[Chain, ...]] = []
     for cautious in (False, True):
-        inputs = Canonical(model, offers, settings, cautious=cautious)
+        inputs = SortedNodes(model, offers, settings, cautious=cautious)
         search = exact_groups if len(inputs.nodes) <= EXACT_NODES else bounded_groups
         cut = [inputs.cut(members) for members in search(inputs.capacities, inputs.pieces)]
         candidates.append(tuple(chain for chain in cut if chain is not None))
@@ -48,9 +48,9 @@ def balance(pipelines: Sequence[Sequence[object]]) -> Fraction:
 
 def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
     """Groups of nodes that each hold a model of `pieces`, with the largest k²/s."""
-    packing = Packing(capacities, pieces)
+    packing = PipelinePacker(capacities, pieces)
     best: Groups = []
-    for pipelines in range(packing.most_pipelines, 0, -1):
+    for pipelines in range(packing.max_pipelines, 0, -1):
         stages = packing.fewest_stages(pipelines)
         while stages <= len(capacities) and Fraction(pipelines**2, stages) >= balance(best):
             if (found := packing.build(pipelines, stages)) is not None:
@@ -62,20 +62,20 @@ def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
 
 def bounded_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
     """As `exact_groups`, but with the largest k²/s that is found in a few steps."""
-    packing, nodes = Packing(capacities, pieces), len(capacities)
+    packing, nodes = PipelinePacker(capacities, pieces), len(capacities)
     best: Groups = []
     for pairs in (False, True):
         groups = sorted(fit(capacities, pieces, pairs=pairs), key=len)
         some = [groups[: count + 1] for count in range(len(groups))]
         best = max([best, *some], key=balance)
-    for pipelines in range(packing.most_pipelines, 0, -1):
+    for pipelines in range(packing.max_pipelines, 0, -1):
         stages = packing.fewest_stages(pipelines)
         # With more stages these pipelines are no better than what they have to beat.
-        most = min(nodes, ceil(pipelines**2 / balance(best)) - 1) if best else nodes
-        while stages <= most and packing.steps < SEARCH_STEPS:
+        max_stages = min(nodes, ceil(pipelines**2 / balance(best)) - 1) if best else nodes
+        while stages <= max_stages and packing.steps < SEARCH_STEPS:
             found = packing.build(pipelines, stages, limit=nodes + _STEPS_BEYOND_A_WALK)
             if found is not None:
                 best = found
                 break
-            stages += max(1, (most - stages) // 3)
+            stages += max(1, (max_stages - stages) // 3)
     return best

@@ -21,15 +21,15 @@ _Chain = tuple[int, tuple[str, ...]]
 """Index of the cut that a chain reaches, and its nodes in order."""
 
 
-def farthest_chain(sizes: StageSizes, rooms: Mapping[str, Budget]) -> tuple[int, tuple[str, ...]]:
+def farthest_chain(sizes: StageSizes, budgets: Mapping[str, Budget]) -> tuple[int, tuple[str, ...]]:
     """The farthest layer that a chain of these nodes can reach, and such a chain.
 
     Every node of the chain holds at least one layer. Deterministic for a given mapping, whatever
     its order. The model fits if the first figure is its number of layers.
     """
-    kinds = sorted(set(rooms.values()), reverse=True)
-    supply = [sorted(node for node in rooms if rooms[node] == kind) for kind in kinds]
-    beam = max(_MIN_BEAM, _EXTENSIONS // max(1, len(rooms) * len(kinds)))
+    kinds = sorted(set(budgets.values()), reverse=True)
+    supply = [sorted(node for node in budgets if budgets[node] == kind) for kind in kinds]
+    beam = max(_MIN_BEAM, _EXTENSIONS // max(1, len(budgets) * len(kinds)))
     reach = functools.cache(lambda kind, position: sizes.reach(kinds[kind], position))
     farthest: _Chain = (0, ())
     chains: dict[_Counts, _Chain] = {(0,) * len(kinds): farthest}

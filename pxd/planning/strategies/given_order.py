@@ -27,14 +27,14 @@ def water_fill(
     when the capacities do not sum to `layers`, or the minimums exceed it. Every compute figure must
     be positive.
     """
-    floors = [min(minimum, capacity) for capacity in capacities]
-    if sum(capacities) < layers or sum(floors) > layers:
+    minimums = [min(minimum, capacity) for capacity in capacities]
+    if sum(capacities) < layers or sum(minimums) > layers:
         return None
 
     def shares(level: float) -> list[float]:
         return [
             min(float(capacity), max(float(floor), level * speed))
-            for capacity, floor, speed in zip(capacities, floors, compute, strict=True)
+            for capacity, floor, speed in zip(capacities, minimums, compute, strict=True)
         ]
 
     low = 0.0
@@ -57,7 +57,7 @@ def water_fill(
 
 
 def cut_chain(
-    sizes: StageSizes, rooms: Sequence[Budget], compute: Sequence[float]
+    sizes: StageSizes, budgets: Sequence[Budget], compute: Sequence[float]
 ) -> Ranges | None:
     """Layer ranges for nodes in this order: all of [0, L), at least one layer each.
 
@@ -65,31 +65,31 @@ def cut_chain(
     with the smallest squared distance from what water-filling gives for layers of mean size. None
     only if no cut of the model fits this order. Takes len(rooms) * len(cuts)^2 steps at most.
     """
-    model, cuts, last = sizes.model, sizes.cuts, len(rooms) - 1
+    model, cuts, last = sizes.model, sizes.cuts, len(budgets) - 1
     kv_bytes = sizes.kv_per_token(0, model.layers) * sizes.min_kv_tokens
     capacities = []
-    for index, room in enumerate(rooms):
-        memory = layer_capacity(room.weights, model, embedding=index == 0, head=index == last)
-        kv = room.kv * model.layers // kv_bytes if kv_bytes else model.layers
-        capacities.append(max(1, min(memory, kv, room.layers)))
+    for index, budget in enumerate(budgets):
+        memory = layer_capacity(budget.weights, model, embedding=index == 0, lm_head=index == last)
+        kv = budget.kv * model.layers // kv_bytes if kv_bytes else model.layers
+        capacities.append(max(1, min(memory, kv, budget.layers)))
     # Unequal layers can make the estimate fall short although an exact cut exists.
     targets = water_fill(capacities, compute, model.layers, minimum=1) or capacities
     # For each cut that the stages so far can reach: the distance, and where they end.
     best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, (0,))}
-    for room, target in zip(rooms, targets, strict=True):
+    for budget, target in zip(budgets, targets, strict=True):
         before, best = best, {}
         for start, (distance, ends_before) in before.items():
-            for end in range(start + 1, sizes.reach(room, start) + 1):
+            for end in range(start + 1, sizes.reach(budget, start) + 1):
                 farther = distance + (cuts[end] - cuts[start] - target) ** 2
                 if end not in best or farther < best[end][0]:
                     best[end] = farther, (*ends_before, end)
     if len(cuts) - 1 not in best:
         return None
-    _, places = best[len(cuts) - 1]
-    return [(cuts[start], cuts[end]) for start, end in pairwise(places)]
+    _, indices = best[len(cuts) - 1]
+    return [(cuts[start], cuts[end]) for start, end in pairwise(indices)]
 
 
-def clamp(sizes: StageSizes, rooms: Sequence[Budget], targets: Sequence[int]) -> Ranges | None:
+def clamp(sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]) -> Ranges | None:
     """Layer ranges that end near `targets` (indices of cuts), at least one piece for each node.
 
     None if this does not come out, which may happen although a cut exists where some pieces are
@@ -98,20 +98,20 @@ def clamp(sizes: StageSizes, rooms: Sequence[Budget], targets: Sequence[int]) ->
     cuts, goal = sizes.cuts, len(sizes.cuts) - 1
     # The earliest begin of each stage from which it and those after it reach the end.
     begins = [goal]
-    for stage in reversed(range(len(rooms))):
-        room, end = rooms[stage], begins[0]
-        fitting = (at for at in range(stage, end) if sizes.fits(room, cuts[at], cuts[end]))
+    for stage in reversed(range(len(budgets))):
+        budget, end = budgets[stage], begins[0]
+        fitting = (at for at in range(stage, end) if sizes.fits(budget, cuts[at], cuts[end]))
         begin = next(fitting, None)
         if begin is None:
             return None
         begins.insert(0, begin)
     ranges, start = [], 0
-    for stage, room in enumerate(rooms):
-        least = max(start + 1, begins[stage + 1])
-        most = min(sizes.reach(room, start), goal - (len(rooms) - 1 - stage))
-        if least > most:
+    for stage, budget in enumerate(budgets):
+        min_end = max(start + 1, begins[stage + 1])
+        max_end = min(sizes.reach(budget, start), goal - (len(budgets) - 1 - stage))
+        if min_end > max_end:
             return None
-        end = min(max(targets[stage], least), most)
+        end = min(max(targets[stage], min_end), max_end)
         ranges.append((cuts[start], cuts[end]))
         start = end
     return ranges

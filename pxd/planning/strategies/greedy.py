@@ -8,7 +8,7 @@ by exact sizes, and gets one more node where these do not bear the estimate out.
 from collections.abc import Sequence
 
 from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
-from pxd.planning.strategies.input_order import Canonical
+from pxd.planning.strategies.input_order import SortedNodes
 
 
 def greedy(
@@ -18,7 +18,7 @@ def greedy(
 
     The order of `offers` does not matter. Raises ValueError for two offers of one node.
     """
-    inputs = Canonical(model, offers, settings)
+    inputs = SortedNodes(model, offers, settings)
     left = list(range(len(inputs.nodes)))
     chains: list[Chain] = []
     while (built := _next_pipeline(inputs, left)) is not None:
@@ -28,7 +28,7 @@ def greedy(
     return tuple(chains)
 
 
-def _next_pipeline(inputs: Canonical, left: Sequence[int]) -> tuple[set[int], Chain] | None:
+def _next_pipeline(inputs: SortedNodes, left: Sequence[int]) -> tuple[set[int], Chain] | None:
     if sum(inputs.capacities[node].plain for node in left) < inputs.pieces:
         return None
     alone = _alone(inputs, left)
@@ -38,7 +38,7 @@ def _next_pipeline(inputs: Canonical, left: Sequence[int]) -> tuple[set[int], Ch
     missing = inputs.pieces
     for node in left:
         size = inputs.capacities[node]
-        closes = (size.head if members else size.both) >= missing
+        closes = (size.lm_head if members else size.both) >= missing
         if closes and (chain := inputs.cut([*members, node])) is not None:
             return {*members, node}, chain
         # One piece always stays for the node that will hold the head.
@@ -51,7 +51,7 @@ def _next_pipeline(inputs: Canonical, left: Sequence[int]) -> tuple[set[int], Ch
     return None
 
 
-def _alone(inputs: Canonical, left: Sequence[int]) -> int | None:
+def _alone(inputs: SortedNodes, left: Sequence[int]) -> int | None:
     """The smallest node that holds the whole model and leaves enough for one more pipeline."""
     pieces, sizes = inputs.pieces, inputs.capacities
     total = sum(sizes[node].plain for node in left)

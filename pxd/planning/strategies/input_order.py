@@ -11,7 +11,7 @@ from itertools import accumulate, pairwise
 import msgspec
 
 from pxd.planning.auto.problem import known_speeds
-from pxd.planning.capacity import Budget, StageSizes, budget
+from pxd.planning.capacity import Budget, StageSizes, budget_of
 from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.strategies.given_order import clamp, cut_chain, water_fill
 
@@ -24,11 +24,11 @@ class Capacity(msgspec.Struct, frozen=True):
 
     plain: int
     embedding: int
-    head: int
+    lm_head: int
     both: int
 
 
-class Canonical:
+class SortedNodes:
     """Nodes that can hold anything, by capacity descending, then by id.
 
     `nodes` and `capacities` go together. With `cautious` the largest piece counts, not the mean.
@@ -48,13 +48,15 @@ class Canonical:
         self._sizes = StageSizes(model, settings.min_kv_tokens)
         self.pieces = len(self._sizes.cuts) - 1
         whole = _whole_model(self._sizes, cautious=cautious)
-        rooms = {offer.id: budget(offer, model, settings) for offer in offers}
-        found = {node: _capacity(room, model, self.pieces, whole) for node, room in rooms.items()}
+        budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
+        found = {
+            node: _capacity(budget, model, self.pieces, whole) for node, budget in budgets.items()
+        }
         usable = [offer for offer in offers if found[offer.id].plain > 0]
         usable.sort(key=lambda offer: (-found[offer.id].plain, offer.id))
         self.nodes = tuple(offer.id for offer in usable)
         self.capacities = tuple(found[node] for node in self.nodes)
-        self._rooms = [rooms[node] for node in self.nodes]
+        self._budgets = [budgets[node] for node in self.nodes]
         self._tflops = [tflops for tflops, _ in known_speeds(usable)]
 
     def cut(self, members: Sequence[int]) -> Chain | None:
@@ -62,11 +64,11 @@ class Canonical:
 
         None if no cut of the model fits them, each with at least one layer.
         """
-        rooms = [self._rooms[index] for index in members]
+        budgets = [self._budgets[index] for index in members]
         speeds = [self._tflops[index] for index in members]
-        ranges = clamp(self._sizes, rooms, self._targets(members, speeds))
+        ranges = clamp(self._sizes, budgets, self._targets(members, speeds))
         if ranges is None:
-            ranges = cut_chain(self._sizes, rooms, speeds)
+            ranges = cut_chain(self._sizes, budgets, speeds)
         if ranges is None:
             return None
         return tuple((self.nodes[i], *span) for i, span in zip(members, ranges, strict=True))
@@ -75,7 +77,7 @@ class Canonical:
         """The ends of the stages if all pieces were equal, as indices of cuts."""
         sizes = [self.capacities[node] for node in members]
         capacities = [size.plain for size in sizes]
-        capacities[0], capacities[-1] = sizes[0].embedding, sizes[-1].head
+        capacities[0], capacities[-1] = sizes[0].embedding, sizes[-1].lm_head
         if len(sizes) == 1:
             capacities = [sizes[0].both]
         capacities = [min(capacity, self.pieces) for capacity in capacities]
@@ -97,18 +99,18 @@ def _whole_model(sizes: StageSizes, *, cautious: bool) -> Budget:
     )
 
 
-def _capacity(room: Budget, model: ModelCost, pieces: int, whole: Budget) -> Capacity:
-    limits = [room.kv * pieces // whole.kv] if whole.kv else []
-    if room.layers < model.layers:
-        limits.append(room.layers * pieces // whole.layers)
+def _capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> Capacity:
+    limits = [budget.kv * pieces // whole.kv] if whole.kv else []
+    if budget.layers < model.layers:
+        limits.append(budget.layers * pieces // whole.layers)
 
-    def beside(*, embedding: bool, head: bool) -> int:
-        left = room.weights - model.ends_bytes(embedding=embedding, head=head)
+    def beside(*, embedding: bool, lm_head: bool) -> int:
+        left = budget.weights - model.ends_bytes(embedding=embedding, lm_head=lm_head)
         return max(0, min([left * pieces // whole.weights, *limits]))
 
     return Capacity(
-        plain=beside(embedding=False, head=False),
-        embedding=beside(embedding=True, head=False),
-        head=beside(embedding=False, head=True),
-        both=beside(embedding=True, head=True),
+        plain=beside(embedding=False, lm_head=False),
+        embedding=beside(embedding=True, lm_head=False),
+        lm_head=beside(embedding=False, lm_head=True),
+        both=beside(embedding=True, lm_head=True),
     )

@@ -34,21 +34,21 @@ class _State(NamedTuple):
         return self.node, tuple(needs for needs, _ in self.opened), self.unstarted
 
 
-class Packing:
+class PipelinePacker:
     """Builds pipelines from nodes in canonical order. `steps` counts the states looked at."""
 
     def __init__(self, capacities: Sequence[Capacity], pieces: int) -> None:
         self._nodes, self._pieces = capacities, pieces
         useful = [min(node.plain, pieces) for node in capacities]
         self._largest = list(accumulate(useful, initial=0))
-        embedding = _least_loss(useful, [node.embedding for node in capacities])
-        both = _least_loss(useful, [node.both for node in capacities])
-        self._head = _least_loss(useful, [node.head for node in capacities])
-        self._ends = min(embedding + self._head, both)
+        embedding = _min_loss(useful, [node.embedding for node in capacities])
+        both = _min_loss(useful, [node.both for node in capacities])
+        self._lm_head = _min_loss(useful, [node.lm_head for node in capacities])
+        self._ends = min(embedding + self._lm_head, both)
         self.steps = 0
 
     @property
-    def most_pipelines(self) -> int:
+    def max_pipelines(self) -> int:
         return min(len(self._nodes), self._largest[-1] // (self._pieces + self._ends))
 
     def fewest_stages(self, pipelines: int) -> int:
@@ -85,7 +85,7 @@ class Packing:
         """Whether even the largest nodes left are too small, or too few."""
         if state.stages < len(state.opened) + state.unstarted:
             return True
-        needed = sum(needs + self._head for needs, _ in state.opened)
+        needed = sum(needs + self._lm_head for needs, _ in state.opened)
         needed += state.unstarted * (self._pieces + self._ends)
         last = min(len(self._nodes), state.node + state.stages)
         return self._largest[last] - self._largest[state.node] < needed
@@ -95,14 +95,16 @@ class Packing:
         new: list[_Open] = [(self._pieces, [])] if state.unstarted else []
         # Of those that need as much the first gets the node.
         distinct = {pipeline[0]: pipeline for pipeline in reversed(state.opened)}
-        places = [*new, *distinct.values(), None]
+        options = [*new, *distinct.values(), None]
         size = self._nodes[state.node]
-        for pipeline in places if balanced else reversed(places):
+        for pipeline in options if balanced else reversed(options):
             if pipeline is None:
                 yield state._replace(node=state.node + 1)
                 continue
             needs, members = pipeline
-            closing, beginning = (size.head, size.plain) if members else (size.both, size.embedding)
+            closing, beginning = (
+                (size.lm_head, size.plain) if members else (size.both, size.embedding)
+            )
             # One piece always stays for the node that will hold the head.
             left = 0 if closing >= needs else max(1, needs - beginning)
             if left >= needs:
@@ -117,9 +119,11 @@ class Packing:
             yield _State(state.node + 1, opened, unstarted, state.stages - 1, closed)
 
 
-def _least_loss(useful: Sequence[int], beside: Sequence[int]) -> int:
+def _min_loss(useful: Sequence[int], beside: Sequence[int]) -> int:
     """The fewest useful pieces that an end costs, whichever node has it."""
-    return min((max(0, most - rest) for most, rest in zip(useful, beside, strict=True)), default=0)
+    return min(
+        (max(0, whole - rest) for whole, rest in zip(useful, beside, strict=True)), default=0
+    )
 
 
 def fit(capacities: Sequence[Capacity], pieces: int, *, pairs: bool) -> Groups:
@@ -147,8 +151,8 @@ def _next_group(
         return [max(node for node in left if capacities[node].both >= pieces)]
     members, missing = [first], max(1, pieces - capacities[first].embedding)
     others = [node for node in left if node > first]
-    for place, node in enumerate(others):
-        closing = _closing(capacities, missing, others[place:], pairs=pairs)
+    for index, node in enumerate(others):
+        closing = _closing(capacities, missing, others[index:], pairs=pairs)
         if closing:
             return members + closing
         still_missing = max(1, missing - capacities[node].plain)
@@ -162,15 +166,15 @@ def _closing(
     capacities: Sequence[Capacity], missing: int, nodes: Sequence[int], *, pairs: bool
 ) -> list[int]:
     """The one node, or the two, that hold what is missing and the least beyond it."""
-    alone = next((node for node in reversed(nodes) if capacities[node].head >= missing), None)
+    alone = next((node for node in reversed(nodes) if capacities[node].lm_head >= missing), None)
     best = [] if alone is None else [alone]
-    waste = 0 if alone is None else capacities[alone].head - missing
+    waste = 0 if alone is None else capacities[alone].lm_head - missing
     if not pairs or (best and waste == 0):
         return best
     large, small = 0, len(nodes) - 1
     while large < small:
         size = capacities[nodes[large]].plain
-        over = size + capacities[nodes[small]].head - missing
+        over = size + capacities[nodes[small]].lm_head - missing
         if over < 0:
             small -= 1
             continue

@@ -13,7 +13,7 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalogue import asked_for
 from pxd.models.errors import ModelError
 from pxd.models.library import Library
-from pxd.serving.cluster import Cluster, Signal
+from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.given_names import known_sources, named
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.quantized_copies import Quantize, Quantizing, Recipe
@@ -49,7 +49,7 @@ class Downloads:
         self._recipes = {name: Recipe(*recipe) for name, recipe in cluster.state.quantized.items()}
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
         self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
-        self._wanted, self._retry, self._shown = Signal(), Signal(), Signal()
+        self._wanted, self._retry, self._shown = ChangeSignal(), ChangeSignal(), ChangeSignal()
         self._deciding = trio.Lock()
 
     @property

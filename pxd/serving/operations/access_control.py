@@ -24,10 +24,10 @@ from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.types import (
-    Kick,
+    Confirmations,
+    KeyRotation,
+    KickResult,
     NodeRef,
-    Rotation,
-    Told,
     not_stored,
     nothing_changed,
     resolve,
@@ -35,7 +35,7 @@ from pxd.serving.operations.types import (
 from pxd.settings import DataFiles
 from pxd.wire import DECODE_ERRORS, LAST_COUNT, Count
 
-log = logging.getLogger("pxd.serving.door")
+log = logging.getLogger("pxd.serving.access")
 
 PUSH_TIMEOUT_S = 5.0
 PULL_RETRY_S = 1.0
@@ -69,8 +69,8 @@ class AccessState(msgspec.Struct, frozen=True):
     api_keys: ApiKeyList = ()
 
 
-PUSH: Method[AccessState, str] = Method("door.push", AccessState, str)
-PULL: Method[None, AccessState] = Method("door.pull", type(None), AccessState)
+PUSH: Method[AccessState, str] = Method("access.push", AccessState, str)
+PULL: Method[None, AccessState] = Method("access.pull", type(None), AccessState)
 
 Changed = Callable[[Keyring, frozenset[str]], Awaitable[None]]
 
@@ -112,16 +112,16 @@ class AccessControl:
         """A digest of keys and bans that reveals neither."""
         ring = self.ring.generation.to_bytes(6, "big") + self.ring.digest
         lists = self.bans.digest + self.api_keys.digest
-        return hashlib.sha256(b"pxd door 1" + ring + lists).hexdigest()[:32]
+        return hashlib.sha256(b"pxd access 1" + ring + lists).hexdigest()[:32]
 
-    async def rotate(self, grace: float) -> Rotation:
+    async def rotate(self, grace: float) -> KeyRotation:
         """Replace the cluster key; the present one stays valid for `grace` more seconds.
 
         Raises `AccessError` if the new key cannot be stored; then nothing has changed.
         """
         if not 0 <= grace <= MAX_GRACE_S:
-            most = f"{MAX_GRACE_S / 86400:.0f} days"
-            raise AccessError("bad_grace", f"a grace period is between 0 and {most}")
+            limit = f"{MAX_GRACE_S / 86400:.0f} days"
+            raise AccessError("bad_grace", f"a grace period is between 0 and {limit}")
         async with self._acting:
             return await self._rotate(grace)
 
@@ -137,7 +137,7 @@ class AccessControl:
             except OSError as error:
                 raise AccessError("storage", nothing_changed(error)) from error
 
-    async def kick(self, wanted: str, *, rotate: bool = False) -> Kick:
+    async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
         """Ban the node that `wanted` names. Raises `AccessError`."""
         async with self._acting:
             node = self._resolve(wanted, self._known())
@@ -147,26 +147,26 @@ class AccessControl:
             if self.bans.is_full and node.id not in self.bans.banned:
                 message = "the list of banned nodes is full; `pxd kick --undo` some of them"
                 raise AccessError("full", message)
-            told = await self._decide(node, banned=True)
+            confirmations = await self._decide(node, banned=True)
             key = ", and the key was not replaced" if rotate else ""
             self._check_stored(f"{node.name or node.id} is banned{key}")
             rotation = await self._rotate_after(node) if rotate else None
-        return Kick(node=node, banned=True, told=told, rotation=rotation)
+        return KickResult(node=node, banned=True, confirmations=confirmations, rotation=rotation)
 
     def banned(self) -> list[Ban]:
         """The bans in force, the latest first."""
         bans = (ban for ban in self.bans.entries if ban.banned)
         return sorted(bans, key=lambda ban: ban.order, reverse=True)
 
-    async def pardon(self, wanted: str) -> Kick:
+    async def pardon(self, wanted: str) -> KickResult:
         """Let a banned node in again. Raises `AccessError`."""
         async with self._acting:
             banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
             node = self._resolve(wanted, banned, known_only=True)
-            told = await self._decide(node, banned=False)
-        return Kick(node=node, banned=False, told=told)
+            confirmations = await self._decide(node, banned=False)
+        return KickResult(node=node, banned=False, confirmations=confirmations)
 
-    async def change_api_keys(self, *keys: ApiKey) -> Told:
+    async def change_api_keys(self, *keys: ApiKey) -> Confirmations:
         """Add new API keys, or replace keys by their revocations. Raises `AccessError` if that
         cannot be stored; only a revocation counts even then."""
         revokes = any(key.revoked for key in keys)
@@ -175,12 +175,12 @@ class AccessControl:
                 merged = self.api_keys.merge(keys, LAST_COUNT)
                 await _store_first(partial(write_api_keys, self._files.api_keys, merged))
             await self._learn((), keys, self._network.peer_id)
-        told = await self._publish()
+        confirmations = await self._publish()
         if revokes:
             self._check_stored(f"the key {keys[0].name} is revoked")
-        return told
+        return confirmations
 
-    def follow(self) -> None:
+    def on_change(self) -> None:
         """Check whether a member's record shows different keys or bans."""
         if self._source() is not None:
             self._behind.set()
@@ -222,7 +222,7 @@ class AccessControl:
                 del self._tried[peer]
             else:
                 await trio.sleep(PULL_RETRY_S)
-            self.follow()
+            self.on_change()
 
     def _resolve(self, wanted: str, known: dict[str, str], *, known_only: bool = False) -> NodeRef:
         try:
@@ -235,7 +235,7 @@ class AccessControl:
         names = {ban.peer: ban.name for ban in self.bans.entries}
         return names | {peer: member.record.name for peer, member in self._cluster.members.items()}
 
-    async def _rotate_after(self, banned: NodeRef) -> Rotation:
+    async def _rotate_after(self, banned: NodeRef) -> KeyRotation:
         try:
             return await self._rotate(0.0)
         except AccessError as error:
@@ -243,7 +243,7 @@ class AccessControl:
             message = f"{name} is banned, but the key was not replaced: {error}"
             raise AccessError(error.code, message) from error
 
-    async def _rotate(self, grace: float) -> Rotation:
+    async def _rotate(self, grace: float) -> KeyRotation:
         if grace == 0:
             # Contact members while the old key is valid, so that they are connected when it ends.
             await self._publish()
@@ -260,10 +260,15 @@ class AccessControl:
             except OSError as error:
                 message = f"cannot store the new key: {error.strerror or error}; the old one stays"
                 raise AccessError("storage", message) from error
-            told = await self._publish()
-        return Rotation(generation=ring.generation, grace=grace, told=told, superseded=superseded)
+            confirmations = await self._publish()
+        return KeyRotation(
+            generation=ring.generation,
+            grace=grace,
+            confirmations=confirmations,
+            superseded=superseded,
+        )
 
-    async def _decide(self, node: NodeRef, *, banned: bool) -> Told:
+    async def _decide(self, node: NodeRef, *, banned: bool) -> Confirmations:
         ban = self.bans.next(node.id, banned=banned, by=self._network.peer_id, name=node.name)
         async with self._changing:
             if not banned:
@@ -272,9 +277,9 @@ class AccessControl:
             await self._learn((ban,), (), self._network.peer_id)
         return await self._publish()
 
-    async def _publish(self) -> Told:
+    async def _publish(self) -> Confirmations:
         """Tell all members. Those not reached will ask once they see this node's record."""
-        told = Told(confirmed=[], unconfirmed=[])
+        confirmations = Confirmations(confirmed=[], unconfirmed=[])
         state = self._state()
         async with trio.open_nursery() as nursery:
             for peer, member in sorted(self._cluster.members.items()):
@@ -282,21 +287,21 @@ class AccessControl:
                 if peer == self._network.peer_id or member.state == "left":
                     continue
                 if member.state in _LIVE:
-                    nursery.start_soon(self._push, node, state, told)
+                    nursery.start_soon(self._push, node, state, confirmations)
                 else:
-                    told.unconfirmed.append(node)
-        told.confirmed.sort(key=NodeRef.by_name)
-        told.unconfirmed.sort(key=NodeRef.by_name)
-        return told
+                    confirmations.unconfirmed.append(node)
+        confirmations.confirmed.sort(key=NodeRef.by_name)
+        confirmations.unconfirmed.sort(key=NodeRef.by_name)
+        return confirmations
 
-    async def _push(self, node: NodeRef, state: AccessState, told: Told) -> None:
+    async def _push(self, node: NodeRef, state: AccessState, confirmations: Confirmations) -> None:
         try:
             held = await self._network.call(node.id, PUSH, state, timeout=PUSH_TIMEOUT_S)
         except NetworkError as error:
             log.warning("%s (%s) has not confirmed a change of keys or bans: %s", *node.both, error)
-            told.unconfirmed.append(node)
+            confirmations.unconfirmed.append(node)
             return
-        told.confirmed.append(node)
+        confirmations.confirmed.append(node)
         if held != self.digest:
             self._behind.set()
 
@@ -347,7 +352,7 @@ class AccessControl:
     async def _take(self, peer: str, state: AccessState) -> bool:
         """Accept a member's keys and bans. Returns false if some are too far ahead of this clock
         and must be fetched again. Raises OSError if a new key cannot be stored."""
-        most = self._cluster.greatest_stamp
+        max_stamp = self._cluster.greatest_stamp
         ring = Keyring(
             key=state.key,
             generation=state.generation,
@@ -356,22 +361,25 @@ class AccessControl:
             previous_until=self._cluster.now() + state.grace,
         )
         async with self._changing:
-            await self._learn(state.bans, state.api_keys, peer, most)
+            await self._learn(state.bans, state.api_keys, peer, max_stamp)
             self._check(peer)
-            if ring.generation <= most and self.ring.accepts(ring):
+            if ring.generation <= max_stamp and self.ring.accepts(ring):
                 await self._use(ring)
                 log.warning("the cluster key was replaced by %s", peer)
         stamps = [ban.stamp for ban in state.bans] + [key.created for key in state.api_keys]
-        return max(ring.generation, *stamps, 0) <= most
+        return max(ring.generation, *stamps, 0) <= max_stamp
 
     async def _learn(
         self,
         bans: tuple[Ban, ...],
         api_keys: tuple[ApiKey, ...],
         source: str,
-        most: int = LAST_COUNT,
+        max_stamp: int = LAST_COUNT,
     ) -> None:
-        merged, merged_keys = self.bans.merge(bans, most), self.api_keys.merge(api_keys, most)
+        merged, merged_keys = (
+            self.bans.merge(bans, max_stamp),
+            self.api_keys.merge(api_keys, max_stamp),
+        )
         if merged != self.bans or merged_keys != self.api_keys:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):
@@ -426,11 +434,11 @@ class AccessControl:
                 del known[peer]
         # Try members that failed last, so that they do not keep this node from the others.
         differing = [
-            (self._tried.get(peer, 0), peer, member.record.door)
+            (self._tried.get(peer, 0), peer, member.record.access_digest)
             for peer, member in members.items()
             if member.state in _LIVE
-            and member.record.door not in ("", own)
-            and self._compared.get(peer) != (member.record.door, own)
+            and member.record.access_digest not in ("", own)
+            and self._compared.get(peer) != (member.record.access_digest, own)
         ]
         return min(differing)[1:] if differing else None
 

@@ -24,7 +24,7 @@ from pxd.wire import Count
 ASK_TIMEOUT_S = 2.0
 
 
-class Used(msgspec.Struct, frozen=True, array_like=True):
+class KeyUsage(msgspec.Struct, frozen=True, array_like=True):
     """What a node did for the key with that hash."""
 
     hash: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -32,15 +32,15 @@ class Used(msgspec.Struct, frozen=True, array_like=True):
     tokens: Count
 
 
-UsedList = Annotated[tuple[Used, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
-USED: Method[None, UsedList] = Method("api-keys.used", type(None), UsedList)
+KeyUsageList = Annotated[tuple[KeyUsage, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
+USED: Method[None, KeyUsageList] = Method("api-keys.used", type(None), KeyUsageList)
 
 
 class ApiKeys:
-    def __init__(self, network: Network, cluster: Cluster, door: AccessControl) -> None:
+    def __init__(self, network: Network, cluster: Cluster, access: AccessControl) -> None:
         self._network = network
         self._cluster = cluster
-        self._door = door
+        self._access = access
         self._running: Counter[bytes] = Counter()
         self._requests: Counter[bytes] = Counter()
         self._tokens: Counter[bytes] = Counter()
@@ -48,7 +48,7 @@ class ApiKeys:
 
     def find(self, secret: str) -> ApiKey | None:
         """The valid key with that text."""
-        return self._door.api_keys.find(secret, self._cluster.now())
+        return self._access.api_keys.find(secret, self._cluster.now())
 
     @contextmanager
     def request(self, key: ApiKey) -> Iterator[None]:
@@ -77,7 +77,7 @@ class ApiKeys:
         shares_cache: bool = False,
     ) -> NewApiKey:
         """Make a key. Raises `AccessError`."""
-        now, table = self._cluster.now(), self._door.api_keys
+        now, table = self._cluster.now(), self._access.api_keys
         if any(key.name == name for key in table.valid(now)):
             raise AccessError(
                 "exists", f"there is a key {name!r}; revoke it, or choose another name"
@@ -97,18 +97,20 @@ class ApiKeys:
             parallel=parallel,
             shares_cache=shares_cache,
         )
-        return NewApiKey(name=name, key=secret, told=await self._door.change_api_keys(key))
+        return NewApiKey(
+            name=name, key=secret, confirmations=await self._access.change_api_keys(key)
+        )
 
     async def revoke(self, name: str) -> RevokedApiKey:
         """End the key of that name, for ever. Raises `AccessError`."""
-        valid = self._door.api_keys.valid(self._cluster.now())
+        valid = self._access.api_keys.valid(self._cluster.now())
         # Two members may have used a name at the same time.
         found = [key for key in valid if key.name == name]
         if not found:
             names = ", ".join(key.name for key in valid[:16]) or "none"
             raise AccessError("unknown_key", f"there is no API key {name!r}; there is: {names}")
         revoked = (msgspec.structs.replace(key, revoked=True) for key in found)
-        return RevokedApiKey(name=name, told=await self._door.change_api_keys(*revoked))
+        return RevokedApiKey(name=name, confirmations=await self._access.change_api_keys(*revoked))
 
     async def views(self) -> list[ApiKeyView]:
         """The valid keys, with what all members that answer did for them."""
@@ -138,11 +140,11 @@ class ApiKeys:
                 requests=requests[key.hash],
                 tokens=tokens[key.hash],
             )
-            for key in self._door.api_keys.valid(self._cluster.now())
+            for key in self._access.api_keys.valid(self._cluster.now())
         ]
 
-    async def _serve_used(self, _peer: str, _request: None) -> UsedList:
-        valid = self._door.api_keys.valid(self._cluster.now())
+    async def _serve_used(self, _peer: str, _request: None) -> KeyUsageList:
+        valid = self._access.api_keys.valid(self._cluster.now())
         return tuple(
-            Used(key.hash, self._requests[key.hash], self._tokens[key.hash]) for key in valid
+            KeyUsage(key.hash, self._requests[key.hash], self._tokens[key.hash]) for key in valid
         )

@@ -8,7 +8,7 @@ import trio
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.operations.types import Drained, resolve
+from pxd.serving.operations.types import DrainResult, resolve
 from pxd.serving.pipeline.stage import StageHost
 
 log = logging.getLogger("pxd.serving.drain")
@@ -46,7 +46,7 @@ class Drains:
         self._allowance = TokenBucket(CHANGES_PER_S, CHANGES_AT_ONCE)
         network.serve(DRAIN, self._serve)
 
-    async def set(self, wanted: str, *, drained: bool) -> Drained:
+    async def set(self, wanted: str, *, drained: bool) -> DrainResult:
         """Drain or resume the member that `wanted` names. Raises `DrainError`."""
         members = self._cluster.members
         try:
@@ -64,7 +64,7 @@ class Drains:
             message = f"{node.name or node.id} ({state}) did not do it: {error}"
             disk = isinstance(error, CallFailed) and error.code == "storage"
             raise DrainError("storage" if disk else "unreachable", message) from error
-        return Drained(node=node, drained=drained, changed=before.drained != drained)
+        return DrainResult(node=node, drained=drained, changed=before.drained != drained)
 
     async def _serve(self, peer: str, request: Drain) -> Drain:
         record = self._cluster.record

@@ -12,22 +12,22 @@ import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.notify import notify
-from pxd.serving.cluster import Cluster, Signal
+from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.plan.rollout import is_replaced
 from pxd.serving.readiness import Members, is_loaded
 from pxd.serving.requests.generation import NotReady
 
-log = logging.getLogger("pxd.serving.departure")
+log = logging.getLogger("pxd.serving.shutdown")
 
 CLIENTS_GRACE_S = 2.0
 """Time for its own clients' requests if no other node stays to serve them."""
 RETRY_AFTER_S = 5
 
 
-class Clients:
+class ActiveRequests:
     """Counts the requests of this node's clients, which a leaving node lets finish."""
 
-    def __init__(self, changed: Signal) -> None:
+    def __init__(self, changed: ChangeSignal) -> None:
         self.count = 0
         self._changed = changed
         self._refusing = False
@@ -63,22 +63,22 @@ def _gone() -> NotReady:
     return NotReady("this node is leaving the cluster; ask another one", RETRY_AFTER_S)
 
 
-class Departure:
+class GracefulShutdown:
     """Prepares this node to leave, once, and waits for others for at most `limit` seconds.
 
     `waits_for` says what it is waiting for; empty if nothing.
     """
 
-    def __init__(self, cluster: Cluster, clients: Clients, limit: float) -> None:
+    def __init__(self, cluster: Cluster, clients: ActiveRequests, limit: float) -> None:
         self.waits_for = ""
         self._limit = limit
         self._cluster = cluster
         self._clients = clients
-        self._patience = trio.CancelScope()
+        self._wait_scope = trio.CancelScope()
 
     def hurry(self) -> None:
         """Stop waiting for other nodes."""
-        self._patience.cancel()
+        self._wait_scope.cancel()
 
     async def prepare(self, save: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint) -> None:
         """Return when `save` has run and other nodes have taken over, or after `limit` seconds.
@@ -88,8 +88,8 @@ class Departure:
         cluster = self._cluster
         cluster.update(leaving=True)
         began = trio.current_time()
-        self._patience.deadline = began + self._limit
-        with self._patience:
+        self._wait_scope.deadline = began + self._limit
+        with self._wait_scope:
             await save()
             while True:
                 event = cluster.changed.event
@@ -102,9 +102,9 @@ class Departure:
                     break
                 if not _stays(cluster.me, cluster.members):
                     grace = began + CLIENTS_GRACE_S
-                    self._patience.deadline = min(self._patience.deadline, grace)
+                    self._wait_scope.deadline = min(self._wait_scope.deadline, grace)
                 await event.wait()
-        if self._patience.cancelled_caught:
+        if self._wait_scope.cancelled_caught:
             log.warning("stopped waiting for %s", self.waits_for or "others")
         self._say("")
         self._clients.refuse()

@@ -27,7 +27,7 @@ from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.given_names import known_name, known_sources, named, put_down
 from pxd.serving.models.manager import ModelManager
-from pxd.serving.operations.types import Chosen, not_stored, nothing_changed
+from pxd.serving.operations.types import ModelChoiceResult, not_stored, nothing_changed
 from pxd.settings import DEFAULT_MODEL
 
 log = logging.getLogger("pxd.serving.choice")
@@ -40,7 +40,7 @@ RETRY_S, MAX_RETRY_S = 30.0, 3600.0
 """The first and the longest pause after the model that was named at the start has failed."""
 
 
-class Choices:
+class ServedModels:
     """Makes and follows choices of models. `asked` is the model named when this node started."""
 
     def __init__(self, cluster: Cluster, shelf: ModelManager, asked: str | None) -> None:
@@ -53,7 +53,7 @@ class Choices:
         self._replacing = 0
         """How many commands are preparing a model that is to be the only one."""
 
-    def follow(self) -> None:
+    def on_change(self) -> None:
         """Take over the latest choice from the members' records."""
         own, choice, asked = self._cluster.record, self._cluster.choice, self._asked
         if asked is not None and own.seniority > 0 and not self._settled.is_set():
@@ -76,7 +76,7 @@ class Choices:
         if self._asked is not None:
             self._asked = None
             self._preparing.cancel()
-            self._cluster.tell_problem("model", "")
+            self._cluster.report_problem("model", "")
             self._announce()
             self._cluster.changed.notify()
 
@@ -116,7 +116,7 @@ class Choices:
         drafter: str = "",
         bits: int | None = None,
         hub_only: bool = False,
-    ) -> Chosen:
+    ) -> ModelChoiceResult:
         """Have the cluster serve a model, or a copy of it with `bits` bits. `named` explains
         `wanted`. `trust_code` says whether its makers' code may run here from now on; None changes
         nothing. `drafter` is the model that guesses for it, `auto` or `off`; empty changes nothing.
@@ -130,10 +130,10 @@ class Choices:
                 asked, wanted = (await shelf.added.add(asked, bits, wanted)).name, ""
                 await shelf.added.completed(asked)
             try:
-                place = await shelf.models.located(asked, hub_only=hub_only)
+                source = await shelf.models.located(asked, hub_only=hub_only)
                 if trust_code is not None:
-                    await self._trust(place, trust=trust_code)
-                async with named(cluster, place, wanted) as name:
+                    await self._trust(source, trust=trust_code)
+                async with named(cluster, source, wanted) as name:
                     await shelf.choose(name)
                     left_out = await shelf.models.left_out(name)
                     if drafter not in ("", AUTO, OFF):
@@ -150,8 +150,8 @@ class Choices:
 
     async def _drafter(self, model: str, asked: str) -> str:
         """The name of a model that is to guess for another one. Raises what `use` expects."""
-        place = await self._shelf.models.located(asked)
-        async with named(self._cluster, place) as name:
+        source = await self._shelf.models.located(asked)
+        async with named(self._cluster, source) as name:
             await self._shelf.choose(name)
             if name == model:
                 raise ModelError("it cannot be its own draft")
@@ -169,7 +169,7 @@ class Choices:
         except OSError as error:
             raise ChoiceError("storage", nothing_changed(error)) from error
 
-    async def stop(self, name: str) -> Chosen:
+    async def stop(self, name: str) -> ModelChoiceResult:
         """Stop serving a model. Raises `ChoiceError`."""
         await self._settle()
         current = self._cluster.choice
@@ -189,7 +189,7 @@ class Choices:
 
     async def _choose(
         self, model: str, choice: ModelChoice, left_out: tuple[str, ...] = ()
-    ) -> Chosen:
+    ) -> ModelChoiceResult:
         """The choice counts even if it cannot be stored: stopping a model is how one frees a full
         disk."""
         changed, names = choice != self._cluster.choice, ", ".join(choice.names) or "no model"
@@ -201,7 +201,9 @@ class Choices:
         except OSError as error:
             message = not_stored(f"the cluster will serve {names}", error.strerror or str(error))
             raise ChoiceError("storage", message) from error
-        return Chosen(model, list(choice.names), list(choice.outgoing), changed, left_out)
+        return ModelChoiceResult(
+            model, list(choice.names), list(choice.outgoing), changed, left_out
+        )
 
     async def _serve_asked(self) -> None:
         """Choose what was asked for when this node started, after a look at its files. If that
@@ -221,7 +223,7 @@ class Choices:
                 except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                     problem = f"{name_for(asked)} cannot be served: {error}"
                 log.error("%s", problem)
-                self._cluster.tell_problem("model", problem)
+                self._cluster.report_problem("model", problem)
                 with trio.move_on_after(pause):
                     while self._cluster.choice == before:
                         await self._cluster.changed.event.wait()
@@ -264,7 +266,7 @@ def to_state(choice: ModelChoice) -> identity.Models:
     return choice.stamp, choice.by, choice.names, choice.outgoing
 
 
-def from_state(state: identity.State) -> ModelChoice | None:
+def from_state(state: identity.NodeState) -> ModelChoice | None:
     if state.models is not None:
         return with_names(ModelChoice(*state.models, state.sources, state.drafts))
     if state.choice is None:
@@ -273,7 +275,7 @@ def from_state(state: identity.State) -> ModelChoice | None:
     return with_names(ModelChoice(stamp, by, (name,)))
 
 
-def with_given_names(state: identity.State) -> identity.State:
+def with_given_names(state: identity.NodeState) -> identity.NodeState:
     """Name the added models of a release of pxd that called them by their sources."""
     choice, places = from_state(state), dict(state.places)
     names = {

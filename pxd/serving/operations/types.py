@@ -25,31 +25,31 @@ class NodeRef(msgspec.Struct, frozen=True, kw_only=True):
         return self.name, self.id
 
 
-class Told(msgspec.Struct, frozen=True, kw_only=True):
+class Confirmations(msgspec.Struct, frozen=True, kw_only=True):
     """Lists the members that confirmed a change, and those that could not be told yet."""
 
     confirmed: list[NodeRef]
     unconfirmed: list[NodeRef]
 
 
-class Rotation(msgspec.Struct, frozen=True, kw_only=True):
+class KeyRotation(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a key rotation. The previous key works for `grace` more seconds. `superseded`
     means that the key before that one was still valid and has now stopped working."""
 
     generation: int
     grace: float
-    told: Told
+    confirmations: Confirmations = msgspec.field(name="told")
     superseded: bool = False
 
 
-class Kick(msgspec.Struct, frozen=True, kw_only=True):
+class KickResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of banning a node or letting it in. `rotation` is set if the key was replaced
     too."""
 
     node: NodeRef
     banned: bool
-    told: Told
-    rotation: Rotation | None = None
+    confirmations: Confirmations = msgspec.field(name="told")
+    rotation: KeyRotation | None = None
 
 
 class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,12 +57,12 @@ class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     key: str
-    told: Told
+    confirmations: Confirmations = msgspec.field(name="told")
 
 
 class RevokedApiKey(msgspec.Struct, frozen=True, kw_only=True):
     name: str
-    told: Told
+    confirmations: Confirmations = msgspec.field(name="told")
 
 
 class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,7 +80,7 @@ class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int
 
 
-class Drained(msgspec.Struct, frozen=True, kw_only=True):
+class DrainResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of draining or resuming a node. `changed` is false if it already was."""
 
     node: NodeRef
@@ -88,7 +88,7 @@ class Drained(msgspec.Struct, frozen=True, kw_only=True):
     changed: bool
 
 
-class Chosen(msgspec.Struct, frozen=True):
+class ModelChoiceResult(msgspec.Struct, frozen=True):
     """The models to serve after a choice. `model` is the full name of the model chosen or stopped.
     `changed` is false if nothing had to change. `outgoing` end once the others are served.
     `left_out` are settings in the model's files that pxd does not apply."""

@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from pxd.cluster.model_choice import AUTO, OFF
-from pxd.cluster.plan_memory import all_claims, room, stage_bytes
+from pxd.cluster.plan_memory import all_claims, stage_bytes, usable_bytes
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
@@ -52,7 +52,7 @@ class Drafts:
             self._found = {model.name: await self._look(model) for model in here}
             if self._found != before:
                 self._stages.follow_again()
-            self._cluster.tell_problem("draft", self._problems(plan) if plan else "")
+            self._cluster.report_problem("draft", self._problems(plan) if plan else "")
             with trio.move_on_after(AGAIN_S):
                 await event.wait()
 
@@ -132,7 +132,7 @@ class Drafts:
     def planned(self, plan: Plan) -> Iterator[tuple[ModelPlan, PipelinePlan]]:
         """The drafts for which `plan` leaves memory on this node."""
         me, record = self._cluster.me, self._cluster.record
-        left = room(record.memory, PLAN_SETTINGS) - all_claims(plan.models)[me]
+        left = usable_bytes(record.memory, PLAN_SETTINGS) - all_claims(plan.models)[me]
         for _, draft, line in self._wanted(plan):
             assert draft.basis is not None, "`_describe` gives it one"
             position = sum(draft.basis.inputs.model.kv_bytes_per_token)

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan, Plan
-from pxd.cluster.records import KvBlocks
+from pxd.cluster.records import KvUsage
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
@@ -494,7 +494,7 @@ class Head:
             running=scheduler.running,
             waiting=scheduler.waiting,
             stalled=timings.is_stalled(trio.current_time()),
-            kv=KvBlocks(pool.capacity, pool.free, pool.idle),
+            kv=KvUsage(pool.capacity, pool.free, pool.idle),
             metrics=timings.metrics,
         )
 

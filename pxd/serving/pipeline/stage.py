@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
-from pxd.cluster.records import FETCH_SHARE, KvBlocks, StageReport
+from pxd.cluster.records import FETCH_SHARE, KvUsage, StageReport
 from pxd.executors.protocol import (
     Baseline,
     ExecutorDied,
@@ -54,7 +54,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     running: int = 0
     waiting: int = 0
     stalled: bool = False
-    kv: KvBlocks | None = None
+    kv: KvUsage | None = None
     """None while the pipeline takes no requests."""
     metrics: HeadMetrics = HeadMetrics()
 

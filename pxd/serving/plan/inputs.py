@@ -9,7 +9,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, spare_stages
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.executors.backends import KINDS
 from pxd.planning.links import Link
-from pxd.planning.model import Chain, Measured, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import Chain, MeasuredSpeed, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.result import Basis, PlanInputs, Spare
 from pxd.serving.readiness import Members, is_loaded, readiness
 
@@ -172,9 +172,9 @@ def _offer(record: NodeRecord, model: str, cost: ModelCost) -> NodeOffer:
     )
 
 
-def _measured(report: StageReport, slow: float) -> Measured:
+def _measured(report: StageReport, slow: float) -> MeasuredSpeed:
     start = min(report.start + report.skipped, report.end)
-    return Measured(start, report.end, report.decode_s * slow, report.prefill_s * slow)
+    return MeasuredSpeed(start, report.end, report.decode_s * slow, report.prefill_s * slow)
 
 
 def _links(record: NodeRecord) -> Iterator[Link]:

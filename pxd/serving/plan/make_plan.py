@@ -12,7 +12,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
-from pxd.planning.capacity import most_copies
+from pxd.planning.capacity import max_copies
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
@@ -29,17 +29,17 @@ from pxd.serving.plan.inputs import (
     surviving_stages,
     taking_part,
 )
-from pxd.serving.plan.rollout import Handover, end_unwanted
-from pxd.serving.plan.several_models import Order, plan_beside
+from pxd.serving.plan.rollout import Rollout, end_unwanted
+from pxd.serving.plan.several_models import PlanRequest, plan_beside
 from pxd.serving.plan.sync import PlanSync
 from pxd.serving.readiness import is_coming, is_stranded, readiness, resumes
 
 log = logging.getLogger("pxd.serving.planner")
 
-LOOK_S = 0.1
+POLL_S = 0.1
 """How often to check whether a burst of changes is over."""
-QUIET_S, LONGEST_S = 1.0, 4.0
-"""A burst is over after `QUIET_S` without a change, and at the latest after `LONGEST_S`."""
+QUIET_S, MAX_BURST_S = 1.0, 4.0
+"""A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
 STRANDED_S = 0.3
 """The same if nothing is served any more: other nodes may have died of the same cause."""
 RETRY_S = 30.0
@@ -50,7 +50,7 @@ they can take seconds of computing. `AGAIN_S` is also how long a node may be awa
 scratch leaves it out."""
 
 
-class _Look(msgspec.Struct, frozen=True):
+class _FullReplan(msgspec.Struct, frozen=True):
     """The nodes and the other models for which a model was last planned from scratch."""
 
     key: Key
@@ -88,9 +88,9 @@ class Planner:
         self._cluster = cluster
         self._models = models
         self._sync = sync
-        self._handover = Handover(PLAN_SETTINGS)
+        self._rollout = Rollout(PLAN_SETTINGS)
         self._failures: dict[str, _Failure] = {}
-        self._looks: dict[str, _Look] = {}
+        self._full_replans: dict[str, _FullReplan] = {}
 
     async def run(self) -> None:
         while True:
@@ -98,7 +98,7 @@ class Planner:
             if self._cluster.leads:
                 rest = await self._replan()
             else:
-                self._looks.clear()
+                self._full_replans.clear()
             with trio.move_on_after(rest):
                 await event.wait()
             await self._settle()
@@ -107,7 +107,7 @@ class Planner:
         """Wait for the end of a burst of changes. Nodes often come and go together, and a plan that
         is replaced before anything is loaded helps nobody."""
         view, quiet_since = self._view(), trio.current_time()
-        latest = quiet_since + LONGEST_S
+        latest = quiet_since + MAX_BURST_S
         while self._cluster.leads:
             now, before, view = trio.current_time(), view, self._view()
             if view != before:
@@ -116,7 +116,7 @@ class Planner:
                 latest = min(latest, now + STRANDED_S)
             if now >= min(quiet_since + QUIET_S, latest):
                 return
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
     def _view(self) -> tuple[object, ...]:
         """What may call for another plan when it changes, except for measurements and readiness."""
@@ -131,8 +131,8 @@ class Planner:
         """Publish a plan if it differs from the one in force. Returns the seconds until the next
         look if nothing changes."""
         before, choice = self._cluster.plan, self._cluster.choice
-        orders, fixed = await self._orders(before, choice)
-        made = await self._side_by_side(orders, fixed, before, choice)
+        requests, fixed = await self._requests(before, choice)
+        made = await self._side_by_side(requests, fixed, before, choice)
         term = self._cluster.leads
         if not term:
             return math.inf
@@ -140,7 +140,7 @@ class Planner:
             return 0.0
         now = trio.current_time()
         members = self._cluster.members
-        models, rest = self._handover.arrange(made, before, members, now)
+        models, rest = self._rollout.arrange(made, before, members, now)
         models = [
             msgspec.structs.replace(
                 model,
@@ -150,7 +150,9 @@ class Planner:
             for model in models
         ]
         rest = min(rest, RETRY_S) if fixed else rest
-        rest = min([rest, *(look.again - now for look in self._looks.values() if look.again > now)])
+        rest = min(
+            [rest, *(last.again - now for last in self._full_replans.values() if last.again > now)]
+        )
         if before is not None and _is_same(models, before.models):
             return rest
         version = 1
@@ -162,35 +164,37 @@ class Planner:
         await self._sync.publish(Plan(Epoch(term, self._cluster.me, version), tuple(models)))
         return rest
 
-    async def _orders(
+    async def _requests(
         self, before: Plan | None, choice: ModelChoice
-    ) -> tuple[list[Order], list[ModelPlan]]:
+    ) -> tuple[list[PlanRequest], list[ModelPlan]]:
         """Returns the models to plan, and the plans of those that cannot be examined."""
-        orders, fixed = [], []
+        requests, fixed = [], []
         names = _in_order(before, choice)
         self._failures = {name: self._failures[name] for name in names if name in self._failures}
-        self._looks = {name: self._looks[name] for name in names if name in self._looks}
+        self._full_replans = {
+            name: self._full_replans[name] for name in names if name in self._full_replans
+        }
         for name in names:
             current = self._cluster.planned(name)
             known = await self._known(name, current)
             if isinstance(known, _Known):
-                orders.append(self._order(known, current))
+                requests.append(self._request(known, current))
             else:
                 fixed.append(known)
-        return orders, fixed
+        return requests, fixed
 
     async def _known(self, name: str, current: ModelPlan | None) -> _Known | ModelPlan:
-        told = _as_told(current) if current else None
-        if current is None or told is None:
-            return await self._look_at(name)
+        planned = _from_plan(current) if current else None
+        if current is None or planned is None:
+            return await self._examine(name)
         if are_replaced(current, self._cluster.members):
-            known = await self._look_at(name)
+            known = await self._examine(name)
             if isinstance(known, _Known):
                 return known
             log.error("the new files of %s cannot be served: %s", name, known.reason)
-        return told
+        return planned
 
-    async def _look_at(self, name: str) -> _Known | ModelPlan:
+    async def _examine(self, name: str) -> _Known | ModelPlan:
         """Examine a model. If that fails, return a plan that says why."""
         failure, holders = self._failures.get(name), self._models.holders(name)
         if failure and trio.current_time() < failure.at + RETRY_S and failure.holders == holders:
@@ -218,7 +222,7 @@ class Planner:
             for model in (self._cluster.plan.models if self._cluster.plan else ())
             for pipeline in model.pipelines
         ):
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
         scope.cancel()
 
     async def _describe(self, name: str) -> _Known:
@@ -234,25 +238,25 @@ class Planner:
         )
         return _Known(model, cost, description.unsupported)
 
-    def _order(self, known: _Known, current: ModelPlan | None) -> Order:
+    def _request(self, known: _Known, current: ModelPlan | None) -> PlanRequest:
         name = known.model.name
         inputs = inputs_of(name, known.cost, self._cluster.members)
         if current is not None and current.fingerprint != known.model.fingerprint:
             current = None
-        rebalance, second = self._looks_due(name, inputs, current)
-        look = self._looks[name]
-        only_losses = offers_key(inputs) < look.key and look.others == self._others(name)
+        rebalance, second = self._full_replan_due(name, inputs, current)
+        last = self._full_replans[name]
+        only_losses = offers_key(inputs) < last.key and last.others == self._others(name)
         basis = msgspec.structs.replace(
             basis_of(inputs, current, rebalance=rebalance, second=second),
             loaded=surviving_stages(inputs, current, self._cluster.members) if current else (),
             after_loss=rebalance and only_losses,
         )
         hints = (known.hint, left_out(name, self._cluster.members))
-        return Order(known.model, basis, before=current, hint="; ".join(filter(None, hints)))
+        return PlanRequest(known.model, basis, before=current, hint="; ".join(filter(None, hints)))
 
     async def _side_by_side(
         self,
-        orders: list[Order],
+        requests: list[PlanRequest],
         fixed: list[ModelPlan],
         before: Plan | None,
         choice: ModelChoice,
@@ -260,18 +264,18 @@ class Planner:
         """Plan all models. Those about to end continue while there is room for all."""
         served = before.models if before else ()
         unwanted = [m for m in served if m.name not in choice.names and m.all_pipelines]
-        plan = partial(plan_beside, orders)
+        plan = partial(plan_beside, requests)
         reserved = all_claims((*fixed, *unwanted))
         made = alone = await trio.to_thread.run_sync(plan, reserved)
         if unwanted and any(model.state == "waiting" for model in made):
             alone = await trio.to_thread.run_sync(plan, all_claims(fixed))
-        for order in orders:
-            self._looked(order)
+        for request in requests:
+            self._record_full_replan(request)
         models = [*end_unwanted(unwanted, choice, made, alone, self._cluster.members), *fixed]
-        place = {name: number for number, name in enumerate(_in_order(before, choice))}
-        return sorted(models, key=lambda model: place.get(model.name, -1))
+        rank = {name: number for number, name in enumerate(_in_order(before, choice))}
+        return sorted(models, key=lambda model: rank.get(model.name, -1))
 
-    def _looks_due(
+    def _full_replan_due(
         self, name: str, inputs: PlanInputs, current: ModelPlan | None
     ) -> tuple[bool, bool]:
         """Whether to plan from scratch, and whether to try at least for a second pipeline.
@@ -283,15 +287,15 @@ class Planner:
         A new leader takes over from its predecessor's plan what was tried.
         """
         now, key, others = trio.current_time(), offers_key(inputs), self._others(name)
-        look = self._looks.get(name)
-        if look is None:
+        last = self._full_replans.get(name)
+        if last is None:
             basis = current.basis if current is not None else None
             seen = offers_key(basis.inputs) if basis is not None else frozenset()
-            look = _Look(seen, others, now + AGAIN_S)
+            last = _FullReplan(seen, others, now + AGAIN_S)
         there = {node for node, *_ in key}
-        missed = any(node not in there for node, *_ in look.key)
-        again = now + AGAIN_S if missed and not look.missed else look.again
-        self._looks[name] = look = _Look(look.key, look.others | others, again, missed)
+        missed = any(node not in there for node, *_ in last.key)
+        again = now + AGAIN_S if missed and not last.missed else last.again
+        self._full_replans[name] = last = _FullReplan(last.key, last.others | others, again, missed)
         pipelines = current.pipelines if current else ()
         before = chains_before(current) if current else ()
         if any(node not in there for chain in before for node, *_ in chain):
@@ -300,16 +304,18 @@ class Planner:
             return False, False
         if missed and now < again:
             return False, False
-        if key != look.key or look.others != others:
+        if key != last.key or last.others != others:
             return True, False
         alone = len(pipelines) == 1 and now >= again
-        return False, alone and most_copies(inputs.offers, inputs.model, inputs.settings) > 1
+        return False, alone and max_copies(inputs.offers, inputs.model, inputs.settings) > 1
 
-    def _looked(self, order: Order) -> None:
-        name, basis = order.model.name, order.basis
+    def _record_full_replan(self, request: PlanRequest) -> None:
+        name, basis = request.model.name, request.basis
         if basis.rebalance or basis.second:
             again = trio.current_time() + (AGAIN_S if basis.rebalance else SELDOM_S)
-            self._looks[name] = _Look(offers_key(basis.inputs), self._others(name), again)
+            self._full_replans[name] = _FullReplan(
+                offers_key(basis.inputs), self._others(name), again
+            )
 
     def _others(self, name: str) -> frozenset[str]:
         """The other models that have stages on any node."""
@@ -324,7 +330,7 @@ def _in_order(before: Plan | None, choice: ModelChoice) -> list[str]:
     return [name for name in dict.fromkeys((*served, *choice.names)) if name in choice.names]
 
 
-def _as_told(current: ModelPlan) -> _Known | None:
+def _from_plan(current: ModelPlan) -> _Known | None:
     """What the plan in force says about a loaded model, which defines the model for all nodes.
     Examining the model itself takes time, and clients may be waiting after a leader's death."""
     if not (current.all_pipelines or current.spares) or current.basis is None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from pxd.cluster.plan_memory import Claims, claims_of, room, stage_bytes
+from pxd.cluster.plan_memory import Claims, claims_of, stage_bytes, usable_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelChoice
 from pxd.planning.model import PlanSettings
@@ -25,7 +25,7 @@ GRACE_S = 30.0
 """How long requests may go on where they are before they are moved to another pipeline."""
 LEAVE_GRACE_S = 10.0
 """The same if a node is waiting to leave."""
-NEWS_S = 2.0
+PROPAGATION_S = 2.0
 """Time until all nodes know that a model was stopped, and its heads have reported their requests
 since then. Its answers have no other pipeline to move to."""
 STOP_GRACE_S = 60.0
@@ -34,7 +34,7 @@ DISUSE_S = 600.0
 """How long an unneeded stage stays loaded while nothing else needs its memory."""
 
 
-class Handover:
+class Rollout:
     """Remembers how long pipelines and stages have not been needed."""
 
     def __init__(self, settings: PlanSettings) -> None:
@@ -63,10 +63,10 @@ class Handover:
                 if is_replaced(model, members):
                     began = done[pipeline.id] = self._done.get(pipeline.id, now)
                     left = began + _grace(model, pipeline, members) - now
-                    news = began + NEWS_S - now if model.state == "stopped" else 0.0
-                    if left <= 0 or (news <= 0 and _has_ended(pipeline, members)):
+                    propagation = began + PROPAGATION_S - now if model.state == "stopped" else 0.0
+                    if left <= 0 or (propagation <= 0 and _has_ended(pipeline, members)):
                         continue
-                    rest = min(rest, news if news > 0 else left)
+                    rest = min(rest, propagation if propagation > 0 else left)
                 kept.append(pipeline)
                 claims = more
         self._done = done
@@ -89,7 +89,7 @@ class Handover:
 
     def _fits(self, claims: Claims, pipeline: PipelinePlan, members: Members) -> bool:
         return all(
-            claims[stage.node] <= room(members[stage.node].record.memory, self._settings)
+            claims[stage.node] <= usable_bytes(members[stage.node].record.memory, self._settings)
             for stage in pipeline.stages
         )
 
@@ -108,7 +108,7 @@ class Handover:
             after = claims + Claims({spare.node: stage_bytes(model, spare)})
             count = layers[spare.node] + spare.end - spare.start
             limit = member.record.max_layers
-            fits = after[spare.node] <= room(member.record.memory, self._settings)
+            fits = after[spare.node] <= usable_bytes(member.record.memory, self._settings)
             if fits and (limit is None or count <= limit):
                 kept[link] = spare
                 claims, layers[spare.node] = after, count

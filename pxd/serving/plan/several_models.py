@@ -8,16 +8,16 @@ from collections.abc import Sequence
 
 import msgspec
 
-from pxd.cluster.plan_memory import Claims, all_claims, room, stage_bytes
+from pxd.cluster.plan_memory import Claims, all_claims, stage_bytes, usable_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan, pipeline_id, spare_stages
 from pxd.planning.auto.problem import Problem
-from pxd.planning.capacity import budget
+from pxd.planning.capacity import budget_of
 from pxd.planning.replan import decide, is_served
 from pxd.planning.result import Basis, ClusterPlan
 from pxd.serving.plan.inputs import beside
 
 
-class Order(msgspec.Struct, frozen=True):
+class PlanRequest(msgspec.Struct, frozen=True):
     """A model to plan. `basis` is what its plan would follow from if it had all nodes to itself.
 
     `before` is the model in the plan in force. `hint` tells people more about a shortage: why its
@@ -30,43 +30,45 @@ class Order(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
-def plan_beside(orders: Sequence[Order], reserved: Claims) -> list[ModelPlan]:
+def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan]:
     """Make one plan for each order, without using the memory in `reserved`.
 
     The stages of all these models, together with `reserved`, never take more memory than a node
     offers. A single model with all memory is planned as in `pxd.planning.replan.decide`.
     """
-    secured: list[ModelPlan | None] = [None] * len(orders)
-    if len(orders) > 1:
-        secured = _secured(orders, reserved)
+    secured: list[ModelPlan | None] = [None] * len(requests)
+    if len(requests) > 1:
+        secured = _secured(requests, reserved)
     # A model that lacks an absent node keeps its stages loaded, unless other models need the room
     # for their first pipeline.
-    loaded = [order.before for order, kept in zip(orders, secured, strict=True) if not kept]
+    loaded = [request.before for request, kept in zip(requests, secured, strict=True) if not kept]
     waiting = all_claims(filter(None, loaded))
     made: list[ModelPlan] = []
-    for place, order in enumerate(orders):
-        taken = reserved + all_claims(made) + all_claims(filter(None, secured[place + 1 :]))
-        if order.basis.previous and secured[place] is not None:
+    for index, request in enumerate(requests):
+        taken = reserved + all_claims(made) + all_claims(filter(None, secured[index + 1 :]))
+        if request.basis.previous and secured[index] is not None:
             taken += waiting
-        plan = _planned(order, taken, secured[place])
-        if plan.state == "waiting" and taken and decide(order.basis).pipelines:
-            plan = _crowded_out(plan, [other.model.name for other in orders if other is not order])
+        plan = _planned(request, taken, secured[index])
+        if plan.state == "waiting" and taken and decide(request.basis).pipelines:
+            plan = _crowded_out(
+                plan, [other.model.name for other in requests if other is not request]
+            )
         made.append(plan)
     return made
 
 
-def _secured(orders: Sequence[Order], reserved: Claims) -> list[ModelPlan | None]:
+def _secured(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan | None]:
     """Reserve room for all existing pipelines, and for one pipeline of each model without any.
 
     If they do not fit together, reserve room for one pipeline per model.
     """
-    there = [_kept(order, reserved) for order in orders]
+    there = [_kept(request, reserved) for request in requests]
     for kept in (there, [plan and _with_first(plan) for plan in there]):
         found = list(kept)
-        for place, order in enumerate(orders):
-            if found[place] is None:
-                plan = _planned(order, reserved + all_claims(filter(None, found)))
-                found[place] = _with_first(plan) if plan.pipelines else None
+        for index, request in enumerate(requests):
+            if found[index] is None:
+                plan = _planned(request, reserved + all_claims(filter(None, found)))
+                found[index] = _with_first(plan) if plan.pipelines else None
         if None not in found:
             break
     return found
@@ -76,30 +78,30 @@ def _with_first(plan: ModelPlan) -> ModelPlan:
     return msgspec.structs.replace(plan, pipelines=plan.pipelines[:1], spares=())
 
 
-def _kept(order: Order, reserved: Claims) -> ModelPlan | None:
+def _kept(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
     """The model with its existing pipelines that can stay as they are; None without any."""
-    lines = order.before.all_pipelines if order.before else ()
-    problem = Problem(beside(order.basis.inputs, reserved))
-    there = [line for line in lines if line.chain in order.basis.previous]
+    lines = request.before.all_pipelines if request.before else ()
+    problem = Problem(beside(request.basis.inputs, reserved))
+    there = [line for line in lines if line.chain in request.basis.previous]
     stay = tuple(line for line in there if is_served(problem, line.chain))
-    plan = msgspec.structs.replace(order.model, basis=order.basis, pipelines=stay)
+    plan = msgspec.structs.replace(request.model, basis=request.basis, pipelines=stay)
     return plan if stay else None
 
 
-def _planned(order: Order, taken: Claims, secured: ModelPlan | None = None) -> ModelPlan:
+def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = None) -> ModelPlan:
     """Plan a model beside the claims of others. `secured` holds the pipelines reserved for it."""
-    previous = order.basis.previous
+    previous = request.basis.previous
     if secured is not None:
         previous += tuple(p.chain for p in secured.pipelines if p.chain not in previous)
     basis = msgspec.structs.replace(
-        order.basis, inputs=beside(order.basis.inputs, taken), previous=previous
+        request.basis, inputs=beside(request.basis.inputs, taken), previous=previous
     )
-    plan = msgspec.structs.replace(order.model, basis=basis)
+    plan = msgspec.structs.replace(request.model, basis=basis)
     made = decide(basis)
     if made.shortage is not None:
-        reason = "; ".join(filter(None, (made.shortage.reason, order.hint)))
+        reason = "; ".join(filter(None, (made.shortage.reason, request.hint)))
         return msgspec.structs.replace(plan, state="waiting", reason=reason[:2000])
-    return _with_pipelines(plan, made, order.before)
+    return _with_pipelines(plan, made, request.before)
 
 
 def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:
@@ -119,12 +121,12 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
 
     def staged(node: str, start: int, end: int) -> StagePlan:
         offer = offers[node]
-        stage = StagePlan(node, start, end, budget(offer, inputs.model, inputs.settings).kv)
+        stage = StagePlan(node, start, end, budget_of(offer, inputs.model, inputs.settings).kv)
         held = caches.get((node, start, end), 0) if offer.taken else 0
         if held <= stage.kv_bytes:
             return stage
         weights = stage_bytes(plan, StagePlan(node, start, end))
-        left = room(offer.memory, inputs.settings) - offer.taken - weights
+        left = usable_bytes(offer.memory, inputs.settings) - offer.taken - weights
         return msgspec.structs.replace(stage, kv_bytes=max(stage.kv_bytes, min(held, left)))
 
     pipelines = []

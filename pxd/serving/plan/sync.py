@@ -89,7 +89,7 @@ class PlanSync:
         if held is not None and held > plan.epoch:
             self._behind.set()
 
-    def follow(self) -> None:
+    def on_change(self) -> None:
         """Check whether a member's record shows a later plan."""
         if self._source() is not None:
             self._behind.set()

@@ -4,7 +4,7 @@ import logging
 
 import trio
 
-from pxd.cluster.plan_memory import all_claims, room
+from pxd.cluster.plan_memory import all_claims, usable_bytes
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.planning.model import NodeOffer
 from pxd.planning.replan import decide, objective_of
@@ -25,8 +25,8 @@ def mismatch(plan: ModelPlan, own: NodeOffer) -> str:
     basis = plan.basis
     if basis is None or plan.state in ("outgoing", "stopped"):
         return ""
-    for told in basis.inputs.offers:
-        if told.id == own.id and (told.memory, told.max_layers) != (own.memory, own.max_layers):
+    for offer in basis.inputs.offers:
+        if offer.id == own.id and (offer.memory, offer.max_layers) != (own.memory, own.max_layers):
             return "the plan assumes other memory than this node offers"
     chains = tuple(pipeline.chain for pipeline in plan.pipelines)
     try:
@@ -49,7 +49,9 @@ def mismatch(plan: ModelPlan, own: NodeOffer) -> str:
 def overcommitted(plan: Plan, own: NodeOffer) -> str:
     """Say so if all stages on this node together take more memory than it offers; else empty."""
     basis = next((model.basis for model in plan.models if model.basis is not None), None)
-    if basis is None or all_claims(plan.models)[own.id] <= room(own.memory, basis.inputs.settings):
+    if basis is None or all_claims(plan.models)[own.id] <= usable_bytes(
+        own.memory, basis.inputs.settings
+    ):
         return ""
     return "what the plan puts on this node takes more memory than it offers"
 
@@ -71,7 +73,7 @@ async def audit(cluster: Cluster) -> None:
             if found:
                 log.warning("plan %s: %s", plan.epoch, found)
                 found = f"plan {plan.epoch}: {found}"
-        cluster.tell_problem("audit", found)
+        cluster.report_problem("audit", found)
 
 
 def _flaw(plan: Plan, own: NodeOffer) -> str:

@@ -160,7 +160,7 @@ class Delta(msgspec.Struct, frozen=True):
 
     Text may lag behind tokens because of an unfinished character or a possible stop string, so a
     delta may have tokens but no text. `logprobs`, if asked for, covers the tokens that begin in the
-    text so far and were in no earlier delta. `thought` is what a thinking model thinks, and comes
+    text so far and were in no earlier delta. `reasoning` is what a thinking model thinks, and comes
     before all text.
     """
 
@@ -168,7 +168,7 @@ class Delta(msgspec.Struct, frozen=True):
     tokens: int
     finish: Finish | None = None
     logprobs: tuple[TokenLogprobs, ...] = ()
-    thought: str = ""
+    reasoning: str = ""
     calls: tuple[CallDelta, ...] = ()
     stopped_by: str = ""
     """The stop string that ended the answer."""

@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.grammars import Calls
+from pxd.chat.grammars import ToolConstraint
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.cluster.plans import ModelPlan, Plan
@@ -182,7 +182,7 @@ class ChatIngress:
         constraint, tools = generation.constraint, generation.tools
         calls = None
         if generation.must_call or (tools and constraint) or any(tool.strict for tool in tools):
-            calls = Calls(tools, generation.must_call, generation.one_call)
+            calls = ToolConstraint(tools, generation.must_call, generation.one_call)
         elif constraint is None:
             return b""
         try:

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.tool_calls import ToolCalls
+from pxd.chat.tool_calls import ToolCallParser
 from pxd.chat.tool_formats import FORMATS
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.wire import Finish, Logprobs
@@ -32,8 +32,8 @@ class OutputText:
         self._vocabulary = vocabulary
         self._detokenizer = vocabulary.detokenizer()
         self._stops = StopMatcher(stops)
-        self._thoughts = vocabulary.thoughts(prompt)
-        self._calls, self._one_call = ToolCalls(vocabulary.tool_format, tools), one_call
+        self._thoughts = vocabulary.reasoning_parser(prompt)
+        self._calls, self._one_call = ToolCallParser(vocabulary.tool_format, tools), one_call
         form, *_ = FORMATS[vocabulary.tool_format].forms
         if tools and form.end:
             self._thoughts.call = form.begin, form.end
@@ -65,10 +65,10 @@ class OutputText:
         self._given += len(text)
         complete = finish is not None and self._given == self._decoded
         ended: Finish | None = "stop" if stopped else finish
-        thought, said = self._thoughts.add(text)
+        reasoning, said = self._thoughts.add(text)
         if ended is not None:
             reasoning_rest, said_rest = self._thoughts.finish()
-            thought, said = thought + reasoning_rest, said + said_rest
+            reasoning, said = reasoning + reasoning_rest, said + said_rest
         said, calls = self._calls.add(said)
         if ended is not None:
             said_rest, last_calls = self._calls.finish(cut=ended == "length")
@@ -76,7 +76,7 @@ class OutputText:
         if self._one_call and calls:
             calls, ended = calls[:1], "stop"
         scored = self._ready(complete)
-        return Delta(said, len(tokens), ended, scored, thought, calls, self._stops.found)
+        return Delta(said, len(tokens), ended, scored, reasoning, calls, self._stops.found)
 
     def _pass_on(self, piece: str) -> tuple[str, bool]:
         self._decoded += len(piece)

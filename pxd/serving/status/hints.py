@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from pxd.p2p.connect.refusals import Refusal
-from pxd.p2p.discovery.mdns import Discovered
+from pxd.p2p.discovery.mdns import DiscoveryStatus
 
 TURNED_AWAY_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""
@@ -26,7 +26,7 @@ def turned_away(refusals: Iterable[Refusal], now: float) -> str:
 
 
 def hints(
-    discovered: Discovered,
+    discovered: DiscoveryStatus,
     refusals: Sequence[Refusal],
     *,
     connected: bool,

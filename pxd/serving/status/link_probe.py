@@ -11,7 +11,7 @@ import trio
 
 from pxd.cluster.records import MAX_LINKS, PeerLink
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.measure.bandwidth import Interrupted, Meter
+from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
@@ -45,7 +45,7 @@ class LinkProber:
         self._cluster = cluster
         self._shelf = shelf
         self._ways: dict[str, _Way] = {}
-        self.meter = Meter(network, self._is_busy)
+        self.meter = BandwidthProber(network, self._is_busy)
 
     def _is_busy(self) -> bool:
         loading = any(stage.state == "loading" for stage in self._cluster.record.stages)

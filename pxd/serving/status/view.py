@@ -6,7 +6,7 @@ import msgspec
 
 from pxd.cluster.member_list import Member
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan
-from pxd.cluster.records import KvBlocks, NodeRecord
+from pxd.cluster.records import KvUsage, NodeRecord
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.result import PlanInputs
@@ -187,7 +187,7 @@ def _kv_view(pipeline: PipelinePlan, members: Members) -> KvView:
     if head is not None and head.state not in ("dead", "left"):
         report = stage_report(head.record, pipeline.id)
         kv = report.kv if report is not None else None
-    kv = kv or KvBlocks(0, 0, 0)
+    kv = kv or KvUsage(0, 0, 0)
     return KvView(total=kv.total, free=kv.free, cached=kv.cached, block_tokens=BLOCK_TOKENS)
 
 

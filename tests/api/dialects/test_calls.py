@@ -18,7 +18,7 @@ PARIS = '{"city":"Paris"}'
 ASKED = "How is the weather in Paris?"
 
 ANSWER = [
-    Delta("", 2, thought="I must look."),
+    Delta("", 2, reasoning="I must look."),
     Delta("Let me ", 1),
     Delta("see.", 1),
     Delta("", 5, calls=(CallDelta(0, '{"city":', "call_a", "weather"),)),
@@ -29,7 +29,7 @@ ANSWER = [
 CHAT = (
     Message("user", ASKED),
     Message("assistant", "Let me see.", "I must look.", (ToolCall("call_a", "weather", PARIS),)),
-    Message("tool", "18 degrees", answers="call_a"),
+    Message("tool", "18 degrees", tool_call_id="call_a"),
 )
 
 

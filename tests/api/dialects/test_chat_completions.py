@@ -81,8 +81,8 @@ def test_the_length_limit_is_a_finish_reason(server: LiveServer, client: openai.
 
 THINKING = [
     Delta("", 1),
-    Delta("", 1, thought="Two and "),
-    Delta("Four", 2, thought="two."),
+    Delta("", 1, reasoning="Two and "),
+    Delta("Four", 2, reasoning="two."),
     Delta(".", 1),
     Delta("", 0, "stop"),
 ]

@@ -144,7 +144,7 @@ def as_ollama(talk: Conversation, order: Order) -> dict[str, Any]:
 
 DIALECTS = (
     (as_chat, chat_completions.read),
-    (as_responses, responses.Responses().read),
+    (as_responses, responses.ResponsesParser().read),
     (as_messages, messages.read),
     (as_ollama, ollama.read_chat),
 )

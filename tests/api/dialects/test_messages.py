@@ -49,7 +49,7 @@ def test_blocks(server: LiveServer, claude: anthropic.Anthropic) -> None:
     claude.messages.create(model="demo", max_tokens=5, messages=turns)
     assert server.daemon.ingress.calls[0][1] == (
         Message("assistant", ""),
-        Message("tool", "Error: no file", answers="a"),
+        Message("tool", "Error: no file", tool_call_id="a"),
         Message("user", "T\nA paper.\nWhat is it?"),
         Message("user", "It is late."),
     )

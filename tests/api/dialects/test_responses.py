@@ -28,7 +28,7 @@ def test_a_conversation_goes_on(server: LiveServer, client: openai.OpenAI) -> No
 
 def test_parts_of_an_answer_come_back(server: LiveServer, client: openai.OpenAI) -> None:
     """As a reference to what this node remembers, or unread by a client that wants no memory."""
-    thinks = [Delta("", 1, thought="Hm."), Delta("one", 1, "stop")]
+    thinks = [Delta("", 1, reasoning="Hm."), Delta("one", 1, "stop")]
     server.daemon.ingress.scripts.extend([list(thinks), list(thinks), list(thinks)])
     kept = client.responses.create(model="demo", input="one")
     references = [{"type": "item_reference", "id": item.id} for item in kept.output]
@@ -36,9 +36,11 @@ def test_parts_of_an_answer_come_back(server: LiveServer, client: openai.OpenAI)
     sealed = client.responses.create(
         model="demo", input="one", store=False, include=["reasoning.encrypted_content"]
     )
-    thought, said = (item.model_dump(exclude={"content"}) for item in sealed.output)
+    reasoning, said = (item.model_dump(exclude={"content"}) for item in sealed.output)
     said["content"] = "one"
-    client.responses.create(model="demo", input=[thought, said, {"role": "user", "content": "two"}])
+    client.responses.create(
+        model="demo", input=[reasoning, said, {"role": "user", "content": "two"}]
+    )
     expected = (Message("assistant", "one", "Hm."), Message("user", "two"))
     assert [server.daemon.ingress.calls[number][1] for number in (1, 3)] == [expected, expected]
 

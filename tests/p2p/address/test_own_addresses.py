@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pxd.p2p.address.address_book import ROUTES, ZONES, nearness, routes
 from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import (
-    Local,
+    LocalAddress,
     Medium,
     local_addresses,
     reachable_hosts,
@@ -38,7 +38,7 @@ INTERFACES = {
 
 
 @pytest.fixture
-def here(monkeypatch: pytest.MonkeyPatch) -> tuple[Local, ...]:
+def here(monkeypatch: pytest.MonkeyPatch) -> tuple[LocalAddress, ...]:
     def stats(name: str) -> object:
         speed = 2500 if name == "eth0" else 0
         return psutil._ntuples.snicstats(name != "eth1", 2, speed, 1500, "")
@@ -52,7 +52,7 @@ def here(monkeypatch: pytest.MonkeyPatch) -> tuple[Local, ...]:
     return local_addresses()
 
 
-def test_a_wildcard_stands_for_what_others_may_reach(here: tuple[Local, ...]) -> None:
+def test_a_wildcard_stands_for_what_others_may_reach(here: tuple[LocalAddress, ...]) -> None:
     v4 = ["198.51.100.7", "192.0.2.7", "169.254.9.9", "100.64.0.7"]
     v6 = ["2001:db8::1", "2001:db8::2", "fe80::7", "fe80::8", "fe80::9"]
     assert reachable_hosts(["0.0.0.0"], here) == v4
@@ -69,7 +69,7 @@ def test_a_wildcard_stands_for_what_others_may_reach(here: tuple[Local, ...]) ->
     assert reachable_hosts(["::"], alone) == ["::1"]
 
 
-def test_multicast_is_spoken_once_per_interface(here: tuple[Local, ...]) -> None:
+def test_multicast_is_spoken_once_per_interface(here: tuple[LocalAddress, ...]) -> None:
     told = reachable_hosts(["0.0.0.0", "::"], here)
     spoken = interfaces_to_use(told, here)
     assert {host for host in spoken if ":" not in host} == {host for host in told if "." in host}
@@ -80,7 +80,7 @@ def _at(*hosts: str) -> list[Address]:
     return [Address(host, 8471, PEER) for host in hosts]
 
 
-def test_the_fastest_direct_way_is_tried_first(here: tuple[Local, ...]) -> None:
+def test_the_fastest_direct_way_is_tried_first(here: tuple[LocalAddress, ...]) -> None:
     told = _at("10.0.0.1", "198.51.100.9", "fe80::1", "203.0.113.9", "192.0.2.9", "169.254.1.2")
     assert [address.host for address in routes(told, here)] == [
         "169.254.1.2",
@@ -96,7 +96,7 @@ def test_the_fastest_direct_way_is_tried_first(here: tuple[Local, ...]) -> None:
 
 
 def test_what_cannot_be_dialled_directly_comes_last_and_without_a_zone_not_at_all() -> None:
-    wired = [Local("192.0.2.7", "eth0", "192.0.2.0/24")]
+    wired = [LocalAddress("192.0.2.7", "eth0", "192.0.2.0/24")]
     told = _at("169.254.1.2", "fe80::1", "desk.example", "10.0.0.1")
     assert [a.host for a in routes(told, wired)] == ["desk.example", "10.0.0.1", "169.254.1.2"]
 
@@ -105,7 +105,7 @@ def test_what_cannot_be_dialled_directly_comes_last_and_without_a_zone_not_at_al
 def test_routes_are_bounded_and_each_is_somewhere_that_was_told(
     told: list[object], count: int
 ) -> None:
-    among = [Local("fe80::1", f"eth{n}", "fe80::/64", Medium.WIRED, n) for n in range(count)]
+    among = [LocalAddress("fe80::1", f"eth{n}", "fe80::/64", Medium.WIRED, n) for n in range(count)]
     addresses = _at(*map(str, told), "fe80::2")
     ways = routes(addresses, among)
     assert len(ways) <= ROUTES
@@ -114,7 +114,9 @@ def test_routes_are_bounded_and_each_is_somewhere_that_was_told(
     assert len(set(zones)) == min(count, ZONES) == len(zones)
 
 
-def test_a_cable_is_nearer_than_the_air_and_a_name_is_nowhere(here: tuple[Local, ...]) -> None:
+def test_a_cable_is_nearer_than_the_air_and_a_name_is_nowhere(
+    here: tuple[LocalAddress, ...],
+) -> None:
     ways = ("fe80::1%bridge0", "192.0.2.9", "198.51.100.9", "10.0.0.1")
     ranks = [nearness(host, here) for host in ways]
     assert ranks == sorted(set(ranks))  # type: ignore[type-var]

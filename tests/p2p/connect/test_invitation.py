@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from pxd.p2p.connect import invitation
-from pxd.p2p.connect.invitation import TRIES, CodeRefused, Guesses, redeem
+from pxd.p2p.connect.invitation import TRIES, CodeAttempts, InvitationRefused, redeem
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.transport.noise import TcpStream
 from pxd.p2p.transport.yamux import StreamClosed
@@ -25,8 +25,8 @@ async def show(code: str, port: int) -> str:
     stream = TcpStream(await trio.open_tcp_stream("127.0.0.1", port))
     try:
         with trio.fail_after(20):
-            return await redeem(code, stream, Guesses())
-    except CodeRefused as error:
+            return await redeem(code, stream, CodeAttempts())
+    except InvitationRefused as error:
         return error.reason
     finally:
         stream.reset()

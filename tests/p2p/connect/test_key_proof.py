@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from pxd.identity import Keyring
 from pxd.p2p.connect import key_proof
-from pxd.p2p.connect.key_proof import Admission, Exchange, KeyProof, ProofFailed
+from pxd.p2p.connect.key_proof import Admission, KeyProof, ProofFailed, ProofTranscript
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from tests.p2p.transport.test_yamux import Ends
 
@@ -27,7 +27,7 @@ EXCHANGES = st.tuples(KEYS, ROLES, KEYS, PEERS, PEERS, HELLOS, HELLOS)
 
 def proof(parts: Parts) -> bytes:
     key, role, *bound = parts
-    return Exchange(*bound).mac(key, role)  # type: ignore[arg-type]
+    return ProofTranscript(*bound).mac(key, role)  # type: ignore[arg-type]
 
 
 def prover(key: bytes, peer: str, *others: bytes) -> KeyProof:
@@ -57,8 +57,8 @@ def test_changing_any_one_part_makes_another_proof(
 @given(PEERS, PEERS, HELLOS)
 def test_parts_cannot_be_shifted_into_each_other(a: str, b: str, hello: bytes) -> None:
     assume(b)
-    one = Exchange(SESSION, a + b, "", hello, hello)
-    assert one.mac(KEY, "dialer") != Exchange(SESSION, a, b, hello, hello).mac(KEY, "dialer")
+    one = ProofTranscript(SESSION, a + b, "", hello, hello)
+    assert one.mac(KEY, "dialer") != ProofTranscript(SESSION, a, b, hello, hello).mac(KEY, "dialer")
 
 
 async def exchange(
@@ -131,7 +131,7 @@ async def test_a_listener_s_proof_cannot_be_sent_back_to_it(ends: Ends) -> None:
     async def reflect(stream: YamuxStream) -> bytes:
         await stream.write(hello)
         theirs = bytes(await stream.read(50))
-        exchanges.append(Exchange(SESSION, "a", "b", hello, theirs))
+        exchanges.append(ProofTranscript(SESSION, "a", "b", hello, theirs))
         await stream.write(b"\x01" + exchanges[-1].mac(KEY, "listener"))
         return bytes(await stream.read(8))
 
@@ -270,7 +270,9 @@ async def test_a_recorded_proof_cannot_be_replayed(ends: Ends) -> None:
     async def honest(stream: YamuxStream) -> bytes:
         await stream.write(mine)
         theirs = bytes(await stream.read(50))
-        recorded.append(b"\x01" + Exchange(SESSION, "a", "b", mine, theirs).mac(KEY, "dialer"))
+        recorded.append(
+            b"\x01" + ProofTranscript(SESSION, "a", "b", mine, theirs).mac(KEY, "dialer")
+        )
         await stream.write(recorded[0])
         return bytes(await stream.read(8))
 

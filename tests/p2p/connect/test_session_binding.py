@@ -11,7 +11,14 @@ from pxd.p2p.connect import host, key_proof
 from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.key_proof import Admission, KeyProof
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.transport.noise import NOISE, Identity, NoiseConnection, TcpStream, answer, select
+from pxd.p2p.transport.noise import (
+    NOISE,
+    Libp2pIdentity,
+    NoiseConnection,
+    TcpStream,
+    accept_protocol,
+    select,
+)
 from pxd.p2p.transport.yamux import StreamClosed, Yamux, YamuxStream
 from tests.p2p.nodes import KEY, Nodes
 
@@ -22,14 +29,16 @@ def port_of(network: Libp2pNetwork) -> int:
     return int(network.addresses()[0].split("/")[4])
 
 
-async def noise_pair(a: Identity, b: Identity) -> tuple[NoiseConnection, NoiseConnection]:
+async def noise_pair(
+    a: Libp2pIdentity, b: Libp2pIdentity
+) -> tuple[NoiseConnection, NoiseConnection]:
     """Two ends of a fresh Noise session over a real socket; `a` dialled."""
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     ends: list[NoiseConnection] = []
 
     async def accept() -> None:
         stream = TcpStream(await listener.accept())
-        await answer([NOISE], stream)
+        await accept_protocol([NOISE], stream)
         ends.append(await b.secure_inbound(stream))
 
     async with listener, trio.open_nursery() as nursery:
@@ -43,7 +52,7 @@ async def noise_pair(a: Identity, b: Identity) -> tuple[NoiseConnection, NoiseCo
 
 async def test_both_ends_and_no_other_session_have_the_same_handshake_hash() -> None:
     """Fails if libp2p should no longer say what its Noise handshake has come to."""
-    a, b = Identity(b"a" * 32), Identity(b"b" * 32)
+    a, b = Libp2pIdentity(b"a" * 32), Libp2pIdentity(b"b" * 32)
     hashes = []
     for _ in range(2):
         dialled, accepted = await noise_pair(a, b)
@@ -69,7 +78,9 @@ async def test_without_a_handshake_hash_there_is_no_connection(
 class Middle:
     """Ends Noise on both sides and passes every byte of the key proof on, both ways."""
 
-    def __init__(self, facing_victim: Identity, facing_member: Identity, member: Address) -> None:
+    def __init__(
+        self, facing_victim: Libp2pIdentity, facing_member: Libp2pIdentity, member: Address
+    ) -> None:
         self._facing_victim = facing_victim
         self._facing_member = facing_member
         self._member = member
@@ -77,7 +88,7 @@ class Middle:
 
     async def serve(self, socket: trio.SocketStream) -> None:
         stream = TcpStream(socket)
-        await answer([NOISE], stream)
+        await accept_protocol([NOISE], stream)
         secured = await self._facing_victim.secure_inbound(stream)
         async with trio.open_nursery() as nursery:
             await Yamux(secured, initiator=False).run(self._on_stream(nursery))
@@ -85,7 +96,7 @@ class Middle:
 
     def _on_stream(self, nursery: trio.Nursery) -> Handler:
         async def relay(stream: YamuxStream) -> None:
-            await answer([key_proof.PROTOCOL], stream)
+            await accept_protocol([key_proof.PROTOCOL], stream)
             socket = await trio.open_tcp_stream(self._member.host, self._member.port)
             secured = await self._facing_member.secure_outbound(
                 TcpStream(socket), self._member.peer
@@ -118,8 +129,8 @@ async def test_a_man_in_the_middle_gets_nothing_from_passing_proofs_on(
 ) -> None:
     """Even with the node keys of both ends, but not the cluster key, the sessions are two."""
     victim, member = await nodes.start(seed=1), await nodes.start(seed=2)
-    as_member = Identity(bytes([2]) * 32 if stolen else b"m" * 32)
-    as_victim = Identity(bytes([1]) * 32 if stolen else b"m" * 32)
+    as_member = Libp2pIdentity(bytes([2]) * 32 if stolen else b"m" * 32)
+    as_victim = Libp2pIdentity(bytes([1]) * 32 if stolen else b"m" * 32)
     assert (as_member.peer_id == member.peer_id) is stolen
     there = Address("127.0.0.1", port_of(member), member.peer_id)
     middle = Middle(as_member, as_victim, there)
@@ -142,7 +153,7 @@ async def test_the_same_proof_in_another_session_of_the_same_two_peers_is_refuse
 ) -> None:
     """Even if the nonces came out the same, which only this test can bring about."""
     member = await nodes.start(seed=2)
-    identity = Identity(b"s" * 32)
+    identity = Libp2pIdentity(b"s" * 32)
     fixed = key_proof.Hello(bytes(32), bytes(16))
     monkeypatch.setattr(key_proof.Hello, "fresh", lambda instance: fixed)
     proof = KeyProof(Admission(Keyring.first(KEY)), identity.peer_id)
@@ -189,7 +200,7 @@ async def test_bytes_dribbled_in_do_not_extend_the_deadline(
         if stage == "noise":
             await socket.send_all(b"\x13/multistream/1.0.0\n\x07/noise\n\x00\x20")
         if stage == "proof":
-            secured = await Identity(b"s" * 32).secure_outbound(TcpStream(socket), a.peer_id)
+            secured = await Libp2pIdentity(b"s" * 32).secure_outbound(TcpStream(socket), a.peer_id)
             muxer = Yamux(secured, initiator=True)
             nursery.start_soon(muxer.run, lambda stream: trio.lowlevel.checkpoint())
             stream = muxer.open_stream()

@@ -16,7 +16,7 @@ from pxd.p2p.connect.stranger_limits import (
     PER_SECOND,
     TRUSTED_BURST,
     TRUSTED_FOR,
-    Penalties,
+    HandshakeLimiter,
     PendingConnections,
 )
 from pxd.p2p.libp2p_network import Libp2pNetwork
@@ -25,13 +25,13 @@ from tests.p2p.nodes import ECHO, Nodes, Text, eventually
 HOST, OTHER = "192.0.2.7", "192.0.2.8"
 
 
-def fail(penalties: Penalties, host: str, times: float, now: float = 0.0) -> None:
+def fail(penalties: HandshakeLimiter, host: str, times: float, now: float = 0.0) -> None:
     for _ in range(int(times)):
         penalties.failed(host, now)
 
 
 def test_a_stranger_has_some_tries_and_gets_them_back_slowly() -> None:
-    penalties = Penalties()
+    penalties = HandshakeLimiter()
     fail(penalties, HOST, BURST - 1)
     assert penalties.allows(HOST, 0)
     penalties.failed(HOST, 0)
@@ -45,7 +45,7 @@ def test_a_stranger_has_some_tries_and_gets_them_back_slowly() -> None:
 
 
 def test_where_a_member_got_in_far_more_may_fail() -> None:
-    penalties = Penalties()
+    penalties = HandshakeLimiter()
     fail(penalties, HOST, BURST)
     penalties.admitted(HOST, 0)
     fail(penalties, HOST, TRUSTED_BURST - 1)
@@ -63,7 +63,7 @@ def test_where_a_member_got_in_far_more_may_fail() -> None:
 
 
 def test_a_whole_ipv6_network_is_one_subscriber_and_a_link_is_not() -> None:
-    penalties = Penalties()
+    penalties = HandshakeLimiter()
     fail(penalties, "2001:db8:1:2::1", BURST)
     assert not penalties.allows("2001:db8:1:2:ffff::9", 0)
     assert penalties.allows("2001:db8:1:3::1", 0)
@@ -75,7 +75,7 @@ def test_a_whole_ipv6_network_is_one_subscriber_and_a_link_is_not() -> None:
 
 
 def test_the_table_is_bounded_and_members_addresses_stay_longest() -> None:
-    penalties = Penalties(capacity=100)
+    penalties = HandshakeLimiter(capacity=100)
     penalties.admitted(HOST, 0)
     fail(penalties, HOST, BURST)
     for number in range(1000):
@@ -85,7 +85,7 @@ def test_the_table_is_bounded_and_members_addresses_stay_longest() -> None:
     assert penalties.allows(HOST, 0)
     penalties.failed(HOST, 0)
     assert not penalties.allows(HOST, 0)
-    members = Penalties(capacity=3)
+    members = HandshakeLimiter(capacity=3)
     for number in range(9):
         members.admitted(f"198.51.100.{number}", 0)
     assert len(members._trusted) == 3
@@ -93,7 +93,7 @@ def test_the_table_is_bounded_and_members_addresses_stay_longest() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from("fao"), st.floats(0, 100)), max_size=200))
 def test_nobody_is_shut_out_for_longer_than_a_token_takes(steps: list[tuple[str, float]]) -> None:
-    penalties, now = Penalties(), 0.0
+    penalties, now = HandshakeLimiter(), 0.0
     for step, pause in steps:
         now += pause
         if step == "f":

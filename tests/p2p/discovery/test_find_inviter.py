@@ -9,7 +9,7 @@ from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.connect.invitation import TRIES, Invitation, protocol_of
 from pxd.p2p.discovery import find_inviter
 from pxd.p2p.discovery.find_inviter import NoTicket, find_ticket
-from pxd.p2p.discovery.mdns import Heard, NoMulticast
+from pxd.p2p.discovery.mdns import Announcement, NoMulticast
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from tests.p2p.nodes import Nodes
 
@@ -19,12 +19,12 @@ TICKET = "pxd1-the-ticket"
 def nearby(monkeypatch: pytest.MonkeyPatch, *networks: Libp2pNetwork) -> None:
     """Multicast tells of these, in this order."""
 
-    async def look_around(found: Callable[[Heard], None]) -> None:
+    async def look_around(found: Callable[[Announcement], None]) -> None:
         for network in networks:
             address = Address("127.0.0.1", network.ports()[0], network.peer_id)
             # They announce themselves more than once.
-            found(Heard("stranger", network.peer_id, (address,)))
-            found(Heard("stranger", network.peer_id, (address,)))
+            found(Announcement("stranger", network.peer_id, (address,)))
+            found(Announcement("stranger", network.peer_id, (address,)))
         await trio.sleep_forever()
 
     monkeypatch.setattr(find_inviter, "look_around", look_around)
@@ -55,11 +55,11 @@ async def test_one_with_many_names_gets_three_guesses(
 ) -> None:
     monkeypatch.setattr(find_inviter, "AFTER_REFUSAL_S", 1.0)
     crowd = [await nodes.start() for _ in range(TRIES + 3)]
-    guesses = [pretend(each, "123456789") for each in crowd]
+    attempts = [pretend(each, "123456789") for each in crowd]
     nearby(monkeypatch, *crowd)
     with pytest.raises(NoTicket, match="does not accept the code"):
         await find_ticket("123456789")
-    assert sum(len(guess.view().wrong) for guess in guesses) == TRIES
+    assert sum(len(guess.view().wrong) for guess in attempts) == TRIES
 
 
 async def test_it_says_why_there_is_no_ticket(
@@ -81,7 +81,7 @@ async def test_it_says_why_there_is_no_ticket(
     with pytest.raises(NoTicket, match="found no other pxd on this network; if the machine"):
         await find_ticket(code)
 
-    async def fail(found: Callable[[Heard], None]) -> None:
+    async def fail(found: Callable[[Announcement], None]) -> None:
         raise NoMulticast("no interface")
 
     monkeypatch.setattr(find_inviter, "look_around", fail)

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from pxd.p2p.connect.dialer import Backoff
 from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.sessions import Sessions
-from pxd.p2p.discovery.keep_connected import LONGEST_DELAY, KeepConnected
+from pxd.p2p.discovery.keep_connected import MAX_DELAY, KeepConnected
 
 
 class FakeSession:
@@ -87,9 +87,9 @@ async def test_it_never_gives_up_and_logs_once(
         await trio.sleep(86400)
         assert [record.levelname for record in caplog.records] == ["WARNING"]
         assert "no answer" in caplog.text
-        assert 86400 / LONGEST_DELAY <= len(dialer.times) <= 2 * 86400 / LONGEST_DELAY + 10
+        assert 86400 / MAX_DELAY <= len(dialer.times) <= 2 * 86400 / MAX_DELAY + 10
         dialer.failure = None
-        await trio.sleep(LONGEST_DELAY)
+        await trio.sleep(MAX_DELAY)
         assert "connected with peer" in caplog.records[-1].getMessage()
         assert len(caplog.records) == 2
 
@@ -123,7 +123,7 @@ async def test_a_sighting_leads_to_an_attempt_at_once_but_not_where_refused(
     await trio.sleep(0.01)
     assert len(dialer.times) == before + 1
     dialer.failure = DialFailed("wrong-key", "another cluster")
-    await trio.sleep(LONGEST_DELAY)
+    await trio.sleep(MAX_DELAY)
     before = len(dialer.times)
     discovery.seek("peer")
     await trio.sleep(1)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from zeroconf import IPVersion, ServiceInfo
 
 from pxd.p2p.discovery import mdns
-from pxd.p2p.discovery.mdns import SERVICE, Heard, badge, read_announcement
+from pxd.p2p.discovery.mdns import SERVICE, Announcement, badge, read_announcement
 from tests.p2p.nodes import ECHO, KEY, Nodes, Text, connected, eventually
 
 PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
@@ -31,7 +31,7 @@ def test_members_recognise_each_other_and_nobody_else_does() -> None:
         f"/ip4/192.0.2.7/tcp/8471/p2p/{PEER}",
         f"/ip6/fe80::1/tcp/8471/p2p/{PEER}",
     }
-    assert read_announcement(info, b"x" * 32) == Heard("stranger", PEER, found.addresses)
+    assert read_announcement(info, b"x" * 32) == Announcement("stranger", PEER, found.addresses)
     # Around a change of the cluster key some announce with the old one, some with the new one.
     assert read_announcement(info, b"x" * 32, KEY) == found
     stolen = announcement({"id": PEER + "x", "badge": badge(KEY, PEER)}, ["192.0.2.7"])

@@ -15,9 +15,9 @@ from pxd.p2p.measure.bandwidth import (
     FROM_ONE_PEER_S,
     ROUNDS,
     SENT,
-    Begin,
-    Meter,
-    Sent,
+    BandwidthProber,
+    BeginMeasurement,
+    RoundSent,
 )
 from pxd.p2p.network import CallFailed, PeerUnreachable
 from tests.p2p.nodes import ECHO, Nodes, Text, eventually
@@ -28,7 +28,7 @@ class Measured:
 
     def __init__(self, network: Libp2pNetwork) -> None:
         self.network = network
-        self.meter = Meter(network, lambda: self.busy)
+        self.meter = BandwidthProber(network, lambda: self.busy)
         self.busy = False
         self.bytes = 0
         self.fillers = 0
@@ -105,9 +105,9 @@ async def test_only_one_may_measure_at_a_time(nodes: Nodes) -> None:
     a = Measured(await nodes.start())
     b = Measured(await nodes.start(a.network))
     c = await nodes.start(a.network)
-    await b.network.call(a.network.peer_id, BEGIN, Begin(1), timeout=5)
+    await b.network.call(a.network.peer_id, BEGIN, BeginMeasurement(1), timeout=5)
     with pytest.raises(CallFailed, match="busy"):
-        await c.call(a.network.peer_id, BEGIN, Begin(1), timeout=5)
+        await c.call(a.network.peer_id, BEGIN, BeginMeasurement(1), timeout=5)
 
 
 async def test_filler_that_nobody_agreed_to_closes_the_channel(
@@ -134,7 +134,7 @@ async def test_filler_that_nobody_agreed_to_closes_the_channel(
 
     with caplog.at_level(logging.WARNING, "pxd.p2p"):
         assert await send_until_refused(filler(7)) == 0
-        await b.call(a.network.peer_id, BEGIN, Begin(7), timeout=5)
+        await b.call(a.network.peer_id, BEGIN, BeginMeasurement(7), timeout=5)
         assert await send_until_refused(*[filler(7)] * FRAMES, filler(7)) == FRAMES
         assert await send_until_refused(filler(7, 1, size=ROUNDS[1] // FRAMES + 4)) == 0
         assert await send_until_refused(filler(8)) == 0
@@ -146,15 +146,15 @@ async def test_filler_that_nobody_agreed_to_closes_the_channel(
 async def test_what_never_arrives_is_not_waited_for_for_ever(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bandwidth, "ANSWER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(bandwidth, "REPLY_TIMEOUT_S", 0.2)
     a = Measured(await nodes.start())
     b = await nodes.start(a.network)
     with pytest.raises(CallFailed, match="unknown-measurement"):
-        await b.call(a.network.peer_id, SENT, Sent(1, 0), timeout=5)
-    await b.call(a.network.peer_id, BEGIN, Begin(1), timeout=5)
+        await b.call(a.network.peer_id, SENT, RoundSent(1, 0), timeout=5)
+    await b.call(a.network.peer_id, BEGIN, BeginMeasurement(1), timeout=5)
     await b.send(a.network.peer_id, filler(1), bytes(filler(1).tensor.nbytes))
     with pytest.raises(CallFailed, match=f"incomplete: 1 of {FRAMES}"):
-        await b.call(a.network.peer_id, SENT, Sent(1, 0), timeout=5)
+        await b.call(a.network.peer_id, SENT, RoundSent(1, 0), timeout=5)
 
 
 async def test_many_members_together_cannot_have_a_node_measured_all_the_time(
@@ -166,12 +166,12 @@ async def test_many_members_together_cannot_have_a_node_measured_all_the_time(
         def serve(self, method: object, handler: object) -> None:
             pass
 
-    meter = Meter(Nowhere(), lambda: False)  # type: ignore[arg-type]
+    meter = BandwidthProber(Nowhere(), lambda: False)  # type: ignore[arg-type]
     granted: list[tuple[float, str]] = []
     for second in range(600):
         for peer in range(50):
             try:
-                await meter._on_begin(f"peer{peer}", Begin(second))
+                await meter._on_begin(f"peer{peer}", BeginMeasurement(second))
             except CallFailed:
                 continue
             granted.append((trio.current_time(), f"peer{peer}"))

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from pxd.p2p.measure.clock_offset import CLOCK, SAMPLES, Clock, ClockSays
+from pxd.p2p.measure.clock_offset import CLOCK, SAMPLES, ClockProber, ClockReading
 from pxd.p2p.network import NetworkError
 from tests.p2p.nodes import Nodes
 
@@ -11,9 +11,9 @@ from tests.p2p.nodes import Nodes
 async def test_a_peer_whose_clock_is_ahead(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
-    ahead = Clock(wall=lambda: trio.current_time() + 100.0, steady=trio.current_time)
+    ahead = ClockProber(wall=lambda: trio.current_time() + 100.0, steady=trio.current_time)
     a.serve(CLOCK, ahead.serve)
-    here = Clock(wall=trio.current_time, steady=trio.current_time)
+    here = ClockProber(wall=trio.current_time, steady=trio.current_time)
     offset = await here.compare(b, a.peer_id, timeout=5)
     assert abs(offset.seconds - 100.0) <= offset.uncertainty
     b.serve(CLOCK, here.serve)
@@ -30,15 +30,15 @@ class Scripted:
 
     async def call(
         self, peer: str, method: object, request: object, *, timeout: float
-    ) -> ClockSays:
+    ) -> ClockReading:
         delay = self._delays.pop(0)
         self.time += delay
-        return ClockSays(self.time + 5.0)
+        return ClockReading(self.time + 5.0)
 
 
 async def test_the_quickest_sample_counts() -> None:
     network = Scripted(0.4, 0.02, 0.2)
-    clock = Clock(wall=lambda: network.time, steady=lambda: network.time)
+    clock = ClockProber(wall=lambda: network.time, steady=lambda: network.time)
     offset = await clock.compare(network, "ben", timeout=1)  # type: ignore[arg-type]
     # All of the delay lies on one side: the formula is off by half of it, as it says.
     assert offset.uncertainty == pytest.approx(0.01)
@@ -50,8 +50,8 @@ async def test_a_peer_that_does_not_tell(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     with pytest.raises(NetworkError):
-        await Clock().compare(b, a.peer_id, timeout=5)
+        await ClockProber().compare(b, a.peer_id, timeout=5)
 
 
 async def test_the_answer_is_the_wall_clock() -> None:
-    assert await Clock(wall=lambda: 12.5).serve("anybody", None) == ClockSays(12.5)
+    assert await ClockProber(wall=lambda: 12.5).serve("anybody", None) == ClockReading(12.5)

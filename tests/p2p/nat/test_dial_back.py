@@ -14,9 +14,9 @@ from pxd.p2p.nat.dial_back import (
     BURST,
     DIAL,
     DialBack,
-    Dialled,
+    DialBackService,
+    DialResult,
     Outcome,
-    Reach,
     may_dial,
     probe,
 )
@@ -24,13 +24,13 @@ from pxd.p2p.network import CallFailed
 from tests.p2p.nodes import Nodes
 
 
-def serve(network: Libp2pNetwork, addresses_of: Callable[[str], Sequence[str]]) -> Reach:
-    service = Reach(network.identity, addresses_of, network.host_of)
+def serve(network: Libp2pNetwork, addresses_of: Callable[[str], Sequence[str]]) -> DialBackService:
+    service = DialBackService(network.identity, addresses_of, network.host_of)
     network.serve(DIAL, service.serve)
     return service
 
 
-async def dialled(asker: Libp2pNetwork, asked: Libp2pNetwork, port: int) -> tuple[Dialled, ...]:
+async def dialled(asker: Libp2pNetwork, asked: Libp2pNetwork, port: int) -> tuple[DialResult, ...]:
     answer = await asker.call(asked.peer_id, DIAL, DialBack(port), timeout=10)
     return answer.results
 
@@ -53,8 +53,8 @@ async def test_a_peer_tells_where_it_gets_through(nodes: Nodes) -> None:
     assert str(listen) in b.addresses()[0]
     assert data not in (0, listen)
     assert await dialled(b, a, data) == (
-        Dialled(b.addresses()[0], "ok", "ok"),
-        Dialled(elsewhere, "refused", "ok"),
+        DialResult(b.addresses()[0], "ok", "ok"),
+        DialResult(elsewhere, "refused", "ok"),
     )
     assert [found.data for found in await dialled(b, a, closed)] == ["refused", "refused"]
     assert [found.data for found in await dialled(b, a, 0)] == ["skipped", "skipped"]
@@ -85,7 +85,7 @@ async def test_another_node_at_ones_address(nodes: Nodes) -> None:
     there = parse_address(a.addresses()[0])
     wrong = f"/ip4/127.0.0.1/tcp/{there.port}/p2p/{b.peer_id}"
     serve(a, lambda peer: (wrong,))
-    assert await dialled(b, a, 0) == (Dialled(wrong, "other", "skipped"),)
+    assert await dialled(b, a, 0) == (DialResult(wrong, "other", "skipped"),)
 
 
 async def test_something_else_than_pxd_answers(nodes: Nodes, nursery: trio.Nursery) -> None:
@@ -116,7 +116,7 @@ async def test_a_silent_port_takes_bounded_time(
 
 
 async def test_a_peer_may_not_ask_often(nodes: Nodes, autojump_clock: object) -> None:
-    service = Reach(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
+    service = DialBackService(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
     for _ in range(BURST):
         [found] = (await service.serve(PEER, DialBack(0))).results
         assert found.listen == "skipped"
@@ -135,7 +135,7 @@ async def test_who_asks_too_often_is_remembered_among_many(
     nodes: Nodes, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dial_back, "REQUESTERS", 2)
-    service = Reach(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
+    service = DialBackService(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
     for letter in "BCDEFG":
         await service.serve("12D3KooW" + letter * 44, DialBack(0))
     assert len(service._allowance) == 2
@@ -153,7 +153,9 @@ async def test_only_so_many_at_once(
 
     monkeypatch.setattr(dial_back, "AT_ONCE", 1)
     monkeypatch.setattr(dial_back, "probe", wait)
-    service = Reach(_identity(nodes), lambda peer: (address(peer),), lambda peer: "127.0.0.1")
+    service = DialBackService(
+        _identity(nodes), lambda peer: (address(peer),), lambda peer: "127.0.0.1"
+    )
     nursery.start_soon(service.serve, PEER, DialBack(0))
     await begun.wait()
     with pytest.raises(CallFailed) as refused:
@@ -205,7 +207,9 @@ async def test_loopback_is_for_those_who_come_from_there(
 
     monkeypatch.setattr(dial_back, "probe", works)
     for host, outcome in (("10.0.0.7", "skipped"), ("127.0.0.1", "ok"), (None, "skipped")):
-        service = Reach(_identity(nodes), lambda p: (address(p),), lambda p, host=host: host)
+        service = DialBackService(
+            _identity(nodes), lambda p: (address(p),), lambda p, host=host: host
+        )
         [found] = (await service.serve(PEER, DialBack(0))).results
         assert found.listen == outcome
 

@@ -293,14 +293,14 @@ async def test_a_check_ends_a_connection_that_is_dead_and_no_other(
 ) -> None:
     await ends.a.check(1.5)
     assert not ends.a.closed.is_set()
-    assert not ends.a.doubted
+    assert not ends.a.unconfirmed
     # Anything heard counts, also an answer that is still under way to what was asked before.
     await trio.testing.wait_all_tasks_blocked()
     ends.pipe_a.blocked = ends.pipe_b.blocked = True
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ends.a.check, 1.5)
         await trio.sleep(1)
-        assert ends.a.doubted
+        assert ends.a.unconfirmed
         await ends.a.closed.wait()
     assert "does not answer" in ends.a.reason
     assert not ends.a.orderly

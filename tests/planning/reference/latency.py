@@ -73,6 +73,6 @@ def layer_latency_ms(fields: CostFields, stage: ReferenceStage) -> float:
     layer = roofline(layer_flops(fields, *shape), layer_io_bytes(fields, *shape))
     cost = to_model_cost(fields)
     ends = roofline(
-        cost.head_flops * stage.head, cost.embedding_bytes * (stage.embedding + stage.head)
+        cost.lm_head_flops * stage.head, cost.embedding_bytes * (stage.embedding + stage.head)
     )
     return (stage.layers * layer + ends) / stage.layers

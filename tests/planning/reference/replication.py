@@ -8,9 +8,9 @@ number, in whole bytes, so that what a join adds a leave takes away exactly.
 import math
 from collections.abc import Sequence
 
-from pxd.planning.capacity import StageSizes, budget
+from pxd.planning.capacity import StageSizes, budget_of
 from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
-from pxd.planning.strategies.input_order import Canonical
+from pxd.planning.strategies.input_order import SortedNodes
 from tests.planning.reference.chains import count_chains
 from tests.planning.reference.cost import Hosted
 
@@ -64,7 +64,7 @@ class LayerLoads:
             raise ValueError(f"node {offer.id} holds layers already")
         if not 0 <= start < end <= self._model.layers:
             raise ValueError(f"the model has no layers [{start}, {end})")
-        share = budget(offer, self._model, self._settings).kv // (end - start)
+        share = budget_of(offer, self._model, self._settings).kv // (end - start)
         self._hosted[offer.id] = (start, end, share)
         self._add(start, end, share)
 
@@ -74,7 +74,7 @@ class LayerLoads:
         Where it cannot hold the lightest at all it begins at the next lightest. None if there is
         nothing that it could hold. Raises ValueError for a node that is counted already.
         """
-        room = budget(offer, self._model, self._settings)
+        room = budget_of(offer, self._model, self._settings)
         cuts = self._sizes.cuts
         for place in sorted(range(len(cuts) - 1), key=self._lightest_in):
             end = cuts[self._sizes.reach(room, place)]
@@ -109,7 +109,7 @@ def place_left_over(
     a chain with a node that is not offered.
     """
     by_id = {offer.id: offer for offer in offers}
-    canonical = Canonical(model, offers, settings).nodes
+    canonical = SortedNodes(model, offers, settings).nodes
     too_small = sorted(by_id.keys() - set(canonical))
     loads = LayerLoads(model, settings)
     for node, start, end in (stage for chain in chains for stage in chain):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.capacity import StageSizes, budget
+from pxd.planning.capacity import StageSizes, budget_of
 from pxd.planning.model import Chain, ModelCost, NodeOffer
 from pxd.planning.strategies.dynamic import dynamic
 from pxd.planning.strategies.greedy import greedy
@@ -215,9 +215,9 @@ def test_sums_are_a_recount_and_leaving_undoes_joining(
         before, ranges = list(loads.loads), loads.ranges
         if loads.join(node) is None:
             assert loads.loads == before
-            assert not sizes.holds_any(budget(node, cost, SETTINGS))
+            assert not sizes.holds_any(budget_of(node, cost, SETTINGS))
             continue
-        assert sizes.fits(budget(node, cost, SETTINGS), *loads.ranges[node.id])
+        assert sizes.fits(budget_of(node, cost, SETTINGS), *loads.ranges[node.id])
         if data.draw(st.booleans()):
             loads.leave(node.id)
             assert (loads.loads, loads.ranges) == (before, ranges)

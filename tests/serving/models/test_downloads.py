@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.records import StageReport
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.identity import State
+from pxd.identity import NodeState
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles
@@ -71,7 +71,7 @@ class Node:
         recipes: Mapping[str, tuple[str, int]] = MappingProxyType({}),
     ) -> None:
         self.models = Models()
-        self.disk = Remembered(with_given_names(State(added=names, quantized=recipes)))
+        self.disk = Remembered(with_given_names(NodeState(added=names, quantized=recipes)))
         self.described = Described("a")
         self.view = view("a", gossip=self.described, saved=self.disk)
         self.library = Library(root, self.view.sources_of)

@@ -13,7 +13,7 @@ from pxd.cluster.model_names import with_adapter
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import HeldModel
 from pxd.executors.protocol import ModelDescription
-from pxd.identity import State
+from pxd.identity import NodeState
 from pxd.models import hugging_face
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import CodeRefused, ModelError, NoRoom
@@ -106,7 +106,7 @@ class Source:
         trusted: tuple[str, ...] = (),
     ) -> None:
         self.described: list[Path] = []
-        seen = view("a", saved=Remembered(State(trusted=trusted)))
+        seen = view("a", saved=Remembered(NodeState(trusted=trusted)))
         self.library = Library(root / "cache", seen.sources_of)
         planned = ModelPlan(
             name=HUB, fingerprint=pin.fingerprint, revision=pin.revision, mark=pin.mark

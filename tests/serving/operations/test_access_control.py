@@ -53,7 +53,7 @@ class House:
         self.nursery = nursery
         self.directory = directory
         self.hub = MemoryHub()
-        self.doors: dict[str, AccessControl] = {}
+        self.controls: dict[str, AccessControl] = {}
         self.api_keys: dict[str, ApiKeys] = {}
         self.states: dict[str, str] = {}
         self.in_force: dict[str, list[tuple[Keyring, frozenset[str]]]] = {}
@@ -81,36 +81,36 @@ class House:
             record = NodeRecord(id=node, name=NAMES.get(node, node))
 
         cluster = view(node, gossip=Seen(), clock=lambda: self.now)
-        door = AccessControl(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
-        self.doors[node] = door
-        self.api_keys[node] = ApiKeys(network, cluster, door)
+        access = AccessControl(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
+        self.controls[node] = access
+        self.api_keys[node] = ApiKeys(network, cluster, access)
         await self.nursery.start(network.run)
-        self.nursery.start_soon(door.run)
-        return door
+        self.nursery.start_soon(access.run)
+        return access
 
     def files(self, node: str) -> DataFiles:
         return DataFiles(self.directory / node)
 
     def members(self, viewer: str) -> dict[str, Seen]:
-        banned = self.doors[viewer].bans.banned - {viewer}
+        banned = self.controls[viewer].bans.banned - {viewer}
         return {
             node: Seen(
-                NodeRecord(id=node, name=NAMES.get(node, node), door=door.digest),
+                NodeRecord(id=node, name=NAMES.get(node, node), access_digest=access.digest),
                 self.states.get(node, "alive"),
             )
-            for node, door in self.doors.items()
+            for node, access in self.controls.items()
             if node not in banned
         } | {
-            node: Seen(NodeRecord(id=node, name="", door=shown))
+            node: Seen(NodeRecord(id=node, name="", access_digest=shown))
             for node, shown in self.extra.items()
         }
 
     def gossip(self) -> None:
-        for door in self.doors.values():
-            door.follow()
+        for access in self.controls.values():
+            access.on_change()
 
     def agreed(self, *nodes: str) -> bool:
-        return len({self.doors[node].digest for node in nodes or self.doors}) == 1
+        return len({self.controls[node].digest for node in nodes or self.controls}) == 1
 
 
 @pytest.fixture
@@ -129,23 +129,29 @@ async def test_a_new_key_reaches_everybody_and_the_old_one_counts_for_a_while(
     house: House,
     clock: MockClock,
 ) -> None:
-    rotation = await house.doors["a"].rotate(100.0)
+    rotation = await house.controls["a"].rotate(100.0)
     assert (rotation.generation, rotation.grace) == (1, 100.0)
-    assert (rotation.told.confirmed, rotation.told.unconfirmed) == (refs("b", "c"), [])
+    assert (rotation.confirmations.confirmed, rotation.confirmations.unconfirmed) == (
+        refs("b", "c"),
+        [],
+    )
     assert house.agreed()
-    for door in house.doors.values():
-        new, old = door.ring.keys(house.now)
+    for access in house.controls.values():
+        new, old = access.ring.keys(house.now)
         assert new != old == FIRST.key
-        assert door.ring.keys(house.now + 100) == (new,)
-        assert door.ring.cluster == FIRST.cluster
+        assert access.ring.keys(house.now + 100) == (new,)
+        assert access.ring.cluster == FIRST.cluster
     assert all(len(changes) == 1 for changes in house.in_force.values())
 
 
 async def test_who_was_off_is_reported_and_catches_up(house: House, clock: MockClock) -> None:
     house.states["c"] = "dead"
     house.hub.cut("c")
-    rotation = await house.doors["a"].rotate(100.0)
-    assert (rotation.told.confirmed, rotation.told.unconfirmed) == (refs("b"), refs("c"))
+    rotation = await house.controls["a"].rotate(100.0)
+    assert (rotation.confirmations.confirmed, rotation.confirmations.unconfirmed) == (
+        refs("b"),
+        refs("c"),
+    )
     assert house.agreed("a", "b")
     assert not house.agreed()
     house.now += 60
@@ -154,13 +160,13 @@ async def test_who_was_off_is_reported_and_catches_up(house: House, clock: MockC
     house.gossip()
     await trio.sleep(10)
     assert house.agreed()
-    assert house.doors["c"].ring.grace(house.now) == 40
+    assert house.controls["c"].ring.grace(house.now) == 40
 
 
 async def test_a_member_that_does_not_answer_is_reported(house: House, clock: MockClock) -> None:
     house.hub.cut("b", "a")
-    rotation = await house.doors["a"].rotate(100.0)
-    assert rotation.told.unconfirmed == refs("b")
+    rotation = await house.controls["a"].rotate(100.0)
+    assert rotation.confirmations.unconfirmed == refs("b")
     # It hears of it from c in the meantime.
     await trio.sleep(10)
     assert house.agreed()
@@ -168,26 +174,26 @@ async def test_a_member_that_does_not_answer_is_reported(house: House, clock: Mo
 
 async def test_two_rotations_at_once_end_with_one_key(house: House, clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(house.doors["a"].rotate, 100.0)
-        nursery.start_soon(house.doors["b"].rotate, 100.0)
+        nursery.start_soon(house.controls["a"].rotate, 100.0)
+        nursery.start_soon(house.controls["b"].rotate, 100.0)
     await trio.sleep(10)
     assert house.agreed()
-    assert FIRST.key in house.doors["c"].ring.keys(house.now)
+    assert FIRST.key in house.controls["c"].ring.keys(house.now)
 
 
 async def test_rotations_on_both_sides_of_a_partition_end_with_one_key(
     house: House, clock: MockClock
 ) -> None:
     house.hub.cut("a", "b", "c")
-    await house.doors["a"].rotate(100.0)
-    await house.doors["b"].rotate(100.0)
+    await house.controls["a"].rotate(100.0)
+    await house.controls["b"].rotate(100.0)
     assert not house.agreed()
-    winner = max((house.doors[node].ring for node in "ab"), key=lambda ring: ring.order)
+    winner = max((house.controls[node].ring for node in "ab"), key=lambda ring: ring.order)
     house.hub.heal("a")
     house.gossip()
     await trio.sleep(10)
     assert house.agreed()
-    assert house.doors["c"].ring.key == winner.key
+    assert house.controls["c"].ring.key == winner.key
 
 
 async def test_a_key_that_cannot_be_stored_is_not_used(
@@ -199,9 +205,9 @@ async def test_a_key_that_cannot_be_stored_is_not_used(
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_keyring", full)
         with pytest.raises(AccessError, match="No space left on device; the old one stays"):
-            await house.doors["a"].rotate(100.0)
+            await house.controls["a"].rotate(100.0)
     assert house.agreed()
-    assert house.doors["a"].ring == FIRST
+    assert house.controls["a"].ring == FIRST
     write = identity.write_keyring
 
     def full_at_b(path: Path, ring: Keyring) -> None:
@@ -211,9 +217,9 @@ async def test_a_key_that_cannot_be_stored_is_not_used(
 
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_keyring", full_at_b)
-        rotation = await house.doors["a"].rotate(100.0)
-        assert rotation.told.unconfirmed == refs("b")
-        assert house.doors["b"].ring == FIRST
+        rotation = await house.controls["a"].rotate(100.0)
+        assert rotation.confirmations.unconfirmed == refs("b")
+        assert house.controls["b"].ring == FIRST
         # It keeps trying, and stays able to serve.
         await trio.sleep(10)
     await trio.sleep(10)
@@ -224,7 +230,7 @@ async def test_a_rotation_that_is_cancelled_is_finished_or_never_was(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A key that is stored and that nobody else is told of would lock the node out."""
-    write, a = identity.write_keyring, house.doors["a"]
+    write, a = identity.write_keyring, house.controls["a"]
 
     with trio.CancelScope() as scope:
 
@@ -243,7 +249,7 @@ async def test_a_rotation_that_is_cancelled_is_finished_or_never_was(
 async def test_a_kick_that_is_cancelled_is_in_force_all_the_same(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, merge = house.doors["a"], BanTable.merge
+    a, merge = house.controls["a"], BanTable.merge
     with trio.CancelScope() as scope, monkeypatch.context() as patch:
 
         def merge_late(table: BanTable, *arguments: Any) -> BanTable:
@@ -258,21 +264,24 @@ async def test_a_kick_that_is_cancelled_is_in_force_all_the_same(
 
 
 async def test_a_kick_reaches_everybody_but_the_kicked(house: House, clock: MockClock) -> None:
-    kick = await house.doors["a"].kick("carl")
+    kick = await house.controls["a"].kick("carl")
     assert kick.node == NodeRef(id="c", name="carl")
-    assert (kick.told.confirmed, kick.rotation) == (refs("b"), None)
-    assert [ban.peer for ban in house.doors["b"].banned()] == ["c"]
+    assert (kick.confirmations.confirmed, kick.rotation) == (refs("b"), None)
+    assert [ban.peer for ban in house.controls["b"].banned()] == ["c"]
     assert house.in_force["b"] == [(FIRST, frozenset({"c"}))]
     assert not house.in_force["c"]
     again = read_bans(house.files("b").bans)
-    assert again == house.doors["b"].bans
-    pardon = await house.doors["b"].pardon("carl")
-    assert (pardon.told.confirmed, pardon.told.unconfirmed) == (refs("a"), refs("c"))
+    assert again == house.controls["b"].bans
+    pardon = await house.controls["b"].pardon("carl")
+    assert (pardon.confirmations.confirmed, pardon.confirmations.unconfirmed) == (
+        refs("a"),
+        refs("c"),
+    )
     house.hub.heal("c")
     house.gossip()
     await trio.sleep(10)
     assert house.agreed()
-    assert not house.doors["a"].banned()
+    assert not house.controls["a"].banned()
 
 
 async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock) -> None:
@@ -280,17 +289,17 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
     late = await house.add("d")
     house.states["d"] = "dead"
     house.hub.cut("d", "a", "b")
-    kick = await house.doors["a"].kick("c", rotate=True)
+    kick = await house.controls["a"].kick("c", rotate=True)
     assert kick.rotation is not None
     assert kick.rotation.grace == 0
-    assert house.doors["b"].ring.keys(house.now) == (house.doors["a"].ring.key,)
+    assert house.controls["b"].ring.keys(house.now) == (house.controls["a"].ring.key,)
     assert late.ring == FIRST
     house.states.clear()
     house.hub.heal("d", "a")
     house.gossip()
     await trio.sleep(10)
     assert house.agreed("a", "b", "d")
-    assert house.doors["c"].ring == FIRST
+    assert house.controls["c"].ring == FIRST
     # With the ban in force first, c was cut off before any of them had the key.
     assert [len(banned) for _, banned in house.in_force["d"]] == [1, 1]
     assert [ring.generation for ring, _ in house.in_force["d"]] == [0, 1]
@@ -299,22 +308,22 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
 async def test_calls_of_the_banned_that_are_on_their_way_are_refused(
     house: House, clock: MockClock
 ) -> None:
-    await house.doors["a"].kick("c", rotate=True)
+    await house.controls["a"].kick("c", rotate=True)
     house.hub.heal("c", "a")
-    network = house.doors["c"]._network
+    network = house.controls["c"]._network
     with pytest.raises(CallFailed, match="banned"):
         await network.call("a", PULL, None, timeout=5)
-    jam = state(house.doors["c"], generation=9, key=b"z" * 32)
+    jam = state(house.controls["c"], generation=9, key=b"z" * 32)
     with pytest.raises(CallFailed, match="banned"):
         await network.call("a", PUSH, jam, timeout=5)
-    assert house.doors["a"].ring.generation == 1
+    assert house.controls["a"].ring.generation == 1
 
 
-def state(door: AccessControl, **changes: object) -> AccessState:
+def state(access: AccessControl, **changes: object) -> AccessState:
     fields = {
-        "key": door.ring.key,
-        "generation": door.ring.generation,
-        "cluster": door.ring.cluster,
+        "key": access.ring.key,
+        "generation": access.ring.generation,
+        "cluster": access.ring.cluster,
         "previous": None,
         "grace": 0.0,
         "bans": (),
@@ -323,9 +332,9 @@ def state(door: AccessControl, **changes: object) -> AccessState:
 
 
 async def test_numbers_cannot_be_used_up(house: House, clock: MockClock) -> None:
-    network, a = house.doors["c"]._network, house.doors["a"]
+    network, a = house.controls["c"]._network, house.controls["a"]
     ban = Ban("b", (1 << 48) - 1, True, "c")
-    jam = state(house.doors["c"], generation=(1 << 48) - 1, key=b"z" * 32, bans=(ban,))
+    jam = state(house.controls["c"], generation=(1 << 48) - 1, key=b"z" * 32, bans=(ban,))
     await network.call("a", PUSH, jam, timeout=5)
     assert a.ring == FIRST
     assert not a.banned()
@@ -335,21 +344,23 @@ async def test_numbers_driven_up_by_a_member_keep_nobody_out(
     house: House, clock: MockClock
 ) -> None:
     """Neither those who are there nor one who comes later."""
-    network, a = house.doors["c"]._network, house.doors["a"]
+    network, a = house.controls["c"]._network, house.controls["a"]
     most = greatest_count(house.now)
-    jam = state(house.doors["c"], generation=most, key=b"z" * 32, bans=(Ban("d", most, True, "c"),))
+    jam = state(
+        house.controls["c"], generation=most, key=b"z" * 32, bans=(Ban("d", most, True, "c"),)
+    )
     await network.call("a", PUSH, jam, timeout=5)
     assert a.ring.generation == most
     kicked = await a.kick("carl", rotate=True)
-    assert kicked.told.confirmed == refs("b")
+    assert kicked.confirmations.confirmed == refs("b")
     await house.add("late", FIRST)
     house.gossip()
     await trio.sleep(1)
     house.now += 2
     await trio.sleep(5)
     assert house.agreed("a", "b", "late")
-    assert "c" in house.doors["late"].bans.banned
-    assert house.doors["b"].ring.generation == most + 1
+    assert "c" in house.controls["late"].bans.banned
+    assert house.controls["b"].ring.generation == most + 1
 
 
 async def test_members_that_cannot_be_asked_keep_nobody_from_asking_others(
@@ -358,7 +369,7 @@ async def test_members_that_cannot_be_asked_keep_nobody_from_asking_others(
     for fake in ("0", "1", "2"):
         house.extra[fake] = "made up"
     house.hub.cut("c")
-    await house.doors["a"].kick("ben")
+    await house.controls["a"].kick("ben")
     house.hub.heal("c")
     house.gossip()
     await trio.sleep(20)
@@ -366,17 +377,17 @@ async def test_members_that_cannot_be_asked_keep_nobody_from_asking_others(
 
 
 async def test_one_member_makes_a_node_store_only_so_much(house: House, clock: MockClock) -> None:
-    network, a = house.doors["c"]._network, house.doors["a"]
+    network, a = house.controls["c"]._network, house.controls["a"]
     refused = 0
     for number in range(100):
         ban = Ban(f"x{number}", number + 1, True, "c")
         try:
-            await network.call("a", PUSH, state(house.doors["c"], bans=(ban,)), timeout=5)
+            await network.call("a", PUSH, state(house.controls["c"], bans=(ban,)), timeout=5)
         except CallFailed as error:
             refused += error.code == "too-often"
     assert refused > 70
     assert len(a.bans.entries) == 100 - refused
-    await house.doors["b"].kick("carl")
+    await house.controls["b"].kick("carl")
     assert "c" in a.bans.banned
 
 
@@ -384,7 +395,9 @@ async def test_the_log_of_one_change_is_short(
     house: House, clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     bans = tuple(Ban(f"x{number}", 1, True, "c") for number in range(1000))
-    await house.doors["c"]._network.call("a", PUSH, state(house.doors["c"], bans=bans), timeout=5)
+    await house.controls["c"]._network.call(
+        "a", PUSH, state(house.controls["c"], bans=bans), timeout=5
+    )
     assert sum("x" in record.message for record in caplog.records) < 5
     assert "and 992 more" in caplog.text
 
@@ -402,18 +415,18 @@ async def test_who_cannot_be_kicked(
     house: House, clock: MockClock, wanted: str, code: str, message: str
 ) -> None:
     with pytest.raises(AccessError, match=message) as failure:
-        await house.doors["a"].kick(wanted)
+        await house.controls["a"].kick(wanted)
     assert failure.value.code == code
     assert house.agreed()
 
 
 async def test_a_full_list_is_not_made_to_forget(house: House, clock: MockClock) -> None:
     bans = (Ban(f"x{number}", 1, True, "b") for number in range(MAX_BANS))
-    house.doors["a"].bans = BanTable(bans)
+    house.controls["a"].bans = BanTable(bans)
     with pytest.raises(AccessError, match="full"):
-        await house.doors["a"].kick("ben")
+        await house.controls["a"].kick("ben")
     # One that is banned already takes no room.
-    assert (await house.doors["a"].kick("x7")).node.id == "x7"
+    assert (await house.controls["a"].kick("x7")).node.id == "x7"
 
 
 @pytest.mark.parametrize("grace", [-1.0, 31 * 86400.0, float("nan"), float("inf")])
@@ -421,14 +434,14 @@ async def test_grace_periods_that_make_no_sense(
     house: House, clock: MockClock, grace: float
 ) -> None:
     with pytest.raises(AccessError, match="30 days"):
-        await house.doors["a"].rotate(grace)
-    assert house.doors["a"].ring == FIRST
+        await house.controls["a"].rotate(grace)
+    assert house.controls["a"].ring == FIRST
 
 
 async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    door, keys, write = house.doors["a"], house.api_keys["a"], identity.write_private
+    access, keys, write = house.controls["a"], house.api_keys["a"], identity.write_private
     secret = (await keys.create("guest", None, (), 0)).key
 
     def full_at_a(path: Path, data: bytes) -> None:
@@ -439,21 +452,23 @@ async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_private", full_at_a)
         # The house checks that bans are stored before they count.
-        patch.setattr(f"{__name__}.read_bans", lambda path: house.doors[path.parent.name].bans)
+        patch.setattr(f"{__name__}.read_bans", lambda path: house.controls[path.parent.name].bans)
         with pytest.raises(AccessError, match=r"guest is revoked, but .*No space"):
             await keys.revoke("guest")
         with pytest.raises(AccessError, match=r"ben is banned, but .*No space"):
-            await door.kick("ben")
+            await access.kick("ben")
         with pytest.raises(AccessError, match="nothing has changed"):
             await keys.create("other", None, (), 0)
         with pytest.raises(AccessError, match="nothing has changed"):
-            await door.pardon("ben")
-        assert (keys.find(secret), await keys.views(), door.bans.banned) == (None, [], {"b"})
-        assert (await house.api_keys["c"].create("new", None, (), 0)).told.unconfirmed == refs("a")
+            await access.pardon("ben")
+        assert (keys.find(secret), await keys.views(), access.bans.banned) == (None, [], {"b"})
+        assert (
+            await house.api_keys["c"].create("new", None, (), 0)
+        ).confirmations.unconfirmed == refs("a")
         await trio.sleep(10)
     await trio.sleep(10)
-    assert read_bans(house.files("a").bans) == door.bans
-    assert read_api_keys(house.files("a").api_keys) == door.api_keys
+    assert read_bans(house.files("a").bans) == access.bans
+    assert read_api_keys(house.files("a").api_keys) == access.api_keys
 
 
 def test_a_damaged_list_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
@@ -479,12 +494,12 @@ def test_digests_tell_apart_what_differs() -> None:
         itertools.product(rings, tables, [ApiKeyTable(), *api_keys])
     ):
         network = hub.network(str(number))
-        door = AccessControl(
+        access = AccessControl(
             network, view("a"), DataFiles(Path("/nonexistent")), ring, table, keys, ignore
         )
-        digests.add(door.digest)
-        assert len(door.digest) == 32
-        assert ring.key.hex()[:8] not in door.digest
+        digests.add(access.digest)
+        assert len(access.digest) == 32
+        assert ring.key.hex()[:8] not in access.digest
     assert len(digests) == 18
 
 
@@ -496,7 +511,7 @@ async def test_a_revoked_api_key_ends_everywhere(house: House, clock: MockClock)
     """Also where it was heard of late, and after a restart."""
     keys = house.api_keys
     made = await keys["a"].create("laura", None, (), 0)
-    assert made.told.confirmed == refs("b", "c")
+    assert made.confirmations.confirmed == refs("b", "c")
     for each in keys.values():
         found = each.find(made.key)
         assert found is not None
@@ -511,7 +526,10 @@ async def test_a_revoked_api_key_ends_everywhere(house: House, clock: MockClock)
     house.states["c"] = "dead"
     house.hub.cut("c")
     revoked = await keys["b"].revoke("laura")
-    assert (revoked.told.confirmed, revoked.told.unconfirmed) == (refs("a"), refs("c"))
+    assert (revoked.confirmations.confirmed, revoked.confirmations.unconfirmed) == (
+        refs("a"),
+        refs("c"),
+    )
     assert [node for node in "abc" if keys[node].find(made.key)] == ["c"]
     house.states.clear()
     house.hub.heal("c")
@@ -520,7 +538,7 @@ async def test_a_revoked_api_key_ends_everywhere(house: House, clock: MockClock)
     assert house.agreed()
     assert keys["c"].find(made.key) is None
     again = read_api_keys(house.files("c").api_keys)
-    assert again == house.doors["a"].api_keys
+    assert again == house.controls["a"].api_keys
     assert again.find(made.key, house.now) is None
 
 
@@ -529,11 +547,11 @@ async def test_only_a_node_that_was_always_alone_moves_to_another_cluster(
 ) -> None:
     house = House(nursery, tmp_path)
     own = Keyring.first(b"d" * 32)
-    door = await house.add("d", own)
+    access = await house.add("d", own)
     ticket = identity.Ticket(FIRST.key, (), FIRST.cluster)
     with pytest.raises(AccessError, match="already belongs to another cluster"):
-        await door.move(ticket, alone=False)
-    assert door.ring == own
-    await door.move(ticket, alone=True)
-    assert door.ring == FIRST
+        await access.move(ticket, alone=False)
+    assert access.ring == own
+    await access.move(ticket, alone=True)
+    assert access.ring == FIRST
     assert house.in_force["d"] == [(FIRST, frozenset())]

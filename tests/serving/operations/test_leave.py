@@ -7,7 +7,12 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from pxd.serving.operations.leave import CLIENTS_GRACE_S, Clients, Departure, handing_over
+from pxd.serving.operations.leave import (
+    CLIENTS_GRACE_S,
+    ActiveRequests,
+    GracefulShutdown,
+    handing_over,
+)
 from pxd.serving.plan.rollout import LEAVE_GRACE_S
 from pxd.serving.requests.generation import NotReady
 from tests.serving.plan.leader import GIB, Leader, Models, description, nodes
@@ -23,8 +28,8 @@ class Leaver:
         self.leader = leader
         self.view = view("b", leader.cluster.members)
         self.view.changed, self.view.plan = leader.changed, leader.view.plan
-        self.clients = Clients(leader.changed)
-        self.departure = Departure(self.view, self.clients, LIMIT)
+        self.clients = ActiveRequests(leader.changed)
+        self.departure = GracefulShutdown(self.view, self.clients, LIMIT)
         leader.followers.append(self.view)
 
     async def leave(self, *events: tuple[float, Callable[[], object]]) -> float:

@@ -17,7 +17,7 @@ from pxd.serving.cluster import latest_choice
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,
-    Choices,
+    ServedModels,
     from_state,
     to_state,
     with_given_names,
@@ -93,19 +93,19 @@ def test_a_model_keeps_its_draft_until_it_ends() -> None:
 
 def test_what_is_remembered_and_what_older_releases_wrote() -> None:
     choice = ModelChoice(4, "a", ("one", "two"), ("zero",), (), (("one", "two"),))
-    state = identity.State(models=to_state(choice), drafts=choice.drafts)
+    state = identity.NodeState(models=to_state(choice), drafts=choice.drafts)
     raw = msgspec.json.encode(state)
-    assert from_state(msgspec.json.decode(raw, type=identity.State)) == choice
+    assert from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
     old = b'{"incarnation": 3, "term": 2, "choice": [7, "b", "demo"]}'
-    read = msgspec.json.decode(old, type=identity.State)
+    read = msgspec.json.decode(old, type=identity.NodeState)
     assert from_state(read) == ModelChoice(7, "b", ("demo",))
     assert read.drained is False
-    assert from_state(identity.State()) is None
+    assert from_state(identity.NodeState()) is None
 
 
 def test_an_older_release_called_models_by_their_sources() -> None:
     sources = ("/home/ann/tiny", "Qwen/Qwen3-8B", "/home/ben/tiny")
-    old = identity.State(
+    old = identity.NodeState(
         models=(4, "a", sources, ("demo",)),
         added=("/home/ben/tiny", "Qwen/Qwen3-8B-4bit"),
         quantized={"Qwen/Qwen3-8B-4bit": ("Qwen/Qwen3-8B", 4)},
@@ -170,7 +170,7 @@ class Node:
         self.records.update(choice=choice, seniority=seniority)
         self.saved, self.models = saved or Remembered(), Models()
         self.view = view("a", gossip=self.records, saved=self.saved)
-        self.choices = Choices(self.view, self.models, asked)  # type: ignore[arg-type]
+        self.served_models = ServedModels(self.view, self.models, asked)  # type: ignore[arg-type]
 
     @property
     def chosen(self) -> ModelChoice | None:
@@ -179,16 +179,16 @@ class Node:
 
 def test_the_option_of_the_daemon_replaces_what_was_served_once_it_has_settled() -> None:
     node = Node(ModelChoice(3, "b", ("one", "two")), seniority=0, asked="three")
-    node.choices.follow()
+    node.served_models.on_change()
     assert node.chosen == ModelChoice(3, "b", ("one", "two"))
     node.records.update(seniority=1)
-    node.choices.follow()
+    node.served_models.on_change()
     assert node.chosen == ModelChoice(4, "a", ("three",), ("one", "two"))
 
 
 def test_the_option_stops_no_model_that_was_put_beside_it() -> None:
     node = Node(ModelChoice(3, "b", ("one", "two")), asked="one")
-    node.choices.follow()
+    node.served_models.on_change()
     assert node.chosen == ModelChoice(3, "b", ("one", "two"))
 
 
@@ -201,9 +201,9 @@ async def test_the_option_names_a_directory_that_another_machine_has_elsewhere(
     choice = ModelChoice(3, "b", ("tiny",), (), (("tiny", str(there)),))
     node = Node(choice, asked=str(here))
     node.records.update(models=(HeldModel("tiny", fingerprint(there)),))
-    node.choices.follow()
+    node.served_models.on_change()
     assert node.chosen == choice
-    nursery.start_soon(node.choices.run)
+    nursery.start_soon(node.served_models.run)
     await trio.sleep(1)
     assert node.chosen is not None
     assert node.chosen.names == (name,)
@@ -215,9 +215,9 @@ async def test_the_option_names_what_has_to_be_made_first(
     clock: trio.testing.MockClock, nursery: trio.Nursery, asked: str
 ) -> None:
     node = Node(asked=asked)
-    node.choices.follow()
+    node.served_models.on_change()
     assert node.chosen is None
-    nursery.start_soon(node.choices.run)
+    nursery.start_soon(node.served_models.run)
     await trio.sleep(1)
     assert node.chosen is not None
     assert (node.chosen.names, node.chosen.source_of("sql")) == (("sql",), asked)
@@ -230,23 +230,23 @@ async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
     node = Node(before, asked="demo with adapter /home/ann/slow")
     node.models.broken.add("slow")
     joined = view("b", node.records.members)
-    node.choices.follow()
+    node.served_models.on_change()
     with trio.move_on_after(101):
-        await node.choices.run()
+        await node.served_models.run()
     assert joined.choice.names == ()
     assert "slow cannot be served: no such model" in node.records.record.problem
     node = Node(node.chosen, saved=node.saved)
     node.models.broken.add("slow")
-    node.choices.follow()
+    node.served_models.on_change()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.choices.run)
+        nursery.start_soon(node.served_models.run)
         await trio.sleep(101)
         assert node.view.choice.names == ()
         node.models.broken.clear()
         await trio.sleep(RETRY_S + 100)
         assert (node.view.choice.names, node.view.choice.outgoing) == (("slow",), ())
         assert node.records.record.problem == ""
-        await node.choices.use("other")
+        await node.served_models.use("other")
         assert node.saved.state.asked is None
         nursery.cancel_scope.cancel()
 
@@ -256,9 +256,9 @@ async def test_demo_is_no_default_while_its_replacement_is_prepared(
 ) -> None:
     node = Node()
     with pytest.raises(ChoiceError):
-        await node.choices.use("nonsense", only=True)
+        await node.served_models.use("nonsense", only=True)
     assert node.view.choice.names == ("demo",)
-    nursery.start_soon(partial(node.choices.use, "slow", only=True))
+    nursery.start_soon(partial(node.served_models.use, "slow", only=True))
     await trio.sleep(1)
     assert node.view.choice.names == ()
     await trio.sleep(100)
@@ -269,35 +269,35 @@ async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
     node = Node()
     node.saved.full = True
     with pytest.raises(ChoiceError, match="nothing has changed"):
-        await node.choices.use("acme/real", trust_code=True)
+        await node.served_models.use("acme/real", trust_code=True)
     with pytest.raises(ChoiceError, match=r"will serve demo, real, but .*No space"):
-        await node.choices.use("real")
+        await node.served_models.use("real")
     with pytest.raises(ChoiceError, match=r"will serve real, but .*No space"):
-        await node.choices.stop("demo")
+        await node.served_models.stop("demo")
 
 
 async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="no such model"):
-        await node.choices.use("nonsense", only=True)
+        await node.served_models.use("nonsense", only=True)
     assert node.chosen is None
-    chosen = await node.choices.use("real")
+    chosen = await node.served_models.use("real")
     assert (chosen.names, chosen.changed) == (["demo", "real"], True)
-    assert (await node.choices.use("real")).changed is False
-    assert (await node.choices.stop("demo")).names == ["real"]
-    await node.choices.use("mlx-community/Qwen3-8B-4bit")
-    assert (await node.choices.stop("qwen3:8b")).names == ["real"]
+    assert (await node.served_models.use("real")).changed is False
+    assert (await node.served_models.stop("demo")).names == ["real"]
+    await node.served_models.use("mlx-community/Qwen3-8B-4bit")
+    assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 
 
 async def test_code_is_trusted_by_the_place_where_it_is() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="name the hub id"):
-        await node.choices.use("real", trust_code=True)
-    await node.choices.use("acme/real", trust_code=True)
-    assert (await node.choices.use("tiny:8b", trust_code=True)).model == "tiny:8b"
+        await node.served_models.use("real", trust_code=True)
+    await node.served_models.use("acme/real", trust_code=True)
+    assert (await node.served_models.use("tiny:8b", trust_code=True)).model == "tiny:8b"
     assert node.saved.state.trusted == (FILE, "acme/real")
-    await node.choices.use("acme/real")
-    await node.choices.use("tiny:8b", trust_code=False)
+    await node.served_models.use("acme/real")
+    await node.served_models.use("tiny:8b", trust_code=False)
     assert node.saved.state.trusted == ("acme/real",)
 
 
@@ -305,12 +305,12 @@ async def test_only_a_model_with_the_same_vocabulary_becomes_a_draft() -> None:
     node = Node()
     for bad in ("foreign", "real", "nonsense"):
         with pytest.raises(ChoiceError, match="real cannot be served"):
-            await node.choices.use("real", drafter=bad)
+            await node.served_models.use("real", drafter=bad)
     assert node.chosen is None
-    assert (await node.choices.use("real", drafter="small")).changed is True
+    assert (await node.served_models.use("real", drafter="small")).changed is True
     assert node.chosen is not None
     assert node.chosen.drafts == (("real", "small"),)
-    assert (await node.choices.use("real")).changed is False
+    assert (await node.served_models.use("real")).changed is False
 
 
 async def test_a_full_disk_is_tried_again_in_a_while_and_not_with_every_change(
@@ -326,7 +326,7 @@ async def test_a_full_disk_is_tried_again_in_a_while_and_not_with_every_change(
     disk = Disk()
     disk.full = True
     seen = view("a", gossip=node.records, saved=disk)
-    choices, changed = Choices(seen, Models(), None), seen.changed  # type: ignore[arg-type]
+    choices, changed = ServedModels(seen, Models(), None), seen.changed  # type: ignore[arg-type]
     began = trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(choices.run)
@@ -348,8 +348,8 @@ async def test_a_node_chooses_nothing_before_it_has_found_its_cluster(
 ) -> None:
     node = Node(seniority=0)
     with pytest.raises(ChoiceError, match="try again"):
-        await node.choices.use("real")
-    nursery.start_soon(node.choices.use, "real")
+        await node.served_models.use("real")
+    nursery.start_soon(node.served_models.use, "real")
     await trio.sleep(1)
     assert node.chosen is None
     node.records.update(seniority=1)

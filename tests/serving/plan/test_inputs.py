@@ -8,7 +8,7 @@ from pxd.cluster.plan_memory import stage_bytes
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink
 from pxd.planning.auto.problem import known_speeds
-from pxd.planning.capacity import budget
+from pxd.planning.capacity import budget_of
 from pxd.planning.result import Basis
 from pxd.serving.plan.inputs import inputs_of
 from tests.planning.clusters import model_of
@@ -47,7 +47,7 @@ def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
     offers = inputs_of("m", floats, {"a": packs, "b": gpu}).offers
     assert [offer.expansion for offer in offers] == [1.5, 3.0]
     inputs = inputs_of("m", cost, members)
-    mlx, torch = (budget(offer, cost, inputs.settings) for offer in inputs.offers)
+    mlx, torch = (budget_of(offer, cost, inputs.settings) for offer in inputs.offers)
     assert (torch.weights, torch.kv) == (mlx.weights // 3, mlx.kv)
     assert [speed for _, speed in known_speeds(inputs.offers)] == [60.0, 20.0]
     plan = ModelPlan(

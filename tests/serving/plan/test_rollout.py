@@ -9,9 +9,9 @@ from pxd.serving.plan.rollout import (
     DISUSE_S,
     GRACE_S,
     LEAVE_GRACE_S,
-    NEWS_S,
+    PROPAGATION_S,
     STOP_GRACE_S,
-    Handover,
+    Rollout,
 )
 from pxd.serving.plan.verify import overcommitted
 from tests.serving.plan.leader import GIB, Leader, Models, description, nodes
@@ -170,7 +170,7 @@ async def test_other_weights_of_the_same_name_end_what_is_loaded(clock: MockCloc
     await serving(leader)
     model = leader.model()
     made = [msgspec.structs.replace(model, fingerprint="g", pipelines=(), state="waiting")]
-    members, handover = leader.cluster.members, Handover(PLAN_SETTINGS)
+    members, handover = leader.cluster.members, Rollout(PLAN_SETTINGS)
     [after], _ = handover.arrange(made, leader.plan, members, 0.0)
     assert after.spares == ()
 
@@ -210,7 +210,7 @@ async def test_a_spare_waits_for_the_memory_of_what_is_loaded(clock: MockClock) 
     model = leader.model()
     spare = StagePlan("b", 0, 3, GIB)
     made = [msgspec.structs.replace(model, pipelines=model.pipelines[:1], spares=(spare,))]
-    members, handover = leader.cluster.members, Handover(PLAN_SETTINGS)
+    members, handover = leader.cluster.members, Rollout(PLAN_SETTINGS)
     [during], _ = handover.arrange(made, leader.plan, members, 0.0)
     assert (nodes(during.retiring), during.spares) == ([["b"]], ())
     [after], rest = handover.arrange(made, leader.plan, members, GRACE_S)
@@ -248,7 +248,7 @@ async def test_what_heads_said_before_a_model_was_stopped_does_not_end_it(clock:
     await leader.run_for(30)
     assert leader.states()["sums"] == "outgoing"
     leader.obey(a=0)
-    await leader.run_for(NEWS_S)
+    await leader.run_for(PROPAGATION_S)
     assert leader.states()["sums"] == "stopped"
     leader.obey(a=2)
     await leader.run_for(10)

@@ -1,14 +1,14 @@
 """Why a node is told to be alone."""
 
 from pxd.p2p.connect.refusals import Refusal
-from pxd.p2p.discovery.mdns import Discovered, Sighting
+from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
 from pxd.serving.status.hints import hints
 
-NOTHING = Discovered("", (), ())
+NOTHING = DiscoveryStatus("", (), ())
 
 
 def hinted(
-    discovered: Discovered = NOTHING,
+    discovered: DiscoveryStatus = NOTHING,
     *refusals: Refusal,
     connected: bool = False,
     expects_peers: bool = True,
@@ -25,12 +25,14 @@ def hinted(
 
 
 def test_a_node_that_is_alone_is_told_why() -> None:
-    foreign = Discovered("", (), (Sighting("x", ("/ip4/10.0.0.9/tcp/8471/p2p/x",), 3.0),))
+    foreign = DiscoveryStatus(
+        "", (), (DiscoveredNode("x", ("/ip4/10.0.0.9/tcp/8471/p2p/x",), 3.0),)
+    )
     [another, look] = hinted(foreign)
     assert "another cluster key is on this network, at 10.0.0.9" in another
     assert "pxd doctor" in look
     assert hinted(foreign, connected=True) == []
-    assert "no route" in hinted(Discovered("no route", (), ()))[0]
+    assert "no route" in hinted(DiscoveryStatus("no route", (), ()))[0]
     dial = Refusal("10.0.0.2:8471", "y", "connection refused", 990.0)
     shut = Refusal("10.0.0.3:8471", "z", "wrong-key", 995.0, "refused by 10.0.0.3: get a ticket")
     old = Refusal("10.0.0.4:8471", "z", "wrong-key", 100.0, "long ago")

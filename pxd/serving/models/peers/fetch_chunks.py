@@ -15,7 +15,7 @@ from pxd.models.errors import ModelError
 from pxd.models.manifest import Label, Manifest, WeightsFile
 from pxd.models.model_store import disk_error
 from pxd.p2p.network import CallFailed, CallTimeout, Network, NetworkError
-from pxd.serving.cluster import Cluster, Signal
+from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.peers.protocol import (
     DAMAGED,
     DIGESTS,
@@ -138,7 +138,7 @@ class Transfer:
         self._left: set[Chunk] = set()
         self._waiting: list[Chunk] = []
         self._digests: dict[Chunk, bytes] = {}
-        self._changed = Signal()
+        self._changed = ChangeSignal()
         self._calls = trio.CapacityLimiter(math.inf)
         self._hope_until = math.inf
         self._failure: ModelError | None = None
