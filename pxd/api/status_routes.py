@@ -6,6 +6,7 @@ from starlette.responses import Response
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, SERVER, ApiError, json_response
+from pxd.old_names import with_old_fields
 
 RETRY_AFTER_S = 5
 
@@ -40,7 +41,7 @@ class StatusRoutes:
 
     async def status(self, _: Request) -> Response:
         status = await self._daemon.status_with_forecasts()
-        return json_response(status, headers=NOT_STORED)
+        return json_response(with_old_fields(status), headers=NOT_STORED)
 
     async def planning(self, _: Request) -> Response:
         """The current inputs of a plan, for `pxd plan`."""

@@ -15,6 +15,7 @@ from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import BadUse, DataDir, Failed, Json, print_json, with_examples
 from pxd.cli.output import show
 from pxd.cli.start import build_settings, kept_option, kept_options, read_config, read_kept
+from pxd.old_names import current_option
 from pxd.settings import DataFiles, Settings, data_dir_option, expand_home
 from pxd.views.formats import clean
 from pxd.views.tables import GREY, PIPE_WIDTH, Column, table
@@ -41,7 +42,7 @@ def config(
     path = DataFiles(expand_home(data_dir or data_dir_of_environment()).absolute()).config
     kept = read_config(path.parent)
     if name is not None:
-        name = name.removeprefix("--")
+        name = current_option(name.removeprefix("--"))
         field, _, _ = kept_option(name)
         if unset or value is not None:
             if unset and value is not None:
@@ -93,15 +94,16 @@ def _write(path: Path, name: str, value: object) -> None:
     from pxd.identity import write_private
 
     old = path.read_text("utf-8") if path.exists() else ""
-    lines = [line for line in old.splitlines() if not re.match(rf"\s*[\"']?{name}[\"']?\s*=", line)]
+    entries = tomllib.loads(old)
+    others = {key: each for key, each in entries.items() if current_option(key) != name}
+    names = "|".join({name} | (entries.keys() - others.keys()))
+    assignment = re.compile(rf"\s*[\"']?({names})[\"']?\s*=")
+    lines = [line for line in old.splitlines() if not assignment.match(line)]
     if value is not None:
         # For these types, TOML writes values as JSON does.
         lines.append(f"{name} = {json.dumps(value, ensure_ascii=False)}")
     text = "".join(f"{line}\n" for line in lines)
-    expected = tomllib.loads(old) | {name: value}
-    if tomllib.loads(text) != {
-        each: known for each, known in expected.items() if known is not None
-    }:
+    if tomllib.loads(text) != others | ({} if value is None else {name: value}):
         raise Failed(f"{path} is not written as one option a line; edit it by hand")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

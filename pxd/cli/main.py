@@ -28,6 +28,7 @@ from pxd.cli import (
 )
 from pxd.cli.options import Failed, fail, with_examples
 from pxd.lean_imports import without_torch
+from pxd.old_names import current_option
 from pxd.settings import NoHome
 from pxd.views.formats import clean
 
@@ -48,7 +49,10 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
+    context_settings={
+        "help_option_names": ["-h", "--help"],
+        "token_normalize_func": current_option,
+    },
     help=with_examples(
         "One model, several machines: every machine runs the same daemon, any of them answers.",
         ("pxd start", "start a node"),

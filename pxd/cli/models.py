@@ -15,6 +15,7 @@ from pxd.cli.recommendations import propose
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_names import with_adapter
+from pxd.old_names import with_old_fields
 from pxd.serving.operations.types import BITS, ModelChoiceResult
 from pxd.serving.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.formats import clean, gib
@@ -105,7 +106,9 @@ def list_models(
     status = Client(node, data_dir).status()
     if as_json:
         files = {node.name: node.files for node in status.nodes if node.files}
-        print_json({"models": status.models, "files": files, "added": status.added})
+        print_json(
+            {"models": with_old_fields(status.models), "files": files, "added": status.added}
+        )
         return
     view = Overview(status)
     show(view.models())

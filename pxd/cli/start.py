@@ -18,6 +18,7 @@ from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.installation import command_path
 from pxd.cli.options import BadUse, fail, with_examples
+from pxd.old_names import current_option
 from pxd.serving.status_types import Started
 from pxd.settings import (
     DEFAULT_MODEL,
@@ -107,7 +108,7 @@ def read_kept(name: str, value: object, *, typed: bool = True) -> tuple[str, Any
 
     Raises `BadUse`.
     """
-    field, kind, _ = kept_option(name)
+    field, kind, _ = kept_option(current_option(name))
     try:
         found = msgspec.convert(value, kind, strict=typed)
     except msgspec.ValidationError:

@@ -12,6 +12,7 @@ import pytest
 
 import pxd as package
 from pxd.cli import stop as stop_module
+from pxd.old_names import with_old_fields
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
 
 from .tools import command, pxd, run, write_daemon_file
@@ -28,7 +29,7 @@ def test_status_as_json(server: LiveServer, default_instance: Path) -> None:
     result = pxd("status", "--json")
     assert result.exit_code == 0
     content = json.loads(result.stdout)
-    assert content == msgspec.to_builtins(serving_status())
+    assert content == with_old_fields(serving_status())
     assert {"self", "leader", "term", "epoch", "nodes", "models"} <= content.keys()
 
 
