@@ -69,8 +69,10 @@ async def run(*command: str) -> tuple[int, str] | None:
 
 async def detect(ports: Sequence[Port]) -> list[Firewall]:
     """Find the firewalls that are active, or may be, and what they do with `ports`."""
-    if sys.platform == "darwin":
-        return await _macos(ports)
+    return await (_macos if sys.platform == "darwin" else _linux)(ports)
+
+
+async def _linux(ports: Sequence[Port]) -> list[Firewall]:
     if front := await _ufw(ports) or await _firewalld(ports):
         # ufw and firewalld manage the rules of the tools below themselves.
         return [front]

@@ -97,9 +97,9 @@ class SlotFile:
     @classmethod
     def in_memory(cls, slots: int, slot_bytes: int) -> "SlotFile":
         """Keep the slots in the host's memory. Raises `OSError` if that is not possible."""
-        if sys.platform != "linux":
-            raise OSError("files in memory need Linux")
-        return cls(io.FileIO(os.memfd_create("pxd-kv-tier"), "r+"), slots, slot_bytes)
+        if sys.platform == "linux":
+            return cls(io.FileIO(os.memfd_create("pxd-kv-tier"), "r+"), slots, slot_bytes)
+        raise OSError("files in memory need Linux")
 
     def __del__(self) -> None:
         self._file.close()

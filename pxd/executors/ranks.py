@@ -84,7 +84,8 @@ class NodeStage:
         """Load the stage on all ranks. Raises `ExecutorError`, and whatever SGLang raises; with
         several ranks, an error may end this process."""
         # Never closed: ranks may meet again when they first need another kind of connection.
-        spec = msgspec.structs.replace(spec, meeting=os.memfd_create("pxd-ranks"))
+        if sys.platform == "linux":  # as it must be for SGLang
+            spec = msgspec.structs.replace(spec, meeting=os.memfd_create("pxd-ranks"))
         self._others = [_start_rank(spec, rank) for rank in range(1, spec.size)]
         self._rank = rank = RankStage(spec)
         self.first, self.last = rank.first, rank.last

@@ -135,8 +135,11 @@ def _compute_paths() -> Iterator[Path]:
 
 
 def _allow(ruleset: int, path: Path, access: int) -> None:
+    flags = os.O_CLOEXEC
+    if sys.platform == "linux":
+        flags |= os.O_PATH
     try:
-        descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        descriptor = os.open(path, flags)
     except OSError:
         return  # It is missing, or closed to this user anyway.
     try:

@@ -19,6 +19,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import psutil
+
 from scripts.benchmarks.errors import BenchError, CannotRun
 from scripts.benchmarks.processes import Program
 
@@ -142,7 +144,7 @@ class Host:
 @contextmanager
 def switch(root: Path) -> Iterator[Switch]:
     """Raises `CannotRun` where there can be none."""
-    if sys.platform != "linux":
+    if not psutil.LINUX:
         raise CannotRun("links with a delay need Linux")
     if not Path("/dev/net/tun").exists():
         raise CannotRun("links with a delay need /dev/net/tun, which is missing")

@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -96,7 +97,7 @@ class Program:
                 pass_fds=pass_fds,
             )
         self.pid = self._process.pid
-        if core is not None:
+        if sys.platform == "linux" and core is not None:
             psutil.Process(self.pid).cpu_affinity([core])
 
     def wait_for(self, find: Callable[[], FoundT | None], what: str) -> FoundT:

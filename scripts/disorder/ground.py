@@ -7,10 +7,11 @@ its data directory. Elsewhere they share loopback and the disk, and some faults 
 import errno
 import os
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+
+import psutil
 
 from scripts import netns
 from scripts.benchmarks.processes import free_port
@@ -111,7 +112,7 @@ def on_loopback(directory: Path) -> Spot:
 
 def _mount(stack: ExitStack, directory: Path) -> str:
     """A small disk of its own at the directory; returns why not, empty if it is there."""
-    if not sys.platform.startswith("linux") or os.geteuid() != 0:
+    if not psutil.LINUX or os.geteuid() != 0:
         return "a small disk of their own needs root on Linux"
     command = ["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=700", "none", str(directory)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

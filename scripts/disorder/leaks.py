@@ -1,7 +1,6 @@
 """What is left over once all is quiet: processes, file descriptors, threads, requests, blocks."""
 
 import os
-import sys
 from collections import Counter
 
 import msgspec
@@ -34,7 +33,7 @@ def holding(node: Node) -> Holding:
 
 
 def _kinds(pid: int) -> dict[str, int]:
-    if not sys.platform.startswith("linux"):
+    if not psutil.LINUX:
         return {}
     found: Counter[str] = Counter()
     for descriptor in os.listdir(f"/proc/{pid}/fd"):

@@ -62,9 +62,9 @@ async def send_some(each: trio.socket.SocketType, data: memoryview, size: int) -
 
 def _loses_many(each: trio.socket.SocketType) -> bool:
     """Whether TCP repeats so much that it is slow anyway; unknown outside Linux."""
-    if sys.platform != "linux":
-        return False
-    info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_OUT.stop)
+    info = b""
+    if sys.platform == "linux":
+        info = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_OUT.stop)
     repeated = int.from_bytes(info[_REPEATED], sys.byteorder)
     return repeated * MANY > int.from_bytes(info[_SEGMENTS_OUT], sys.byteorder)
 
