@@ -16,7 +16,7 @@ from typing import TypeVar
 import msgspec
 import psutil
 
-from pxd import __version__
+import pxd
 from pxd.identity import write_private
 from pxd.wire import DECODE_ERRORS
 
@@ -85,7 +85,7 @@ def _runs(*command: str) -> bool:
 def machine_key() -> str:
     """Identify the machine and the release. A measurement is valid for one key only."""
     return (
-        f"pxd {__version__}, {device_name()}, {platform.machine()}, "
+        f"pxd {pxd.__version__}, {device_name()}, {platform.machine()}, "
         f"{os.cpu_count()} cores, {memory_total()} bytes{_wired_limit()}"
     )
 

@@ -12,7 +12,8 @@ ROOT = Path(__file__).parent.parent
 MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
-    "__init__ wire settings identity hardware openfiles lean_imports notify signals old_names",
+    "__init__ version",
+    "wire settings identity hardware openfiles lean_imports notify signals old_names",
     "cluster planning engine",
     "process weights models chat p2p log_output",
     "executors",

@@ -2,7 +2,7 @@
 
 import sys
 
-from pxd import __version__
+import pxd
 from pxd.serving.status_types import Started
 from pxd.settings import DEFAULT_MODEL, Settings, data_dir_option
 from pxd.views.formats import clean
@@ -11,7 +11,7 @@ from pxd.views.formats import clean
 def welcome(settings: Settings, started: Started, end: str) -> None:
     """`end` says how to end the node."""
     which = data_dir_option(settings.data_dir)
-    lines = [f"pxd {__version__}: node {settings.name} is up", ""]
+    lines = [f"pxd {pxd.__version__}: node {settings.name} is up", ""]
     if started.serves == (DEFAULT_MODEL,):
         lines.append(f"  serves  {DEFAULT_MODEL}, a toy that can do little more than sums")
         if started.better:

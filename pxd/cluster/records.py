@@ -211,8 +211,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     disk."""
     version: Count = 0
     """Grows with every change of the record."""
-    pxd: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """The release of pxd that the node runs."""
+    pxd: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """The version of pxd that the node runs."""
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=16)] = ()
     """Multiaddrs at which others can dial it."""
     device: Device | None = None

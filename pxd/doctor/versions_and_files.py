@@ -1,8 +1,9 @@
 """Checks that all nodes run the same pxd, and have the same files of each model."""
 
-import re
 from collections import defaultdict
 from collections.abc import Mapping
+
+from packaging.version import InvalidVersion, Version
 
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts
@@ -19,10 +20,18 @@ def versions(facts: Facts) -> list[Finding]:
     if len(nodes) == 1:
         whom = f" on {len(facts.live) + 1} nodes" if facts.live else ""
         return [findings.ok("version", f"pxd {facts.own.pxd}{whom}")]
-    newest = max(nodes, key=lambda version: [int(part) for part in re.findall(r"\d+", version)])
+    newest = max(nodes, key=_parsed)
     text = ", ".join(f"{formats.listed(names)} with pxd {v}" for v, names in nodes.items())
     behind = formats.listed(name for v, names in nodes.items() if v != newest for name in names)
     return [findings.warning("version", text, f"update {behind} to pxd {newest}")]
+
+
+def _parsed(version: str) -> Version:
+    """A version that cannot be parsed counts as the oldest."""
+    try:
+        return Version(version)
+    except InvalidVersion:
+        return Version("0.dev0")
 
 
 def models(facts: Facts) -> list[Finding]:

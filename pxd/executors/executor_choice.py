@@ -13,7 +13,8 @@ from importlib import metadata
 
 import msgspec
 
-from pxd import __version__, hardware
+import pxd
+from pxd import hardware
 from pxd.cluster.records import Device
 from pxd.executors.backends import KINDS
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -39,7 +40,7 @@ def releases() -> str:
     """The releases of pxd and of the libraries that executors use."""
     packages = ("mlx", "mlx-lm", "sglang", "torch", "transformers")
     found = [each for name in packages for each in metadata.Distribution.discover(name=name)]
-    return " ".join([f"pxd {__version__}", *(f"{one.name} {one.version}" for one in found)])
+    return " ".join([f"pxd {pxd.__version__}", *(f"{one.name} {one.version}" for one in found)])
 
 
 def stored_device(settings: Settings) -> Device | None:

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar, cast
 
-from pxd import __version__, hardware
+import pxd
+from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.kv_offload_storage import Copier, Report, SlotFile, Wanted
 from pxd.executors.protocol import LoadSpec
@@ -65,7 +66,7 @@ def open_offload(
         if own_memory:
             file = SlotFile.in_memory(slots, blocks.block_bytes)
         else:
-            key = f"{__version__} {spec.fingerprint} {spec.start} {spec.end} {blocks.layout}"
+            key = f"{pxd.__version__} {spec.fingerprint} {spec.start} {spec.end} {blocks.layout}"
             file = SlotFile.on_disk(Path(spec.offload_directory), key, slots, blocks.block_bytes)
     except OSError as error:
         log.warning("no KV tier: %s", error)

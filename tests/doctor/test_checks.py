@@ -149,6 +149,12 @@ def test_versions() -> None:
     assert only(versions_and_files.versions(facts(gone))).level == "ok"
 
 
+@pytest.mark.parametrize("version", ["0.1.0.dev20261226005700+g282a1af", "9 and nonsense", ""])
+def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
+    ben = msgspec.structs.replace(BEN, record=record("ben", pxd=version))
+    assert only(versions_and_files.versions(facts(ben))).remedy == "update ben to pxd 0.1.0"
+
+
 def holding(who: Peer, mark: str) -> Peer:
     return msgspec.structs.replace(
         who, record=record(who.name, models=(HeldModel("demo", mark), HeldModel("other")))
