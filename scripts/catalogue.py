@@ -3,6 +3,7 @@
 To add a model, add its name, repository and strengths there, with `"config": {}`, and run this.
 """
 
+import argparse
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -46,6 +47,7 @@ def _without_needless(
 
 
 def main() -> None:
+    argparse.ArgumentParser(prog="python -m scripts.catalogue", description=__doc__).parse_args()
     entries = json.loads(PATH.read_text())
     for entry in entries:
         file = hf_hub_download(entry["repository"], "config.json")

@@ -14,7 +14,13 @@ STAND_INS = {
 while [ "$1" != --prefix ]; do shift; done
 mkdir -p "$CONDA_PKGS_DIRS" "$2/bin" "$2/lib/python3.13/site-packages"
 ln -s python3.13 "$2/bin/python"
-printf '#!/bin/sh\\necho "$PXD_FILE runs $*"\\n' >"$2/bin/python3.13"
+cat >"$2/bin/python3.13" <<'END'
+#!/bin/sh
+case $* in
+*__version__*) echo 0.1.0.dev1+gabcdef0 ;;
+*) echo "$PXD_FILE runs $*" ;;
+esac
+END
 printf '#!/bin/sh\\n' >"$2/bin/uv"
 chmod +x "$2/bin/uv" "$2/bin/python3.13"
 """,
@@ -41,7 +47,7 @@ def run(*command: str | Path, env: dict[str, str]) -> "subprocess.CompletedProce
 def file(environment: dict[str, str], tmp_path: Path) -> Path:
     result = run(RELEASE, tmp_path / "dist", env=environment)
     assert result.returncode == 0, result.stderr
-    [file] = (tmp_path / "dist").glob(f"pxd-*-{platform.machine()}")
+    [file] = (tmp_path / "dist").glob(f"pxd-0.1.0.dev1+gabcdef0-*-{platform.machine()}")
     return file
 
 

@@ -15,6 +15,7 @@ jobs:
       fail-fast: false
       matrix:
         system: [ubuntu-24.04, macos-15]
+        python: ["3.11", "3.13"]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     steps:
@@ -25,3 +26,5 @@ jobs:
       - if: runner.os == 'Linux'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: scripts/test
+        env:
+          PXD_PYTHON: ${{ matrix.python }}
