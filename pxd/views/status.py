@@ -107,7 +107,7 @@ class Overview:
             ("pxd ", f"bold {BLUE}"),
             (self.name(status.self_id), "bold"),
             f"  {clean(status.http)}",
-            (f"  up {seconds(status.uptime)}\n", GREY),
+            (f"  up {seconds(status.uptime)}  {clean(status.version)}\n", GREY),
             (f"{alive} of {count} nodes alive", GREEN if alive == count else AMBER),
             (" · leader ", GREY),
             self.name(status.leader),

@@ -107,7 +107,7 @@ def test_what_is_expected_of_a_pipeline_that_has_served_nobody() -> None:
 
 def test_a_cluster_at_work() -> None:
     assert draw(serving_status(), 80).splitlines() == [
-        "pxd anna  http://127.0.0.1:8470  up 3 min",
+        "pxd anna  http://127.0.0.1:8470  up 3 min  0.1.0",
         "3 of 3 nodes alive · leader ben · epoch 4.2@enBenB",
         "",
         "● serving  demo  8 layers",
