@@ -10,7 +10,7 @@ import pytest
 
 from pxd import identity
 from pxd.cluster.records import ModelChoice
-from pxd.serving.cluster import latest_choice
+from pxd.serving.default_model import latest_choice
 from pxd.serving.operations.served_models import from_state
 from pxd.settings import Settings, StartupError
 from pxd.startup import identify, tls_context

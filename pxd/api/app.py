@@ -8,13 +8,13 @@ from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from pxd.api.answers import InferenceEndpoint
 from pxd.api.callers import IdentifyCaller
 from pxd.api.control_routes import control_routes
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import chat_completions, completions, embeddings, messages, ollama, responses
 from pxd.api.dialects.models import ModelRoutes
 from pxd.api.errors import HANDLERS, CatchExceptions
+from pxd.api.inference_endpoint import InferenceEndpoint
 from pxd.api.known_hosts import KnownHosts, known_names
 from pxd.api.pull import PullEndpoint
 from pxd.api.request_body import DiscardUnreadBody

@@ -16,12 +16,10 @@ from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from pxd.api.daemon import Daemon
-from pxd.api.errors import ApiError
 from pxd.api.http_connection import MAX_CONNECTIONS, ConnectionUsage
 from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.token_bucket import TokenBucket
-from pxd.models.catalogue import asked_for
 from pxd.openfiles import connections_allowed
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
@@ -192,27 +190,3 @@ class IdentifyCaller:
         )
         found = (self._daemon.api_keys.find(secret) for secret in shown if secret)
         return next(filter(None, found), None)
-
-
-def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:
-    """The name of the model that a request gets if it asks for `asked`. Raises `ApiError` if its
-    key is for other models."""
-    key = caller_of(request).key
-    if key is None or not key.models:
-        return asked
-    served = {model.name: model.source for model in daemon.status().models}
-    allowed = {name for each in key.models if (name := asked_for(each, served))}
-    names = (asked,) if asked else key.models
-    found = next(filter(None, (asked_for(each, served) for each in names)), None)
-    if found is None and asked in key.models:
-        # The ingress says why it is not served, and when to ask again.
-        return asked
-    if found not in allowed:
-        raise ApiError(
-            403,
-            f"The API key {key.name} is for {', '.join(key.models)} only",
-            type="permission_error",
-            param="model",
-            code="model_not_allowed",
-        )
-    return found

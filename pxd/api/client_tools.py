@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from pxd.api.fields import refused
+from pxd.api.unsupported_fields import refused
 from pxd.serving.requests.generation import Tool
 
 log = logging.getLogger("pxd.api")

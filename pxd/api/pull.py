@@ -12,11 +12,12 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from pxd.api.callers import caller_of, permitted
+from pxd.api.callers import caller_of
 from pxd.api.control_token import require_here
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError, forbidden, json_response
 from pxd.api.fields import decode_body
+from pxd.api.model_permissions import permitted
 from pxd.api.request_body import read_json_body
 from pxd.cluster.model_names import without_affixes
 from pxd.models.catalogue import repository_of

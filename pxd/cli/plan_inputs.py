@@ -9,9 +9,9 @@ import msgspec
 from pxd.cli.http_client import Client
 from pxd.cli.options import BadUse
 from pxd.planning.cluster_file import MAX_BYTES, decode_json, parse_cluster
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
-from pxd.serving.plan.inputs import PLAN_SETTINGS
 from pxd.serving.status.view import Planning
 from pxd.views.formats import told_apart
 from pxd.views.plan_report import Question

@@ -26,8 +26,9 @@ from pxd.p2p.connect.sessions import Sessions
 from pxd.p2p.data_channel import channels
 from pxd.p2p.data_channel.channels import DataChannels
 from pxd.p2p.data_channel.incoming_frames import FrameInbox
-from pxd.p2p.discovery.keep_connected import KeepConnected, Rerouting
+from pxd.p2p.discovery.keep_connected import KeepConnected
 from pxd.p2p.discovery.mdns import Announcement, LanDiscovery
+from pxd.p2p.discovery.rerouting import Rerouting
 from pxd.p2p.nat import hole_punching
 from pxd.p2p.nat.hole_punching import HolePuncher
 from pxd.p2p.nat.relay import HOP, SEPARATOR, STOP, RelayClient, RelayServer, split_circuit

@@ -16,7 +16,7 @@ import trio
 
 from pxd.p2p.connect.host import Connection
 from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable, RequestT, ResponseT
-from pxd.p2p.transport.noise import expect, protocol_request
+from pxd.p2p.transport.multistream import expect, protocol_request
 from pxd.p2p.transport.yamux import INITIAL_WINDOW, StreamClosed, YamuxStream
 from pxd.wire import DECODE_ERRORS, Identifier, Reason
 

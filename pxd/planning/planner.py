@@ -2,7 +2,7 @@
 
 `auto` maximises the sum over pipelines of their peak tokens/s, where a pipeline slower than the
 workload's latency bound counts for less; but it takes two pipelines or more rather than one where
-that costs no more than `auto.cutting.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
+that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
 nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give
 beginnings for a local search. The classic allocators' own plans are always among the candidates, so
 `auto` is never worse than they, but for what a second pipeline may cost.
@@ -10,20 +10,13 @@ beginnings for a local search. The classic allocators' own plans are always amon
 
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import (
-    LoadedRanges,
-    as_chain,
-    as_cut,
-    best_cuts,
-    is_redundant,
-    preferred,
-    value_of,
-)
+from pxd.planning.auto.cutting import LoadedRanges, as_chain, as_cut, best_cuts
 from pxd.planning.auto.estimate import Cut, estimate
 from pxd.planning.auto.exact_search import best_partitions, effort_of
 from pxd.planning.auto.local_search import LocalSearch, regions
 from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
+from pxd.planning.auto.redundancy import is_redundant, preferred, value_of
 from pxd.planning.model import Allocation, Chain, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
 from pxd.planning.shortage import explain_shortage

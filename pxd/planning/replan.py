@@ -9,20 +9,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 
-from pxd.planning.auto.cutting import (
-    LoadedRanges,
-    as_chain,
-    as_cut,
-    best_cuts,
-    is_near,
-    is_redundant,
-    preferred,
-    renamed,
-    value_of,
-)
+from pxd.planning.auto.cutting import LoadedRanges, as_chain, as_cut, best_cuts, renamed
 from pxd.planning.auto.estimate import Cut, score
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.redundancy import is_near, is_redundant, preferred, value_of
 from pxd.planning.loaded_stages import join_loaded
 from pxd.planning.model import Chain, covers
 from pxd.planning.planner import describe_plan, divide, divide_in_several

@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Unpack
 
@@ -11,27 +11,19 @@ import trio
 
 from pxd import identity
 from pxd.cluster.member_list import Member
-from pxd.cluster.model_choice import with_names
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice, NodeRecord, RecordChanges
 from pxd.identity import NodeState, StateChanges
 from pxd.p2p.gossip import Gossip
+from pxd.serving.default_model import choice_or_default
 from pxd.serving.fault_log import FaultLog
-from pxd.settings import DEFAULT_MODEL, DataFiles
+from pxd.settings import DataFiles
 from pxd.wire import greatest_count
 
 SAVE_AGAIN_S = 30.0
 
 QUIET_S = 2.0
 """This node counts as idle after this many seconds without a frame of any request."""
-
-
-def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
-    """Return the latest choice whose stamp is at most `max_stamp`, or the bundled demo model at
-    stamp 0 if there is none. See `greatest_count`."""
-    default = ModelChoice(0, "", (DEFAULT_MODEL,))
-    found = (choice for choice in choices if choice and choice.stamp <= max_stamp)
-    return with_names(max(found, default=default))
 
 
 class ChangeSignal:
@@ -122,10 +114,7 @@ class Cluster:
     def choice(self) -> ModelChoice:
         """The models that people want served."""
         records = [member.record for member in self.members.values()]
-        choice = latest_choice((record.choice for record in records), self.greatest_stamp)
-        if not choice.by and any(record.replaces_demo for record in records):
-            return msgspec.structs.replace(choice, names=())
-        return choice
+        return choice_or_default(records, self.greatest_stamp)
 
     def now(self) -> float:
         """Seconds since the epoch, by this machine's clock."""

@@ -10,7 +10,7 @@ import msgspec
 from pxd.models.describe import describe_checkpoint
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
-from pxd.serving.plan.inputs import PLAN_SETTINGS
+from pxd.planning.memory_split import PLAN_SETTINGS
 from scripts.benchmarks.float32 import copy_in_float32
 
 BUNDLED = "demo"

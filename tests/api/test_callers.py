@@ -136,7 +136,7 @@ async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.Mock
 def test_answers_and_embeddings_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
 ) -> None:
-    monkeypatch.setattr(f"pxd.api.answers.{cost}", callers.MAX_MEMORY // 8)
+    monkeypatch.setattr(f"pxd.api.choice_runner.{cost}", callers.MAX_MEMORY // 8)
     for texts, status in ((1, 200), (5, 400)):
         response = httpx.post(f"{server.url}/v1/embeddings", json={"input": ["a"] * texts})
         assert response.status_code == status
@@ -166,7 +166,7 @@ async def test_parallel_counts_answers(autojump_clock: trio.testing.MockClock) -
 def test_log_probabilities_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.api.answers.LOGPROB_BYTES", callers.MAX_MEMORY // 8)
+    monkeypatch.setattr("pxd.api.choice_runner.LOGPROB_BYTES", callers.MAX_MEMORY // 8)
     scored = Delta("a", 1, logprobs=(TokenLogprobs(ScoredPiece(b"a", -1.0), ()),))
     for stream, status in ((False, 400), (True, 200)):
         server.daemon.ingress.scripts.append([*[scored] * 5, Delta("", 0, "stop")])

@@ -16,8 +16,8 @@ from openai.types.chat import ChatCompletionChunk
 from openai.types.responses import ResponseStreamEvent
 from pydantic import TypeAdapter
 
-from pxd.api.answers import BEGIN_S, KEEP_ALIVE_S
 from pxd.api.app import create_app
+from pxd.api.streaming import BEGIN_S, KEEP_ALIVE_S
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
 
 from .fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step

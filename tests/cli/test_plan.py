@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
-from pxd.serving.plan.inputs import PLAN_SETTINGS
 from pxd.serving.status.view import Planning
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run

@@ -21,7 +21,8 @@ from pxd.p2p.gossip import GOSSIP
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.signatures import NodeSigner
-from pxd.p2p.transport.noise import peer_id_of, protocol_request
+from pxd.p2p.transport.multistream import protocol_request
+from pxd.p2p.transport.noise import peer_id_of
 from pxd.p2p.transport.yamux import StreamClosed
 
 BATCH = 20

@@ -38,7 +38,7 @@ from pxd.identity import IdentityError, Keyring, NodeState
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
-from pxd.p2p.transport.noise import accept_protocol, select
+from pxd.p2p.transport.multistream import accept_protocol, select
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message

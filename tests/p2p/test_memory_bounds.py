@@ -12,7 +12,7 @@ from pxd.p2p.connect.host import ADMISSION_TIMEOUT, STREAMS_PER_STRANGER
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import CallFailed, Method
-from pxd.p2p.transport.noise import select
+from pxd.p2p.transport.multistream import select
 from pxd.p2p.transport.yamux import ACK, PING
 from tests.p2p.data_channel.test_channels import Collector, step
 from tests.p2p.nodes import Nodes, eventually

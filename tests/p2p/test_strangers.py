@@ -22,7 +22,8 @@ from pxd.p2p.connect.stranger_limits import PER_ADDRESS
 from pxd.p2p.data_channel import channels
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
-from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream, handshake_hash, select
+from pxd.p2p.transport.multistream import select
+from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream, handshake_hash
 from pxd.p2p.transport.yamux import StreamClosed, Yamux, YamuxStream
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
 

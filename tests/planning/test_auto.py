@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.auto.cutting import REDUNDANCY_SHARE
 from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
 from pxd.planning.links import Link
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.planner import plan_chain, plan_cluster

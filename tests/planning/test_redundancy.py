@@ -5,10 +5,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.auto.cutting import REDUNDANCY_SHARE, as_cut, value_of
+from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.exact_search import best_partitions
 from pxd.planning.auto.local_search import LocalSearch
 from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.redundancy import REDUNDANCY_SHARE, value_of
 from pxd.planning.model import Chain, NodeOffer
 from pxd.planning.planner import describe_plan, plan_cluster
 from pxd.planning.replan import REBALANCE_GAIN, decide, objective_of

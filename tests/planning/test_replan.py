@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.auto.cutting import REDUNDANCY_SHARE
+from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
 from pxd.planning.links import Link
 from pxd.planning.model import Chain
 from pxd.planning.planner import plan_cluster

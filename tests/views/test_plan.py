@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import Allocation, ModelCost, NodeOffer, Shortage, StageAllocation
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
-from pxd.serving.plan.inputs import PLAN_SETTINGS
 from pxd.views.formats import GIB, rate, short_time
 from pxd.views.one_more_machine import Candidate, OneMore
 from pxd.views.plan import PlanView

@@ -10,29 +10,30 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import MAX_CHOICES, ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
-from pxd.api.fields import (
-    MAX_MESSAGES,
+from pxd.api.dialects.base import (
+    MAX_CHOICES,
+    ApiDialect,
+    ApiRequest,
+    Choice,
+    ResponseFormatter,
+    event,
+)
+from pxd.api.fields import Label, decode_body
+from pxd.api.message_content import MAX_MESSAGES, Content, content_text, joined, text_only
+from pxd.api.reasoning_effort import thinking_options
+from pxd.api.response_format import ResponseFormat
+from pxd.api.sampling_params import SamplingFields, TokenCount
+from pxd.api.tool_choice import (
     MAX_TOOL_NAME,
     MAX_TOOLS,
     Arguments,
-    Content,
     Function,
     FunctionTool,
-    Label,
-    ResponseFormat,
-    SamplingFields,
-    TokenCount,
     arguments_text,
-    content_text,
-    decode_body,
-    joined,
     offered,
-    refused,
-    text_only,
-    thinking_options,
 )
+from pxd.api.unsupported_fields import refused
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,

@@ -8,9 +8,17 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from pxd.api.answers import MAX_CHOICES, ApiDialect, ApiRequest, Choice, ResponseFormatter, event
+from pxd.api.dialects.base import (
+    MAX_CHOICES,
+    ApiDialect,
+    ApiRequest,
+    Choice,
+    ResponseFormatter,
+    event,
+)
 from pxd.api.dialects.chat_completions import StreamOptions, usage
-from pxd.api.fields import Label, SamplingFields, decode_body
+from pxd.api.fields import Label, decode_body
+from pxd.api.sampling_params import SamplingFields
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name, TokenId
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import ApiDialect, ApiRequest, Choice, ResponseFormatter
+from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.completions import Texts, prompts_of
 from pxd.api.fields import Label, decode_body
 from pxd.serving.requests.generation import Generation

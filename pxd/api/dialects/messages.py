@@ -7,25 +7,15 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter, event
 from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
+from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter, event
 from pxd.api.errors import ApiError
-from pxd.api.fields import (
-    MAX_MESSAGES,
-    MAX_STOPS,
-    MAX_TOOLS,
-    Count,
-    Probability,
-    StopString,
-    arguments_text,
-    decode_body,
-    joined,
-    json_schema,
-    offered,
-    stop_strings,
-    text_only,
-    thinking_options,
-)
+from pxd.api.fields import decode_body
+from pxd.api.message_content import MAX_MESSAGES, joined, text_only
+from pxd.api.reasoning_effort import thinking_options
+from pxd.api.response_format import json_schema
+from pxd.api.sampling_params import MAX_STOPS, Count, Probability, StopString, stop_strings
+from pxd.api.tool_choice import MAX_TOOLS, arguments_text, offered
 from pxd.serving.requests.generation import (
     Delta,
     Generation,

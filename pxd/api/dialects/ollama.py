@@ -8,32 +8,26 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter
+from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
-from pxd.api.fields import (
-    ANY_OBJECT,
-    MAX_MESSAGES,
+from pxd.api.fields import decode_body
+from pxd.api.message_content import MAX_MESSAGES, text_only
+from pxd.api.reasoning_effort import thinking_options
+from pxd.api.response_format import ANY_OBJECT, json_schema
+from pxd.api.sampling_params import (
     MAX_STOPS,
-    MAX_TOOLS,
     REPEAT_LAST_N,
-    Arguments,
     Count,
-    FunctionTool,
     Penalty,
     Probability,
     Repetition,
     StopString,
     TokenCount,
-    arguments_text,
-    decode_body,
-    json_schema,
-    offered,
-    refused,
     stop_strings,
-    text_only,
-    thinking_options,
 )
+from pxd.api.tool_choice import MAX_TOOLS, Arguments, FunctionTool, arguments_text, offered
+from pxd.api.unsupported_fields import refused
 from pxd.serving.requests.generation import Delta, Generation, Message, ToolCall
 from pxd.wire import MAX_LOGPROBS, Name
 

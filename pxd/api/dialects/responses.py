@@ -12,8 +12,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.answers import ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.client_tools import custom_arguments
+from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, StoredResponse
 from pxd.api.dialects.responses_tools import (
@@ -24,23 +24,14 @@ from pxd.api.dialects.responses_tools import (
     names_of,
 )
 from pxd.api.errors import ApiError
-from pxd.api.fields import (
-    MAX_MESSAGES,
-    MAX_TOOLS,
-    Arguments,
-    ContentPart,
-    Label,
-    ResponseFormat,
-    SamplingFields,
-    TokenCount,
-    arguments_text,
-    content_text,
-    decode_body,
-    joined,
-    refused,
-    thinking_options,
-)
+from pxd.api.fields import Label, decode_body
+from pxd.api.message_content import MAX_MESSAGES, ContentPart, content_text, joined
+from pxd.api.reasoning_effort import thinking_options
 from pxd.api.request_body import MAX_DECODED, decoded_size
+from pxd.api.response_format import ResponseFormat
+from pxd.api.sampling_params import SamplingFields, TokenCount
+from pxd.api.tool_choice import MAX_TOOLS, Arguments, arguments_text
+from pxd.api.unsupported_fields import refused
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,

@@ -18,7 +18,8 @@ from pxd.api.client_tools import (
     predefined_tool,
     skip_server_tools,
 )
-from pxd.api.fields import MAX_TOOL_NAME, MAX_TOOLS, offered, refused
+from pxd.api.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, offered
+from pxd.api.unsupported_fields import refused
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
 _PREDEFINED: dict[str, type[msgspec.Struct]] = {
@@ -96,7 +97,7 @@ class ClientTools:
             self._by_namespace[origin.namespace].append(name)
 
     def offered(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
-        """See `pxd.api.fields.offered`."""
+        """See `pxd.api.tool_choice.offered`."""
         if not isinstance(choice, FlatChoice):
             return offered(self._functions.values(), choice)
         listed = [choice] if choice.tools is None else choice.tools

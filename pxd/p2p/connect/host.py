@@ -20,15 +20,8 @@ from pxd.p2p.connect.key_proof import KeyProof, ProofFailed
 from pxd.p2p.connect.refusals import Refusals
 from pxd.p2p.connect.stranger_limits import HandshakeLimiter, PendingConnections
 from pxd.p2p.network import StartSoon
-from pxd.p2p.transport.noise import (
-    NOISE,
-    Libp2pIdentity,
-    NoiseConnection,
-    TcpStream,
-    Transport,
-    accept_protocol,
-    select,
-)
+from pxd.p2p.transport.multistream import accept_protocol, select
+from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream, Transport
 from pxd.p2p.transport.tcp import cause_of
 from pxd.p2p.transport.yamux import WINDOW, StreamClosed, Yamux, YamuxStream
 

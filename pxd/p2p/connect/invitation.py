@@ -22,7 +22,8 @@ from spake2 import SPAKE2_A, SPAKE2_B, SPAKEError
 from spake2.ed25519_basic import NotOnCurve
 
 from pxd.identity import InvitationState, InvitationStatus
-from pxd.p2p.transport.noise import TcpStream, Transport, select
+from pxd.p2p.transport.multistream import select
+from pxd.p2p.transport.noise import TcpStream, Transport
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.wire import Buffer
 

@@ -7,7 +7,6 @@ their defaults and their error handling cannot be made safe from outside.
 import logging
 import os
 import socket
-from collections.abc import Collection
 from typing import Any, cast
 
 import trio
@@ -19,6 +18,7 @@ from libp2p.security.noise.transport import Transport as NoiseTransport
 
 from pxd.p2p.address.multiaddrs import host_in
 from pxd.p2p.transport import tcp
+from pxd.p2p.transport.multistream import accept_protocol, select
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 
 NOISE = str(PROTOCOL_ID)
@@ -139,49 +139,3 @@ def handshake_hash(session: Any) -> bytes:
     if not isinstance(found, bytes) or len(found) != HANDSHAKE_HASH_BYTES:
         raise TypeError("libp2p's Noise session has no handshake hash")
     return found
-
-
-_MULTISTREAM = "/multistream/1.0.0"
-"""https://github.com/multiformats/multistream-select. libp2p's own implementation reads messages of
-any size, and takes twice as many round trips."""
-
-
-async def select(protocol: str, stream: Any) -> None:
-    """Agree on `protocol` as the side that opened `stream`. Raises `StreamClosed`."""
-    await stream.write(protocol_request(protocol))
-    await expect(protocol, stream)
-
-
-def protocol_request(protocol: str) -> bytes:
-    """Encode a request for `protocol`. Sending more data with it saves a round trip."""
-    return _line(_MULTISTREAM) + _line(protocol)
-
-
-async def expect(protocol: str, stream: Any) -> None:
-    """Read the answer to a `protocol_request`. Raises `StreamClosed`."""
-    if await _read_line(stream) != _MULTISTREAM or await _read_line(stream) != protocol:
-        raise StreamClosed(f"{protocol} is not served")
-
-
-async def accept_protocol(protocols: Collection[str], stream: Any) -> str:
-    """Agree on one of `protocols` as the other side. Raises `StreamClosed`."""
-    if await _read_line(stream) != _MULTISTREAM:
-        raise StreamClosed("it does not speak multistream")
-    await stream.write(_line(_MULTISTREAM))
-    while (wanted := await _read_line(stream)) not in protocols:
-        await stream.write(_line("na"))
-    await stream.write(_line(wanted))
-    return wanted
-
-
-def _line(text: str) -> bytes:
-    return bytes([len(text) + 1]) + text.encode() + b"\n"
-
-
-async def _read_line(stream: Any) -> str:
-    """Read at most 127 bytes: a longer line would need a longer length prefix."""
-    [size] = await stream.read(1)
-    line = bytes(await stream.read(size)) if 0 < size < 128 else b""
-    if not line.endswith(b"\n"):
-        raise StreamClosed("not a line of multistream")
-    return line[:-1].decode(errors="replace")

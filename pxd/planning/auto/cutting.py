@@ -8,7 +8,6 @@ micro-batches, the slowest stage is then given as much time as shortens the way.
 
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from math import fsum
 
 import msgspec
 import numpy as np
@@ -222,30 +221,3 @@ class _Steps:
         for came_from in reversed(back[1:]):
             ends.insert(0, int(came_from[ends[0]]))
         return float(reached[-1]), tuple(ends)
-
-
-REDUNDANCY_SHARE = 0.15
-"""Of the objective that is given up, at most, to have more than one pipeline."""
-
-
-def value_of(cuts: Sequence[Cut]) -> float:
-    return fsum(cut.value for cut in cuts)
-
-
-def is_redundant(cuts: Sequence[Cut]) -> bool:
-    return len(cuts) > 1
-
-
-def is_near(cuts: Sequence[Cut], best: Sequence[Cut]) -> bool:
-    """Whether `cuts` are worth as much as `best`, but for the share that redundancy may cost."""
-    return value_of(cuts) >= value_of(best) * (1 - REDUNDANCY_SHARE)
-
-
-def preferred(plans: Sequence[list[Cut]]) -> list[Cut]:
-    """The plan with the greatest value, or the redundant one with the greatest, where that is near.
-
-    Among equals the first wins. There must be at least one plan.
-    """
-    best = max(plans, key=value_of)
-    several = max(filter(is_redundant, plans), key=value_of, default=best)
-    return several if is_near(several, best) else best

@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import combinations, pairwise
 
-from pxd.planning.auto.cutting import best_cuts, preferred, renamed, value_of
+from pxd.planning.auto.cutting import best_cuts, renamed
 from pxd.planning.auto.estimate import Cut
 from pxd.planning.auto.exact_search import best_partitions, effort_of
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.redundancy import preferred, value_of
 
 PAIR_EFFORT = 1_500_000
 PAIR_SPARES = 2

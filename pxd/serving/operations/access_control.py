@@ -23,6 +23,7 @@ from pxd.cluster.token_bucket import TokenBucket
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
+from pxd.serving.operations.find_node import resolve
 from pxd.serving.operations.types import (
     Confirmations,
     KeyRotation,
@@ -30,7 +31,6 @@ from pxd.serving.operations.types import (
     NodeRef,
     not_stored,
     nothing_changed,
-    resolve,
 )
 from pxd.settings import DataFiles
 from pxd.wire import DECODE_ERRORS, LAST_COUNT, Count

@@ -8,7 +8,8 @@ import trio
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.operations.types import DrainResult, resolve
+from pxd.serving.operations.find_node import resolve
+from pxd.serving.operations.types import DrainResult
 from pxd.serving.pipeline.stage import StageHost
 
 log = logging.getLogger("pxd.serving.drain")

@@ -1,6 +1,5 @@
 """Defines the argument and result types of cluster operations, and finds nodes by name."""
 
-import re
 from typing import Literal, get_args
 
 import msgspec
@@ -111,27 +110,3 @@ def not_stored(change: str, reason: str) -> str:
 def nothing_changed(error: OSError) -> str:
     """The message for a change that was not made, because it could not be written to disk."""
     return f"this node cannot store that ({error.strerror or error}), so nothing has changed"
-
-
-_PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
-
-
-def resolve(wanted: str, known: dict[str, str], *, known_only: bool = False) -> NodeRef:
-    """Find the node that `wanted` names in `known` (names by peer id), or any by its full peer id.
-
-    Raises LookupError, with a message for people, if no node or more than one matches.
-    """
-    named = [peer for peer, name in known.items() if wanted and name == wanted]
-    begun = [peer for peer in known if wanted and peer.startswith(wanted)]
-    found = [wanted] if wanted in known else named or begun
-    if len(found) == 1:
-        return NodeRef(id=found[0], name=known[found[0]])
-    if found:
-        listed = ", ".join(f"{known[peer] or '-'} ({peer})" for peer in sorted(found)[:8])
-        raise LookupError(
-            f"{wanted!r} may be {len(found)} nodes; give the peer id of one: {listed}"
-        )
-    if _PEER_ID.fullmatch(wanted) and not known_only:
-        return NodeRef(id=wanted, name="")
-    names = ", ".join(sorted(name or peer for peer, name in known.items())[:16]) or "none"
-    raise LookupError(f"there is no such node: {wanted!r}; known here: {names}")

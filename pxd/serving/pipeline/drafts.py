@@ -11,10 +11,11 @@ from pxd.cluster.plan_memory import all_claims, stage_bytes, usable_bytes
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.stage import StageHost
-from pxd.serving.plan.inputs import PLAN_SETTINGS, basis_of, inputs_of
+from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.readiness import readiness, stage_report
 
 KV_TOKENS = 16384

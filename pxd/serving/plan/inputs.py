@@ -9,12 +9,10 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, spare_stages
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.executors.backends import KINDS
 from pxd.planning.links import Link
-from pxd.planning.model import Chain, MeasuredSpeed, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.memory_split import PLAN_SETTINGS
+from pxd.planning.model import Chain, MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.result import Basis, PlanInputs, Spare
 from pxd.serving.readiness import Members, is_loaded, readiness
-
-# The rest is for activations and the library's own buffers.
-PLAN_SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)
 
 PROBE_S = 0.0013
 """Time that a membership ping takes on top of the network, as both daemons have to wake up."""

@@ -13,13 +13,13 @@ from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
 from pxd.planning.capacity import max_copies
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.inventory import are_replaced
 from pxd.serving.models.source import ModelSource
 from pxd.serving.plan.inputs import (
-    PLAN_SETTINGS,
     Key,
     basis_of,
     chains_before,

@@ -4,8 +4,9 @@ import math
 
 from pxd.models.catalogue import Known, catalogue
 from pxd.planning.cost.config import cost_from_config
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.planner import plan_cluster
-from pxd.serving.plan.inputs import PLAN_SETTINGS, inputs_of
+from pxd.serving.plan.inputs import inputs_of
 from pxd.serving.readiness import Members
 from pxd.serving.status_types import Recommendation
 

@@ -11,14 +11,8 @@ from pxd.p2p.connect import host, key_proof
 from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.key_proof import Admission, KeyProof
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.transport.noise import (
-    NOISE,
-    Libp2pIdentity,
-    NoiseConnection,
-    TcpStream,
-    accept_protocol,
-    select,
-)
+from pxd.p2p.transport.multistream import accept_protocol, select
+from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream
 from pxd.p2p.transport.yamux import StreamClosed, Yamux, YamuxStream
 from tests.p2p.nodes import KEY, Nodes
 

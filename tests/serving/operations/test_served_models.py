@@ -13,7 +13,7 @@ from pxd.cluster.model_choice import OFF, ChoiceError, draft, stop, use
 from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
 from pxd.models.fingerprint import fingerprint
-from pxd.serving.cluster import latest_choice
+from pxd.serving.default_model import latest_choice
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,

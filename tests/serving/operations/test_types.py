@@ -2,7 +2,8 @@
 
 import pytest
 
-from pxd.serving.operations.types import NodeRef, resolve
+from pxd.serving.operations.find_node import resolve
+from pxd.serving.operations.types import NodeRef
 
 ANNA, BEN, TWIN = (f"12D3KooW{letter * 44}" for letter in "ABC")
 KNOWN = {ANNA: "anna", BEN: "ben", TWIN: "ben"}

@@ -4,7 +4,7 @@ import msgspec
 from trio.testing import MockClock
 
 from pxd.cluster.plans import StagePlan, pipeline_id
-from pxd.serving.plan.inputs import PLAN_SETTINGS
+from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.serving.plan.rollout import (
     DISUSE_S,
     GRACE_S,

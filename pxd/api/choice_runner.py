@@ -1,0 +1,147 @@
+"""Generates all choices of one request (prompts times `n`) within its caller's quotas."""
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+import msgspec
+import trio
+
+from pxd.api.callers import REQUEST_S, Caller
+from pxd.api.daemon import Daemon
+from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter
+from pxd.serving.requests.generation import (
+    DeadlineExceeded,
+    Delta,
+    Generation,
+    GenerationFailed,
+    RequestError,
+)
+from pxd.serving.requests.recovery import RequestStream
+
+REQUEST_ID = "x-request-id"
+"""A response's header with the name that its first answer has in the daemon's log."""
+CHOICE_BYTES, LOGPROB_BYTES, ELEMENT_BYTES = 512, 160, 4
+"""What an empty answer, a log probability and a number of an embedding take until they are sent."""
+
+
+class ChoiceRunner:
+    """Computes the answers to one request, within the shares of its caller."""
+
+    def __init__(
+        self,
+        daemon: Daemon,
+        caller: Caller,
+        parsed: ApiRequest,
+        formatter: ResponseFormatter,
+        client: str,
+    ) -> None:
+        self.formatter, self.clients = formatter, daemon.clients
+        self.choices = [
+            Choice(index, parsed.model or "") for index in range(len(parsed.prompts) * parsed.n)
+        ]
+        self.request_id = ""
+        """The first answer's name in the daemon's log."""
+        self.is_named = False
+        """Whether the client knows the answers' ids already."""
+        self._daemon, self._caller, self._parsed, self._client = daemon, caller, parsed, client
+        self._slots = caller.sequences()
+        self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
+        self._accepted = trio.Event()
+        self._failure: RequestError | None = None
+
+    async def run(self, take: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+        """Run all answers to their ends. Raises the first `RequestError` of any.
+
+        `take` gets no piece until all answers that may run at once are accepted, so that a bad
+        prompt among them is still an HTTP error.
+        """
+        try:
+            async with trio.open_nursery() as nursery:
+                for choice in self.choices:
+                    if choice.index and not self._slots.value:
+                        self._accepted.set()
+                    await nursery.start(self._run_one, choice, take, nursery.cancel_scope)
+                self._accepted.set()
+        finally:
+            if self._caller.key is not None:
+                tokens = sum(choice.prompt_tokens + choice.tokens for choice in self.choices)
+                self._daemon.api_keys.spend(self._caller.key, tokens)
+        if self._failure is not None:
+            raise self._failure
+
+    async def _run_one(
+        self,
+        choice: Choice,
+        take: Callable[[Choice, Delta], Awaitable[None]],
+        everything: trio.CancelScope,
+        *,
+        task_status: "trio.TaskStatus[None]",
+    ) -> None:
+        try:
+            async with self._slot(), await self._start(choice) as source:
+                self._note_start(choice, source)
+                task_status.started()
+                await self._accepted.wait()
+                async for delta in source:
+                    self._note_piece(choice, delta, source)
+                    await take(choice, delta)
+            if not choice.finish:
+                raise GenerationFailed("the answer broke off")
+        except RequestError as error:
+            self._failure = self._failure or error
+            everything.cancel()
+            await trio.lowlevel.checkpoint()
+
+    @asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        with trio.move_on_at(self._deadline) as waiting:
+            await self._slots.acquire()
+        if waiting.cancelled_caught:
+            raise DeadlineExceeded("the request's time was over while other answers of its key ran")
+        try:
+            yield
+        finally:
+            self._slots.release()
+
+    async def _start(self, choice: Choice) -> RequestStream:
+        await self._caller.compute(REQUEST_S if choice.index else 0)
+        parsed = self._parsed
+        prompt, sample = divmod(choice.index, parsed.n)
+        generation = _seeded(parsed.generation, sample)
+        if generation.timeout is not None and (left := self._deadline - trio.current_time()) > 0:
+            generation = msgspec.structs.replace(
+                generation, timeout=min(generation.timeout, math.ceil(left))
+            )
+        tenant = self._caller.tenant(generation.cache_salt)
+        return await self._daemon.ingress.answer(
+            parsed.model, parsed.prompts[prompt], generation, self._client, parsed.session, tenant
+        )
+
+    def _note_start(self, choice: Choice, source: RequestStream) -> None:
+        self.request_id = self.request_id or source.id
+        if not self.is_named:
+            choice.id = source.id
+        choice.model, choice.prompt_tokens = source.model, source.prompt_tokens
+        if self.formatter.echoes:
+            choice.prompt = source.prompt
+            self._caller.hold(len(choice.prompt))
+        if self._parsed.generation.score_prompt:
+            self._hold_logprobs(choice.prompt_tokens)
+
+    def _note_piece(self, choice: Choice, delta: Delta, source: RequestStream) -> None:
+        self._caller.hold(ELEMENT_BYTES * (len(source.embedding) - len(choice.embedding)))
+        choice.add(delta, source)
+        if delta.logprobs and (self.formatter.keeps_logprobs or not self._parsed.stream):
+            self._hold_logprobs(len(delta.logprobs))
+            choice.logprobs += delta.logprobs
+
+    def _hold_logprobs(self, tokens: int) -> None:
+        self._caller.hold(tokens * (1 + (self._parsed.generation.logprobs or 0)) * LOGPROB_BYTES)
+
+
+def _seeded(generation: Generation, sample: int) -> Generation:
+    """Several answers to one prompt must not be the same."""
+    if generation.seed is None or sample == 0:
+        return generation
+    return msgspec.structs.replace(generation, seed=(generation.seed + sample) % (1 << 63))

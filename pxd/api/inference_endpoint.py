@@ -1,0 +1,88 @@
+"""Handles an inference request in any dialect: parses it, runs it and sends the response."""
+
+import hashlib
+from functools import partial
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from pxd.api.callers import BYTE_S, Caller, caller_of
+from pxd.api.choice_runner import CHOICE_BYTES, REQUEST_ID, ChoiceRunner
+from pxd.api.client_disconnect import while_connected
+from pxd.api.daemon import Daemon
+from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, Parsed, ResponseFormatter
+from pxd.api.errors import json_response
+from pxd.api.model_permissions import permitted
+from pxd.api.request_body import read_json_body
+from pxd.api.streaming import EventStreamResponse
+from pxd.serving.requests.generation import (
+    InvalidRequest,
+)
+
+_SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
+
+
+class BufferedResponse(Response):
+    """Answers in one piece once everything is there."""
+
+    def __init__(self, runner: ChoiceRunner) -> None:
+        super().__init__()
+        self._runner = runner
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def nothing(*_: object) -> None:
+            pass
+
+        runner = self._runner
+        # The response is sent outside: at its end the server says "disconnect", too.
+        if await while_connected(runner.clients, receive, partial(runner.run, nothing)):
+            whole = json_response(
+                runner.formatter.whole(runner.choices), headers={REQUEST_ID: runner.request_id}
+            )
+            # Bytes take far less while they wait for the client than what they are made from.
+            runner.choices.clear()
+            await whole(scope, receive, send)
+
+
+class InferenceEndpoint:
+    """The endpoint of one route of a dialect."""
+
+    def __init__(self, daemon: Daemon, dialect: ApiDialect, path: str, salt: bytes) -> None:
+        self._daemon, self._dialect, self._path, self._salt = daemon, dialect, path, salt
+
+    async def __call__(self, request: Request) -> Response:
+        caller = caller_of(request)
+        parsed, formatter = self._read(await read_json_body(request), caller)
+        caller.hold(parsed.referenced_bytes)
+        await caller.compute(parsed.referenced_bytes * BYTE_S)
+        model = permitted(request, self._daemon, parsed.model)
+        if not isinstance(formatter, ResponseFormatter):
+            [prompt] = parsed.prompts
+            tokens = await self._daemon.ingress.count(
+                model, prompt, parsed.generation, caller.tenant()
+            )
+            return json_response(formatter(tokens))
+        if (count := len(parsed.prompts) * parsed.n) > MAX_CHOICES:
+            raise InvalidRequest(f"One request gets {MAX_CHOICES} answers at most")
+        caller.hold(count * CHOICE_BYTES)
+        headers = (request.headers.get(name, "") for name in _SESSIONS)
+        session = next(filter(None, headers), "") or parsed.session or parsed.user
+        parsed = msgspec.structs.replace(parsed, model=model, session=session)
+        runner = ChoiceRunner(
+            self._daemon, caller, parsed, formatter, self._client(request, parsed.user)
+        )
+        return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
+
+    def _read(self, body: bytes, caller: Caller) -> Parsed:
+        if read := self._dialect.private_routes.get(self._path):
+            return read(body, caller.tenant().id)
+        return self._dialect.routes[self._path](body)
+
+    def _client(self, request: Request, user: str) -> str:
+        """A name for whoever takes turns with others; other nodes learn nothing else from it."""
+        address = request.client.host if request.client else ""
+        key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
+        identity = "\0".join((address, key, user))
+        return hashlib.blake2b(identity.encode(), digest_size=8, key=self._salt).hexdigest()

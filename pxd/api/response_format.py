@@ -1,0 +1,78 @@
+"""Parses requests for structured output: JSON schemas, regular expressions and grammars."""
+
+import re
+from typing import Any, Literal
+
+import msgspec
+
+from pxd.serving.requests.generation import Constraint, InvalidRequest
+
+MAX_CONSTRAINT = 1 << 19
+"""Characters of a schema, a regular expression, a grammar, or all choices."""
+
+
+class StructuredOutputs(msgspec.Struct, kw_only=True):
+    """vLLM's way to say what an answer must look like."""
+
+    json: str | dict[str, Any] | None = None
+    regex: str | None = None
+    choice: list[str] | None = None
+    grammar: str | None = None
+    json_object: bool | None = None
+    structural_tag: Any = None
+    whitespace_pattern: Any = None
+    disable_additional_properties: Any = None
+
+
+def bounded_constraint(kind: Literal["json_schema", "regex", "gbnf"], text: str) -> Constraint:
+    if len(text) > MAX_CONSTRAINT:
+        raise InvalidRequest(
+            f"response_format: it has {len(text)} characters, and {MAX_CONSTRAINT} are allowed",
+            param="response_format",
+        )
+    return Constraint(kind, text)
+
+
+_ENVELOPE = {"description", "name", "schema", "strict"}
+"""The keys of OpenAI's `json_schema`."""
+
+
+def json_schema(schema: str | dict[str, Any]) -> Constraint:
+    """Clients mix up a schema and OpenAI's envelope around one, so this takes both."""
+    if isinstance(schema, dict) and isinstance(schema.get("schema"), dict):
+        schema = schema["schema"]
+    elif isinstance(schema, dict) and schema.get("schema") is not None:
+        raise InvalidRequest("json_schema.schema: it must be an object", param="json_schema.schema")
+    text = schema if isinstance(schema, str) else msgspec.json.encode(schema).decode()
+    return bounded_constraint("json_schema", text)
+
+
+ANY_OBJECT = json_schema({"type": "object"})
+
+
+class ResponseFormat(msgspec.Struct):
+    """Chat Completions has the schema in `json_schema`; Responses and llama.cpp in `schema`."""
+
+    type: Literal["text", "json_object", "json_schema"]
+    json_schema: dict[str, Any] | None = None
+    schema: dict[str, Any] | None = None
+    name: str = "answer"
+
+    def constraint(self, param: str) -> Constraint | None:
+        """Raises `InvalidRequest`, which names `param`."""
+        if self.type == "text":
+            return None
+        given = self.json_schema or {}
+        if given.get("schema") is not None or given.keys() - _ENVELOPE:
+            return json_schema(given)
+        if self.schema is not None:
+            return json_schema(self.schema)
+        if self.type == "json_schema" and self.json_schema is None:
+            raise InvalidRequest(f"{param}: the type is json_schema, but no schema is given", param)
+        return ANY_OBJECT
+
+
+def one_of(texts: list[str]) -> Constraint:
+    # Before escaping, which is slow.
+    bounded_constraint("regex", "|".join(texts))
+    return Constraint("regex", "|".join(re.escape(text) for text in texts))

@@ -1,0 +1,169 @@
+"""Parses the sampling parameters that the dialects share."""
+
+import re
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from pxd.api.response_format import (
+    ANY_OBJECT,
+    StructuredOutputs,
+    bounded_constraint,
+    json_schema,
+    one_of,
+)
+from pxd.api.unsupported_fields import refused
+from pxd.serving.requests.generation import Constraint, Generation, InvalidRequest
+from pxd.wire import MAX_BIASES, Name, Priority, Timeout, TokenId
+
+_SEED_BITS = 63
+# No leading zeros: one token has one name, so no two keys mean the same.
+_TOKEN_ID = re.compile(r"0|[1-9][0-9]{0,8}")
+MAX_STOPS, MAX_STOP_LENGTH = 64, 1024
+"""Each token of an answer is compared with all of them."""
+MAX_TEMPLATE_OPTIONS = 32
+
+StopString = Annotated[str, Meta(max_length=MAX_STOP_LENGTH)]
+TokenCount = Annotated[int, Meta(ge=-1)]
+"""Without an upper bound: clients write their largest integer for "no limit"."""
+Count = Annotated[int, Meta(ge=0, lt=1 << 31)]
+Penalty = Annotated[float, Meta(ge=-2, le=2)]
+Repetition = Annotated[float, Meta(ge=0.01, le=100)]
+Bias = Annotated[float, Meta(ge=-100, le=100)]
+Probability = Annotated[float, Meta(ge=0, le=1)]
+
+REPEAT_LAST_N = 64
+"""The default penalty window of llama.cpp and Ollama."""
+
+
+class SamplingFields(msgspec.Struct, kw_only=True):
+    """What OpenAI, vLLM, SGLang and llama.cpp send alike. As in vLLM, -1 means no limit."""
+
+    temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
+    default_temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
+    top_p: Probability | None = None
+    top_k: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
+    min_p: Probability | None = None
+    repetition_penalty: Repetition | None = None
+    repeat_penalty: Repetition | None = None
+    repeat_last_n: TokenCount | None = None
+    presence_penalty: Penalty | None = None
+    frequency_penalty: Penalty | None = None
+    logit_bias: Annotated[dict[str, Bias], Meta(max_length=MAX_BIASES)] | None = None
+    max_tokens: TokenCount | None = None
+    n_predict: TokenCount | None = None
+    min_tokens: Count | None = None
+    stop: StopString | Annotated[list[StopString], Meta(max_length=MAX_STOPS)] | None = None
+    stop_token_ids: Annotated[list[TokenId], Meta(max_length=MAX_STOPS)] | None = None
+    ignore_eos: bool | None = None
+    seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
+    priority: Priority | None = None
+    timeout: Timeout | None = None
+    cache_salt: Name | None = None
+    chat_template_kwargs: (
+        Annotated[dict[Name, Any], Meta(max_length=MAX_TEMPLATE_OPTIONS)] | None
+    ) = None
+
+    structured_outputs: StructuredOutputs | None = None
+    guided_json: str | dict[str, Any] | None = None
+    guided_regex: str | None = None
+    guided_choice: list[str] | None = None
+    guided_grammar: str | None = None
+    json_schema: str | dict[str, Any] | None = None
+    regex: str | None = None
+    ebnf: str | None = None
+    grammar: str | None = None
+
+    def generation(
+        self,
+        *,
+        max_tokens: int | None = None,
+        constraint: Constraint | None = None,
+        options: Mapping[str, Any] | None = None,
+        **more: Any,
+    ) -> Generation:
+        """These fields as the services call them, and `more` of theirs. Raises `InvalidRequest`.
+
+        A dialect's own `max_tokens` comes first, and its `options` of the chat template last.
+        """
+        limits = (max_tokens, self.max_tokens, self.n_predict)
+        limit = next((limit for limit in limits if limit is not None), -1)
+        if limit == 0:
+            names = ("max_completion_tokens", "max_output_tokens", "n_predict")
+            name = next((name for name in names if getattr(self, name, None) == 0), "max_tokens")
+            raise InvalidRequest(f"{name}: it must be at least 1", param=name)
+        min_tokens = self.min_tokens or 0
+        if 0 < limit < min_tokens:
+            raise InvalidRequest(
+                f"min_tokens: {min_tokens} is more than max_tokens, which is {limit}",
+                param="min_tokens",
+            )
+        seed = self.seed
+        return Generation(
+            max_tokens=None if limit == -1 else limit,
+            temperature=self.temperature,
+            default_temperature=1.0
+            if self.default_temperature is None
+            else self.default_temperature,
+            top_p=self.top_p,
+            top_k=None if self.top_k is None else max(self.top_k, 0),
+            min_p=self.min_p,
+            repetition_penalty=self.repetition_penalty or self.repeat_penalty,
+            penalty_window=self.repeat_last_n,
+            default_penalty_window=REPEAT_LAST_N if self.repeat_penalty else None,
+            presence_penalty=self.presence_penalty or 0.0,
+            frequency_penalty=self.frequency_penalty or 0.0,
+            logit_bias=_logit_bias(self.logit_bias or {}),
+            min_tokens=min_tokens,
+            stop=stop_strings(self.stop),
+            stop_token_ids=tuple(self.stop_token_ids or ()),
+            ignore_eos=bool(self.ignore_eos),
+            # OpenAI's seeds are signed, pxd's are not; which number it is matters to nobody.
+            seed=None if seed is None else seed % (1 << _SEED_BITS),
+            priority=self.priority or 0,
+            timeout=self.timeout,
+            cache_salt=self.cache_salt or "",
+            template_options={**(options or {}), **(self.chat_template_kwargs or {})},
+            constraint=self._constraint(constraint),
+            **more,
+        )
+
+    def _constraint(self, own: Constraint | None) -> Constraint | None:
+        """The one thing that says what the answer looks like, `own` being the dialect's."""
+        wanted = self.structured_outputs or StructuredOutputs()
+        for name in ("structural_tag", "whitespace_pattern", "disable_additional_properties"):
+            if getattr(wanted, name):
+                raise refused(f"structured_outputs.{name}", "pxd does not support it")
+        schemas = (self.guided_json, self.json_schema, wanted.json)
+        grammars = (self.guided_grammar, self.ebnf, self.grammar, wanted.grammar)
+        found = [
+            *([own] if own else ()),
+            *(json_schema(schema) for schema in schemas if schema is not None),
+            *([ANY_OBJECT] if wanted.json_object else ()),
+            *(
+                bounded_constraint("regex", t)
+                for t in (self.guided_regex, self.regex, wanted.regex)
+                if t
+            ),
+            *(one_of(texts) for texts in (self.guided_choice, wanted.choice) if texts),
+            *(bounded_constraint("gbnf", text) for text in grammars if text),
+        ]
+        if len(found) > 1:
+            raise InvalidRequest("Say in one way what the answer must look like, not in several")
+        return found[0] if found else None
+
+
+def stop_strings(stop: str | list[str] | None) -> tuple[str, ...]:
+    return tuple(text for text in ([stop] if isinstance(stop, str) else stop or ()) if text)
+
+
+def _logit_bias(biases: dict[str, float]) -> tuple[tuple[int, float], ...]:
+    for key in biases:
+        if not _TOKEN_ID.fullmatch(key):
+            raise InvalidRequest(
+                f"logit_bias: keys are token ids in decimal digits, and {key[:64]!r} is none",
+                param="logit_bias",
+            )
+    return tuple((int(key), bias) for key, bias in biases.items())

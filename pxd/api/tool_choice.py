@@ -1,0 +1,72 @@
+"""Parses function tools, and applies `tool_choice` to them."""
+
+from collections.abc import Iterable
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from pxd.serving.requests.generation import InvalidRequest, Tool
+
+MAX_TOOLS, MAX_TOOL_NAME = 1024, 256
+MAX_TOOLS_BYTES = 2 << 20
+
+
+def offered(
+    tools: Iterable[Tool],
+    choice: Literal["auto", "none", "required"] | None,
+    only: Iterable[str] | None = None,
+) -> tuple[tuple[Tool, ...], bool]:
+    """The tools that the model may call, `only` these if given, and whether it has to call one.
+
+    Raises `InvalidRequest`.
+    """
+    if choice == "none":
+        return (), False
+    known: dict[str, Tool] = {}
+    for tool in tools:
+        if known.setdefault(tool.name, tool) != tool:
+            raise InvalidRequest(f"tools: two are named {tool.name[:64]!r}; rename one", "tools")
+    names = dict.fromkeys(known if only is None else only)
+    for name in names:
+        if name not in known:
+            raise InvalidRequest(f"tool_choice: no tool is named {name[:256]!r}", "tool_choice")
+    if choice == "required" and not names:
+        raise InvalidRequest("tool_choice: there is no tool to call", param="tool_choice")
+    chosen = tuple(known[name] for name in names)
+    if len(msgspec.json.encode(chosen)) > MAX_TOOLS_BYTES:
+        raise InvalidRequest(
+            f"tools: they take more than {MAX_TOOLS_BYTES >> 20} MiB; offer fewer", param="tools"
+        )
+    return chosen, choice == "required"
+
+
+class Function(msgspec.Struct):
+    name: Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_NAME)]
+    description: str | None = None
+    parameters: dict[str, Any] | None = None
+    strict: bool | None = None
+
+
+class FunctionTool(msgspec.Struct):
+    function: Function
+    type: Literal["function"] = "function"
+
+    def tool(self) -> Tool:
+        function = self.function
+        return Tool(
+            function.name,
+            function.description or "",
+            function.parameters or {},
+            bool(function.strict),
+        )
+
+
+Arguments = str | dict[str, Any] | None
+"""Those of a call in the history."""
+
+
+def arguments_text(arguments: Arguments) -> str:
+    return (
+        arguments if isinstance(arguments, str) else msgspec.json.encode(arguments or {}).decode()
+    )

@@ -1,0 +1,64 @@
+"""Lists the fields of other servers that would change the output and that pxd refuses."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from pxd.serving.requests.generation import InvalidRequest
+
+UNLESS_OFF = frozenset(
+    (
+        *("audio", "background", "conversation", "echo", "functions", "prompt", "suffix"),
+        *("mcp_servers", "response_format", "tools"),
+        # vLLM's
+        *("add_special_tokens", "allowed_token_ids", "bad_words", "chat_template", "documents"),
+        *("include_stop_str_in_output", "logits_processors"),
+        *("logprob_token_ids", "prompt_embeds", "repetition_detection", "return_prompt_text"),
+        *("return_token_ids", "return_tokens_as_token_ids", "structural_tag", "use_beam_search"),
+        *("vllm_xargs", "watermarking"),
+        # SGLang's and Parallax's
+        *("custom_logit_processor", "custom_params", "input_ids", "lora_path", "no_stop_trim"),
+        *("return_hidden_states", "sampling_params", "session_params", "stop_regex", "task"),
+        "watermark",
+        # llama.cpp's and Ollama's
+        *("context", "dry_multiplier", "dynatemp_range", "images", "lora", "min_keep", "mirostat"),
+        *("n_indent", "n_probs", "response_fields", "return_tokens", "samplers"),
+        *("t_max_predict_ms", "template", "xtc_probability"),
+    )
+)
+"""Fields that would change the answer, unless they are false, 0 or empty."""
+
+UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
+    "best_of": (1,),
+    "function_call": ("auto", "none"),
+    "include_reasoning": (True,),
+    "length_penalty": (1,),
+    "modalities": (["text"],),
+    "penalize_newline": (True,),
+    "prompt_logprobs": (),
+    "reasoning_format": ("auto", "deepseek"),
+    "separate_reasoning": (True,),
+    "skip_special_tokens": (True,),
+    "spaces_between_special_tokens": (True,),
+    "tfs_z": (1,),
+    "thinking_token_budget": (),
+    "top_n_sigma": (0, -1),
+    "truncate_prompt_tokens": (-1,),
+    "typical_p": (1,),
+    "web_search_options": (),
+}
+"""Fields that would change the answer, unless they have one of these values."""
+
+
+def refuse_unsupported(fields: Mapping[str, msgspec.Raw], kind: type[Any], within: str) -> None:
+    """Raises `InvalidRequest` for a field that would change the answer and that `kind` lacks."""
+    for name in fields.keys() & (UNLESS_OFF | UNLESS_DEFAULT.keys()) - set(kind.__struct_fields__):
+        value = msgspec.json.decode(fields[name])
+        off = not value if name in UNLESS_OFF else value in UNLESS_DEFAULT[name]
+        if value is not None and not off:
+            raise refused(within + name, "pxd does not support this")
+
+
+def refused(param: str, why: str) -> InvalidRequest:
+    return InvalidRequest(f"{param}: {why}", param=param, code="unsupported_parameter")

@@ -1,0 +1,76 @@
+"""Switches to a faster path to a peer when one appears."""
+
+import logging
+
+import trio
+
+from pxd.p2p.address.address_book import AddressBook, nearness, routes
+from pxd.p2p.address.own_addresses import OwnAddresses
+from pxd.p2p.connect.host import DialFailed, Host
+from pxd.p2p.connect.sessions import Sessions
+
+log = logging.getLogger("pxd.p2p")
+
+
+DELAYS = (0.0, 2.0, 10.0)
+"""Seconds before each attempt: a new cable often works before the peer behind it answers."""
+
+
+class Rerouting:
+    """Switches to a faster path, for example after a cable was plugged in.
+
+    Of two peers only the one with the lesser id dials, because both prefer its connections.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        sessions: Sessions,
+        book: AddressBook,
+        own: OwnAddresses,
+    ) -> None:
+        self._host = host
+        self._sessions = sessions
+        self._book = book
+        self._own = own
+        self._checking: set[str] = set()
+        self._pending: set[str] = set()
+
+    async def check(self, peer: str) -> None:
+        """Try paths that are better than the current one, at once and a few more times."""
+        if self._sessions.own_id > peer:
+            return
+        self._pending.add(peer)
+        if peer in self._checking:
+            return
+        self._checking.add(peer)
+        try:
+            while peer in self._pending:
+                self._pending.discard(peer)
+                for delay in DELAYS:
+                    await trio.sleep(delay)
+                    if peer in self._pending or not await self._improve(peer):
+                        break
+        finally:
+            self._checking.discard(peer)
+
+    async def _improve(self, peer: str) -> bool:
+        """Returns whether there is a better path that could not be used."""
+        session, among = self._sessions.get(peer), self._own.locals
+        if session is None or not session.alive:
+            return False
+        now = nearness(session.connection.host, among)
+        failed = False
+        for address in routes(self._book.addresses(peer), among):
+            there = nearness(address.host, among)
+            if now is None or there is None or there >= now:
+                break
+            try:
+                await self._host.dial(address)
+            except DialFailed as error:
+                log.debug("no better path to %s at %s: %s", peer, address.host, error)
+                failed = True
+            else:
+                log.info("now connected with %s over a faster path, %s", peer, address.host)
+                return False
+        return failed

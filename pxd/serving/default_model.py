@@ -1,0 +1,25 @@
+"""Serves the bundled demo model by default, until somebody asks for another one."""
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from pxd.cluster.model_choice import with_names
+from pxd.cluster.records import ModelChoice, NodeRecord
+from pxd.settings import DEFAULT_MODEL
+
+
+def choice_or_default(records: Sequence[NodeRecord], max_stamp: int) -> ModelChoice:
+    """Return the models to serve. The demo is left out while any node prepares its replacement."""
+    choice = latest_choice((record.choice for record in records), max_stamp)
+    if not choice.by and any(record.replaces_demo for record in records):
+        return msgspec.structs.replace(choice, names=())
+    return choice
+
+
+def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
+    """Return the latest choice whose stamp is at most `max_stamp`, or the bundled demo model at
+    stamp 0 if there is none. See `greatest_count`."""
+    default = ModelChoice(0, "", (DEFAULT_MODEL,))
+    found = (choice for choice in choices if choice and choice.stamp <= max_stamp)
+    return with_names(max(found, default=default))
