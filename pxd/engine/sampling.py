@@ -1,22 +1,25 @@
-"""Samples tokens from logits with counter-based random numbers.
+"""Defines sampling: a request's state, and a NumPy reference for `pxd.executors.sampler`.
 
-A token's random number depends only on its request's seed and its position, and every row is
-computed separately in float64. So a replay on another pipeline or in another batch draws the same
-token from the same logits.
+Logits are processed in vLLM's order: the grammar's mask; suppressed tokens; logit bias; repetition
+penalty (divides positive logits and multiplies the others, as in CTRL, Keskar et al. 2019; counts
+prompt and output); presence and frequency penalty (subtracted, as OpenAI defines them; count only
+the output). With a penalty window, all three count the last tokens of prompt and output instead, as
+in llama.cpp.
 
-Logits are changed in vLLM's order: tokens that a `Mask` forbids; barred tokens; logit bias;
-repetition penalty (positive logits are divided by it, others multiplied, as in CTRL, Keskar et al.
-2019, and Hugging Face's transformers; prompt and answer); presence and frequency penalty
-(subtracted, as OpenAI defines them; answer only). With a penalty window, all three count the last
-tokens of prompt and answer instead, as in llama.cpp.
+Temperature 0 takes the argmax, the first of equals. Otherwise the logits are divided by the
+temperature, and three filters follow. Min-p keeps tokens with at least `min_p` times the largest
+probability. Top-k keeps the `top_k` likeliest, and ties for the last place. Top-p keeps the fewest
+that have `top_p` of the remaining probability.
 
-Temperature 0 takes the greatest logit, the first of equals. Otherwise the logits are divided by the
-temperature, and three filters follow: tokens need at least `min_p` times the greatest probability;
-the `top_k` likeliest stay, with any ties for the last place; then the fewest stay that have `top_p`
-of the remaining probability.
+The token is then the argmax of the logits plus Gumbel noise (the Gumbel-max trick, Maddison et al.
+2014). The noise depends only on the seed, the position and the token id. So a replay in another
+batch or on another pipeline samples the same token, unless rounding changes which one is ahead.
 """
 
-from collections import deque
+import hashlib
+import math
+import struct
+from collections import Counter, deque
 from typing import Any, Protocol
 
 import numpy as np
@@ -25,11 +28,9 @@ from numpy.typing import NDArray
 from pxd.wire import (
     MAX_REASON,
     MAX_VECTOR_BYTES,
-    MIN_LOGPROB,
     Embed,
     Failure,
     History,
-    Logprobs,
     Pooling,
     SamplingParams,
     Task,
@@ -40,15 +41,20 @@ Floats = NDArray[np.float64]
 Tokens = NDArray[np.int64]
 Logits = NDArray[np.floating[Any]]
 
-_MARGIN = 1e-9
-"""Larger than the rounding error of a logarithm."""
+MIN_TEMPERATURE = 1e-5
+"""Lower temperatures are greedy, as in vLLM: dividing by them could overflow."""
+
+HASH_MULTIPLIERS = 0x9E3779B1, 0x85EBCA6B, 0xC2B2AE35
+"""The golden ratio, and the two constants of MurmurHash3's finaliser."""
+UNIFORM_SCALE = 2.0**-31 * (1 - 2.0**-24)
+"""Maps 31 bits to [0, 1), so that even float32 never rounds up to 1."""
 
 
 class TokenCounts:
-    """Distinct `tokens` of prompt and answer, and `counts` of each in the answer alone. With a
-    `window`, both are of that many last tokens, wherever the answer begins.
+    """Distinct `tokens` of prompt and output, and the `counts` of each in the output alone, both
+    int64 ``(n,)``. With a `window`, both cover that many last tokens, wherever the output begins.
 
-    Ids beyond the vocabulary can never be drawn, so they are left out.
+    Ids beyond the vocabulary can never be sampled, so they are left out.
     """
 
     __slots__ = ("_recent", "counts", "tokens")
@@ -63,7 +69,7 @@ class TokenCounts:
         self.counts: Tokens = counts[known]
 
     def add(self, token: int) -> None:
-        """Count one more token of the answer."""
+        """Count one more token of the output."""
         found = np.flatnonzero(self.tokens == token)
         if found.size:
             self.counts[found] += 1
@@ -81,7 +87,7 @@ class TokenCounts:
 
 
 class ConstraintError(Exception):
-    """No token of a constrained answer can be drawn, wherever it is tried."""
+    """The request cannot get its next token or its vector, here or on any other pipeline."""
 
     def __init__(self, reason: str) -> None:
         self.failure = Failure.of("constraint", reason)
@@ -97,8 +103,8 @@ class GrammarFailed(ConstraintError):
         self.failure = Failure("invalid-grammar", message)
 
 
-class Pool:
-    """Turns the hidden states of a request's tokens into one vector."""
+class Pooler:
+    """Pools the hidden states of a request's tokens into an embedding."""
 
     def __init__(self, pooling: Pooling) -> None:
         self._pooling = pooling
@@ -106,7 +112,7 @@ class Pool:
         self._weights = 0.0
 
     def add(self, hidden: NDArray[np.floating[Any]], position: int) -> None:
-        """Take the hidden states ``(n, hidden)`` of the positions from `position` on."""
+        """Add the float hidden states ``(n, hidden)`` of the positions from `position` on."""
         weights = np.ones(len(hidden))
         if self._pooling == "weightedmean":
             weights = np.arange(position + 1, position + 1 + len(hidden), dtype=np.float64)
@@ -125,183 +131,134 @@ class Pool:
         if not np.isfinite(vector).all():
             raise ConstraintError("the model's hidden states are not finite")
         if vector.nbytes > MAX_VECTOR_BYTES:
-            raise ConstraintError(f"vectors of {vector.size} numbers are too large for pxd")
+            raise ConstraintError(f"vectors of {vector.size} dimensions are too large for pxd")
         return vector.tobytes()
 
 
 class Mask(Protocol):
-    """Says which tokens may come next in a constrained answer."""
+    """Says which tokens a grammar allows next."""
 
     def allowed(self) -> NDArray[np.bool_]:
-        """Whether each token of the vocabulary may be next; at least one may. Raises
-        `ConstraintError`."""
+        """Return bool ``(vocab,)``, with at least one true. Raises `ConstraintError`."""
 
     def add(self, token: int) -> None:
-        """Append a token to the answer."""
+        """Append a token to the output."""
 
 
-class Sampler:
-    """Draws the tokens of one request from a vocabulary.
-
-    Token ids in `sampling` that are beyond the vocabulary are ignored.
-    """
-
-    __slots__ = ("bias", "biased", "counts", "mask", "pool", "sampling", "scored", "suppressed")
+class SamplingState:
+    """What the last stage keeps for one request. Token ids beyond the vocabulary are ignored."""
 
     def __init__(
         self,
-        sampling: SamplingParams,
-        vocabulary: int,
+        params: SamplingParams,
+        vocab_size: int,
         history: History | None = None,
         mask: Mask | None = None,
         task: Task | None = None,
     ) -> None:
-        self.sampling = sampling
-        known = [(token, bias) for token, bias in sampling.logit_bias if token < vocabulary]
-        self.biased: Tokens = np.array([token for token, _ in known], np.int64)
-        self.bias: Floats = np.array([bias for _, bias in known], np.float64)
-        suppressed = [token for token in sampling.suppressed if token < vocabulary]
-        self.suppressed: Tokens = np.array(suppressed, np.int64)
-        self.counts = None
-        if history is not None and sampling.has_penalties:
-            self.counts = TokenCounts(history, vocabulary, sampling.penalty_window)
-        self.mask = mask
-        self.pool = Pool(task.pooling) if isinstance(task, Embed) else None
-        self.scored = scored_tokens(task) if task else ()
+        self.params, self.mask = params, mask
+        self.is_greedy = params.temperature < MIN_TEMPERATURE
+        self.top_k = params.top_k if params.top_k < vocab_size else 0
+        bias: Counter[int] = Counter()
+        for token, value in params.logit_bias:
+            if token < vocab_size:
+                bias.update({token: value})
+        self.bias_tokens: Tokens = np.array(list(bias), np.int64)
+        self.bias: Floats = np.array(list(bias.values()), np.float64)
+        suppressed = [token for token in params.suppressed if token < vocab_size]
+        self._suppressed: Tokens = np.array(suppressed, np.int64)
+        counted = history if history is not None and params.has_penalties else History()
+        self.counts = TokenCounts(counted, vocab_size, params.penalty_window)
+        self.pool = Pooler(task.pooling) if isinstance(task, Embed) else None
+        self._scored = scored_tokens(task) if task else ()
 
-    def takes_greatest(self, position: int) -> bool:
-        """Whether the token at `position` is simply the one with the greatest logit."""
-        return self.mask is None and self._is_greedy(position)
+    def prompt_token(self, position: int) -> int | None:
+        """The token at `position` of a prompt that is being scored; None if it must be sampled."""
+        return self._scored[position - 1] if 0 < position <= len(self._scored) else None
 
-    def given(self, position: int) -> int | None:
-        """The token that must be at `position`, if that is given."""
-        given = self.scored
-        return given[position - 1] if position <= len(given) else None
-
-    def draw(self, logits: Logits, position: int) -> int:
-        """Draw the request's next token, at `position`, from logits of shape ``(vocabulary,)``.
-
-        Logits may be -inf, but not all of them, and never NaN or +inf. If all but the barred tokens
-        are -inf, no token is barred. Raises `ConstraintError`.
-        """
-        if self.mask is None:
-            return self._draw(logits.astype(np.float64), position)
-        allowed, token = self.mask.allowed(), int(np.argmax(logits))
-        # Mostly the model does as it should, and then this is all that a grammar costs.
-        if not (allowed[token] and self._is_greedy(position)):
-            scores = logits.astype(np.float64)
-            np.copyto(scores, -np.inf, where=~allowed)
-            if np.isneginf(scores.max()):
-                scores[allowed] = 0
-            token = self._draw(scores, position)
-        self.mask.add(token)
-        return token
-
-    def _draw(self, scores: Floats, position: int) -> int:
-        if self._bars(position):
-            allowed = scores.copy()
-            allowed[self.suppressed] = -np.inf
-            scores = scores if np.isneginf(allowed.max()) else allowed
-        np.add.at(scores, self.biased, self.bias)
-        if self.counts is not None:
-            _penalise(scores, self.sampling, self.counts)
-        token = _choose(scores, self.sampling, position)
-        if self.counts is not None:
-            self.counts.add(token)
-        return token
-
-    def _is_greedy(self, position: int) -> bool:
-        return (
-            self.sampling.temperature == 0
-            and not self.biased.size
-            and self.counts is None
-            and not self._bars(position)
+    def is_argmax(self, position: int) -> bool:
+        """Whether the token at `position` is simply the argmax of the raw logits."""
+        return self.is_greedy and not (
+            self.mask is not None
+            or self.params.has_penalties
+            or self.bias.size
+            or self.suppressed(position).size
         )
 
-    def _bars(self, position: int) -> bool:
-        return position < self.sampling.min_length and self.suppressed.size > 0
+    def suppressed(self, position: int) -> Tokens:
+        """The ids, int64 ``(n,)``, that must not be sampled at `position`."""
+        return self._suppressed if position < self.params.min_length else self._suppressed[:0]
+
+    def penalties(self) -> Floats:
+        """The presence and frequency penalty of each of `counts.tokens`, float64 ``(n,)``."""
+        counts, params = self.counts.counts, self.params
+        return params.presence_penalty * (counts > 0) + params.frequency_penalty * counts
+
+    def append(self, token: int) -> None:
+        """Record a sampled token."""
+        if self.params.has_penalties:
+            self.counts.add(token)
+        if self.mask is not None:
+            self.mask.add(token)
 
 
-def uniform(seed: int, position: int) -> float:
-    """A number in [0, 1) with 53 random bits: Philox 4x64 (Salmon et al. 2011) keyed by both."""
-    bits = np.random.Philox(key=np.array([seed, position], np.uint64))
-    return int(bits.random_raw() >> 11) * 2.0**-53
+def noise_key(seed: int, position: int) -> int:
+    """Hash a seed and a position to the int32 from which a row's noise is computed."""
+    digest = hashlib.blake2b(struct.pack("<QQ", seed, position), digest_size=4).digest()
+    return int.from_bytes(digest, "little", signed=True)
 
 
-def logprobs(logits: Logits, token: int, top: int) -> Logprobs:
-    """Log-probabilities of `token` and of the `top` likeliest; ties are ordered by token id.
+def gumbel_noise(seed: int, position: int, vocab_size: int) -> Floats:
+    """Return standard Gumbel noise for each token id, float64 ``(vocab,)``."""
+    first, second, third = HASH_MULTIPLIERS
+    bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32) * first + noise_key(
+        seed, position
+    ) % (1 << 32)
+    bits = (bits ^ (bits >> 16)) * second
+    bits = (bits ^ (bits >> 13)) * third
+    uniform = ((bits >> 1) + 0.5) * UNIFORM_SCALE
+    # Unlikely tokens win by large noise. It comes from values near 0, where floats are dense.
+    noise: Floats = -np.log(-np.log1p(-uniform))
+    return noise
 
-    They come from the raw logits, before temperature, bias, penalties and filters.
+
+def sample(logits: Logits, state: SamplingState, position: int) -> int:
+    """Sample the token at `position` from float `logits` ``(vocab,)``, and append it to `state`.
+
+    This is the reference implementation, in float64. Logits may be -inf, but not all of them. If
+    all that the grammar allows are, they become equally likely. If all but the suppressed tokens
+    are, nothing is suppressed. Raises `ConstraintError`.
     """
-    scores = logits.astype(np.float64)
-    scores -= scores.max()
-    scores -= np.log(np.exp(scores).sum())
-    top = min(top, scores.size)
-    best = _rank(scores, _kth(scores, top))[:top] if top else np.array([], np.int64)
-    values = np.maximum(scores[best], MIN_LOGPROB)
-    likeliest = tuple(zip(best.tolist(), values.tolist(), strict=True))
-    return Logprobs(max(float(scores[token]), MIN_LOGPROB), likeliest)
+    params, scores = state.params, logits.astype(np.float64)
+    if state.mask is not None:
+        allowed = state.mask.allowed()
+        scores[~allowed] = -np.inf
+        if scores.max() == -np.inf:
+            scores[allowed] = 0
+    others = scores.copy()
+    others[state.suppressed(position)] = -np.inf
+    scores = others if others.max() > -np.inf else scores
+    scores[state.bias_tokens] += state.bias
+    seen, repetition = scores[state.counts.tokens], params.repetition_penalty
+    seen = np.where(seen > 0, seen / repetition, seen * repetition)
+    scores[state.counts.tokens] = seen - state.penalties()
+    if not state.is_greedy:
+        scores = _filter((scores - scores.max()) / params.temperature, state)
+        scores += gumbel_noise(params.seed, position, scores.size)
+    token = int(np.argmax(scores))
+    state.append(token)
+    return token
 
 
-def _penalise(scores: Floats, sampling: SamplingParams, seen: TokenCounts) -> None:
-    values = scores[seen.tokens]
-    repetition = sampling.repetition_penalty
-    values = np.where(values > 0, values / repetition, values * repetition)
-    values -= sampling.presence_penalty * (seen.counts > 0)
-    values -= sampling.frequency_penalty * seen.counts
-    scores[seen.tokens] = values
-
-
-def _choose(scores: Floats, sampling: SamplingParams, position: int) -> int:
-    """Draw a token after temperature and filters; overwrites `scores`."""
-    greatest = int(np.argmax(scores))
-    if sampling.temperature == 0:
-        return greatest
-    scores -= scores[greatest]
-    # Subtract the maximum first, so that a tiny temperature gives -inf and never NaN.
-    with np.errstate(over="ignore"):
-        scores /= sampling.temperature
-    number = uniform(sampling.seed, position)
-    top_k = sampling.top_k if 0 < sampling.top_k < scores.size else 0
-    if not top_k and not sampling.min_p and sampling.top_p == 1:
-        return _pick(np.exp(scores), number)
-    # The filters drop everything below `least`, so less has to be sorted.
-    mass = None
-    if top_k or sampling.min_p:
-        least = _kth(scores, top_k) if top_k else -np.inf
-        if sampling.min_p:
-            least = max(least, np.log(sampling.min_p) - _MARGIN)
-    else:
-        mass = np.exp(scores).sum()
-        # Of n tokens, those below (1 - top_p)/n of the mass have less than 1 - top_p of it
-        # together, so the others reach top_p without them.
-        least = np.log((1 - sampling.top_p) * mass / scores.size) - _MARGIN
-    tokens = _rank(scores, least)
-    weights = np.exp(scores[tokens])
-    # The greatest weight is 1.
-    weights[weights < sampling.min_p] = 0
-    cumulative = np.cumsum(weights)
-    # A token stays if those before it do not reach top_p; the first always stays.
-    enough = cumulative >= sampling.top_p * (cumulative[-1] if mass is None else mass)
-    weights[1:][enough[:-1]] = 0
-    return int(tokens[_pick(weights, number)])
-
-
-def _pick(weights: Floats, number: float) -> int:
-    """The index that `number`, in [0, 1), selects from the cumulative distribution."""
-    cumulative = np.cumsum(weights)
-    place = int(np.searchsorted(cumulative, number * cumulative[-1], side="right"))
-    # Rounding may select an index past the last possible one.
-    return place if place < weights.size else int(np.flatnonzero(weights)[-1])
-
-
-def _kth(scores: Floats, k: int) -> float:
-    """The k-th greatest score."""
-    place = scores.size - k
-    return float(np.partition(scores, place)[place])
-
-
-def _rank(scores: Floats, least: float) -> Tokens:
-    """Tokens with at least this score, likeliest first; equal ones by token id."""
-    tokens = np.flatnonzero(scores >= least)
-    return tokens[np.argsort(-scores[tokens], kind="stable")]
+def _filter(scores: Floats, state: SamplingState) -> Floats:
+    """Apply min-p, top-k and top-p to `scores` ``(vocab,)``, whose maximum is 0."""
+    order = np.argsort(-scores, kind="stable")
+    if state.params.min_p:
+        scores[scores < math.log(state.params.min_p)] = -np.inf
+    if state.top_k:
+        scores[scores < scores[order[state.top_k - 1]]] = -np.inf
+    if state.params.top_p < 1:
+        cumulative = np.cumsum(np.exp(scores[order]))
+        # A token stays if those before it do not reach top_p. The first always stays.
+        scores[order[1:][cumulative[:-1] >= state.params.top_p * cumulative[-1]]] = -np.inf
+    return scores

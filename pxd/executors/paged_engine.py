@@ -23,6 +23,7 @@ from pxd.executors.protocol import (
     StepRejected,
 )
 from pxd.executors.request_state import Request
+from pxd.executors.sampler import Sampler
 from pxd.executors.self_check import probe_step
 from pxd.executors.step_checks import (
     check_copies,
@@ -35,8 +36,7 @@ from pxd.executors.step_checks import (
     sample_positions,
 )
 from pxd.executors.step_errors import NotFinite, code_of
-from pxd.executors.structured_output import Samplers
-from pxd.executors.torch.decode import draw
+from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.tensors import to_wire
 from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor, scored_tokens
 
@@ -154,7 +154,7 @@ class PagedEngine:
         stage = self._load(spec, progress)
         self._layers = spec.start, spec.end
         self._stage, self._tables = stage, BlockTables(stage.blocks)
-        self._samplers = Samplers(Path(spec.path), stage.vocabulary)
+        self._sampler = Sampler(TorchOps(torch.device("cpu")), Path(spec.path), stage.vocabulary)
         if spec.offload_bytes:
             self._offload = self._open_offload(stage, spec)
         return StageInfo(
@@ -275,7 +275,7 @@ class PagedEngine:
         if copies:
             stage.copy(copies)
         for new_request in step.new_requests:
-            sampler = self._samplers.open(new_request) if stage.last else None
+            sampler = self._sampler.open(new_request) if stage.last else None
             number = new_request.request
             given = len(scored_tokens(new_request.task))
             self._requests[number] = Request(
@@ -306,7 +306,9 @@ class PagedEngine:
         if not num_samples:
             return ()
         samplers = [self._requests[number].sampler for number, _ in num_samples]
-        return tuple(draw(output, num_samples, [s for s in samplers if s is not None]))
+        requests, positions = zip(*num_samples, strict=True)
+        states = [state for state in samplers if state is not None]
+        return tuple(self._sampler.sample(output.cpu(), states, positions, requests))
 
     def _pool(self, stage: PagedStage, rows: Sequence[Row]) -> None:
         begin = 0

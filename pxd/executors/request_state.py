@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from pxd.engine.sampling import Sampler
+from pxd.engine.sampling import SamplingState
 
 
 @dataclass(eq=False)
@@ -12,7 +12,7 @@ class Request:
     `sampler`. `given` is how many tokens the request's `SamplingParams` gives."""
 
     number: int
-    sampler: Sampler | None
+    sampler: SamplingState | None
     length: int = 0
     num_draft_tokens: int = 0
     given: int = 0

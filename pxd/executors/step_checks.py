@@ -92,7 +92,7 @@ def check_draft_tokens(step: Step, requests: Mapping[int, Request], *, can_rollb
         known = requests.get(row.request)
         sampling = samplings.get(row.request)
         if known is not None and known.sampler is not None:
-            sampling = known.sampler.sampling
+            sampling = known.sampler.params
         if sampling is not None and sampling.needs_history:
             raise StepRejected(
                 "bad-step", "penalties and grammars cannot depend on guesses", (row.request,)

@@ -1,4 +1,4 @@
-"""Masks the tokens of constrained answers. `pxd.executors.mask_worker` computes the masks."""
+"""Masks tokens for structured output. `pxd.executors.mask_worker` computes the masks."""
 
 import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import TOO_COMPLEX
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.sampling import ConstraintError, GrammarFailed, Sampler
+from pxd.engine.sampling import ConstraintError, GrammarFailed
 from pxd.executors.mask_worker import FRAMES, Advance, Masked
 from pxd.process.fork_server import ForkServer
 from pxd.process.worker_socket import FrameSocket
@@ -21,29 +21,24 @@ from pxd.wire import NewRequest
 _decoder = msgspec.msgpack.Decoder(Masked)
 
 
-class Samplers:
-    """Makes the samplers of the last stage of the model in `path`.
+class GrammarMasks:
+    """Makes the token masks of requests for the model in `path`.
 
-    The model's tokenizer is read at the first constrained request, by another thread, so that steps
+    The tokenizer is loaded at the first request with a grammar, in another thread, so that steps
     without such requests go on.
     """
 
-    def __init__(self, path: Path, vocabulary: int) -> None:
-        self._path, self._vocabulary = path, vocabulary
+    def __init__(self, path: Path, vocab_size: int) -> None:
+        self._path, self._vocab_size = path, vocab_size
         self._server: Future[ForkServer] | None = None
 
-    def open(self, new_request: NewRequest) -> Sampler:
-        mask = None
-        if new_request.sampling.grammar:
-            if self._server is None or _is_gone(self._server):
-                path = self._path
-                self._server = ThreadPoolExecutor(1).submit(
-                    lambda: mask_server(ChatTokenizer.load(path).vocabulary)
-                )
-            mask = GrammarMask(new_request, self._server, self._vocabulary)
-        return Sampler(
-            new_request.sampling, self._vocabulary, new_request.history, mask, new_request.task
-        )
+    def open(self, new_request: NewRequest) -> "GrammarMask":
+        if self._server is None or _is_gone(self._server):
+            path = self._path
+            self._server = ThreadPoolExecutor(1).submit(
+                lambda: mask_server(ChatTokenizer.load(path).vocabulary)
+            )
+        return GrammarMask(new_request, self._server, self._vocab_size)
 
 
 def _is_gone(server: "Future[ForkServer]") -> bool:

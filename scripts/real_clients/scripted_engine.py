@@ -11,17 +11,17 @@ from pathlib import Path
 import numpy as np
 
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.sampling import Sampler
+from pxd.engine.sampling import SamplingState
 from pxd.executors.backends import Backend
-from pxd.executors.draw_tokens import draw_tokens, rows_to_copy
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import Engine, LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
+from pxd.executors.sampler import Sampler
 from pxd.executors.step_checks import sample_positions
-from pxd.executors.structured_output import Samplers
 from pxd.executors.worker import serve
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import ActivationQuant, Buffer, NewRequest, Step, Tensor
 from scripts.real_clients.scripted_answers import answer_to
+from tests.executors.numpy_ops import NumpyOps
 
 ANSWER_BEGINS = b"<|assistant|>"
 KV_TOKENS = 1 << 24
@@ -31,7 +31,7 @@ CERTAIN = 100.0
 class Request:
     """`tokens` are those of the prompt and of the answer so far."""
 
-    def __init__(self, sampler: Sampler) -> None:
+    def __init__(self, sampler: SamplingState) -> None:
         self.tokens: list[int] = []
         self.sampler = sampler
         self.answer: list[int] | None = None
@@ -44,7 +44,7 @@ class ScriptedEngine:
         self._last = spec.end == describe_checkpoint(model).layers
         self._tokenizer = ChatTokenizer.load(model)
         self._vocabulary = self._tokenizer.vocabulary
-        self._samplers = Samplers(model, len(self._vocabulary.pieces))
+        self._sampler = Sampler(NumpyOps(), model, len(self._vocabulary.pieces))
         self._session = -1
         self._requests: dict[int, Request] = {}
         progress(1.0)
@@ -69,14 +69,15 @@ class ScriptedEngine:
         num_samples = sample_positions(step.rows)
         wanted = [self._next(self._requests[number]) for number, _ in num_samples]
         samplers = [self._requests[number].sampler for number, _ in num_samples]
-        positions = [position for _, position in num_samples]
-        copied = rows_to_copy(samplers, positions)
-        logits = np.zeros((len(copied), len(self._vocabulary.pieces)), np.float32)
-        logits[range(len(copied)), [wanted[place] for place in copied]] = CERTAIN
-        return tuple(draw_tokens(wanted, logits, samplers, positions))
+        if not wanted:
+            return ()
+        requests, positions = zip(*num_samples, strict=True)
+        logits = np.zeros((len(wanted), len(self._vocabulary.pieces)), np.float32)
+        logits[range(len(wanted)), wanted] = CERTAIN
+        return tuple(self._sampler.sample(logits, samplers, positions, requests))
 
     def _open(self, new_request: NewRequest) -> Request:
-        return Request(self._samplers.open(new_request))
+        return Request(self._sampler.open(new_request))
 
     def _next(self, request: Request) -> int:
         if request.answer is None:

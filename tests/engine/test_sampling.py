@@ -1,4 +1,4 @@
-"""Sampling against a naive definition of it, row by row."""
+"""The reference sampler against a naive definition, and the quality of its noise."""
 
 import math
 from collections import Counter
@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.engine.requests import history_of
-from pxd.engine.sampling import Sampler, logprobs, uniform
-from pxd.wire import MIN_LOGPROB, SamplingParams
+from pxd.engine.sampling import SamplingState, gumbel_noise, sample
+from pxd.wire import SamplingParams
 
 VOCABULARY = 17
 # Some lie beyond the vocabulary.
@@ -61,9 +61,9 @@ class Case(NamedTuple):
         return len(self.prompt) + len(self.answer)
 
     @property
-    def sampler(self) -> Sampler:
+    def state(self) -> SamplingState:
         history = history_of(self.sampling, self.prompt + self.answer, len(self.prompt))
-        return Sampler(self.sampling, len(self.logits), history)
+        return SamplingState(self.sampling, len(self.logits), history)
 
 
 cases = st.builds(
@@ -88,7 +88,7 @@ long_cases = st.builds(
 
 
 def adjusted(case: Case) -> list[float]:
-    """Bar, add the bias, then the penalties one after the other."""
+    """Suppress, add the bias, then the penalties one after the other."""
     sampling, scores = case.sampling, list(case.logits)
     if case.position < sampling.min_length:
         suppressed = [
@@ -113,7 +113,7 @@ def adjusted(case: Case) -> list[float]:
 
 
 def naive(case: Case) -> int:
-    """The definition: adjust, sort, keep what the filters leave, walk to the random number."""
+    """The definition: adjust, sort, keep what the filters leave, add the noise."""
     sampling, scores = case.sampling, adjusted(case)
     top = max(scores)
     if sampling.temperature == 0:
@@ -122,48 +122,39 @@ def naive(case: Case) -> int:
         token: math.exp((value - top) / sampling.temperature) for token, value in enumerate(scores)
     }
     size = len(scores)
-    plain = sampling.top_p == 1 and sampling.min_p == 0 and not 0 < sampling.top_k < size
     weights = {token: weight for token, weight in weights.items() if weight >= sampling.min_p}
     if 0 < sampling.top_k < size:
         kth = sorted(scores, reverse=True)[sampling.top_k - 1]
         weights = {token: weight for token, weight in weights.items() if scores[token] >= kth}
-    order = sorted(weights) if plain else sorted(weights, key=lambda t: (-scores[t], t))
+    order = sorted(weights, key=lambda t: (-scores[t], t))
     kept, before, total = [], 0.0, math.fsum(weights.values())
     for token in order:
-        if plain or not kept or before < sampling.top_p * total:
+        if sampling.top_p == 1 or not kept or before < sampling.top_p * total:
             kept.append(token)
         before += weights[token]
-    target = uniform(sampling.seed, case.position) * sum(weights[token] for token in kept)
-    reached = 0.0
-    for token in kept:
-        reached += weights[token]
-        if reached > target:
-            return token
-    return max(token for token in kept if weights[token] > 0)
+    noise = gumbel_noise(sampling.seed, case.position, size)
+    return max(kept, key=lambda t: (scores[t] - top) / sampling.temperature + noise[t])
 
 
-def draw(case: Case) -> int:
-    return case.sampler.draw(np.array(case.logits, np.float32), case.position)
+def sampled(case: Case) -> int:
+    return sample(np.array(case.logits, np.float32), case.state, case.position)
 
 
 @given(st.one_of(cases, long_cases))
 def test_equals_the_definition(case: Case) -> None:
-    assert draw(case) == naive(case)
+    assert sampled(case) == naive(case)
 
 
 @settings(deadline=None)
 @given(samplings, st.lists(tokens, max_size=20), st.lists(st.integers(0, 16), max_size=20))
-def test_a_sampler_that_went_along_equals_one_that_opens_later(
+def test_a_state_that_was_updated_equals_one_rebuilt_from_the_history(
     sampling: SamplingParams, prompt: list[int], answer: list[int]
 ) -> None:
     """As after a preemption, or on another pipeline."""
-    along = Case([0.0] * VOCABULARY, sampling, prompt, []).sampler
-    for token in answer if along.counts else ():
-        along.counts.add(token)
-    later = Case([0.0] * VOCABULARY, sampling, prompt, answer).sampler
-    if along.counts is None or later.counts is None:
-        assert along.counts is later.counts
-        return
+    along = Case([0.0] * VOCABULARY, sampling, prompt, []).state
+    for token in answer:
+        along.append(token)
+    later = Case([0.0] * VOCABULARY, sampling, prompt, answer).state
     assert dict(zip(along.counts.tokens, along.counts.counts, strict=True)) == dict(
         zip(later.counts.tokens, later.counts.counts, strict=True)
     )
@@ -178,71 +169,52 @@ def test_a_bias_of_a_hundred_is_a_must_and_of_minus_a_hundred_a_ban(temperature:
         for bias, allowed in ((100.0, {0}), (-100.0, set(range(best)))):
             token = 0 if bias > 0 else best
             sampling = SamplingParams(temperature=temperature, seed=1, logit_bias=((token, bias),))
-            assert draw(Case(logits, sampling, [0] * position, [])) in allowed
+            assert sampled(Case(logits, sampling, [0] * position, [])) in allowed
 
 
 def test_only_penalties_need_a_history() -> None:
     assert history_of(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1) is None
     found = history_of(SamplingParams(frequency_penalty=1), [900, 3, 7, 5, 7], 2)
     assert found is not None
-    assert (found.prompt, found.answer) == ((), (7, 5, 7))
+    assert (found.prompt, found.output) == ((), (7, 5, 7))
     found = history_of(SamplingParams(repetition_penalty=1.1), [900, 3, 3, 1 << 30, 7], 4)
     assert found is not None
-    assert (found.prompt, found.answer) == ((900, 3, 3, 1 << 30), (7,))
+    assert (found.prompt, found.output) == ((900, 3, 3, 1 << 30), (7,))
     found = history_of(SamplingParams(presence_penalty=1, penalty_window=3), [900, 3, 4, 5, 7], 4)
     assert found is not None
-    assert (found.prompt, found.answer) == ((4, 5), (7,))
+    assert (found.prompt, found.output) == ((4, 5), (7,))
 
 
-@settings(deadline=None)
-@given(row, st.integers(0, 16), st.integers(0, 20))
-def test_logprobs_are_those_of_the_logits(values: list[float], token: int, top: int) -> None:
-    found = logprobs(np.array(values, np.float32), token, top)
-    total = math.log(math.fsum(math.exp(value) for value in values))
-    expected = [max(value - total, MIN_LOGPROB) for value in values]
-    assert found.token == pytest.approx(expected[token])
-    order = sorted(range(VOCABULARY), key=lambda t: (-values[t], t))[:top]
-    assert [t for t, _ in found.top] == order
-    assert [value for _, value in found.top] == pytest.approx([expected[t] for t in order])
-    assert all(value <= 0 for _, value in found.top)
+def test_the_noise_is_independent_and_gumbel_distributed() -> None:
+    noise = np.array([gumbel_noise(seed, at, 2000) for seed in range(10) for at in range(20)])
+    uniform = np.exp(-np.exp(-noise))
+    # Kolmogorov-Smirnov at a significance level of 0.001.
+    ordered = np.sort(uniform, axis=None)
+    assert np.abs(ordered - np.linspace(0, 1, ordered.size)).max() < 1.95 / math.sqrt(ordered.size)
+    # Neighbouring tokens, positions and seeds.
+    for axis, distance in ((1, 1), (0, 1), (0, 20)):
+        correlation = np.corrcoef(uniform.ravel(), np.roll(uniform, distance, axis).ravel())[0, 1]
+        assert abs(correlation) < 4 / math.sqrt(uniform.size)
 
 
-@pytest.mark.parametrize("top_p", [1.0, 0.9])
-def test_frequencies_follow_the_distribution(top_p: float) -> None:
-    probabilities = np.array([0.5, 0.3, 0.15, 0.04, 0.01])
-    count = 4000
-    logits = np.log(probabilities)
-    sampler = Sampler(SamplingParams(temperature=1.0, top_p=top_p, seed=11), 5)
-    drawn = np.bincount([sampler.draw(logits, i) for i in range(count)], minlength=5) / count
-    expected = probabilities if top_p == 1 else np.array([0.5, 0.3, 0.15, 0, 0]) / 0.95
-    # Four standard deviations of a binomial share.
-    assert np.all(np.abs(drawn - expected) <= 4 * np.sqrt(expected * (1 - expected) / count))
+def test_the_noise_never_changes() -> None:
+    """A request may continue on any node, so these values are part of the protocol."""
+    assert gumbel_noise(0, 0, 2) == pytest.approx([1.22372203, -1.2682256])
+    assert gumbel_noise(12345, 678, 2) == pytest.approx([-0.38626287, 2.14912799])
 
 
-def test_seed_and_position_both_matter() -> None:
-    num_samples = {uniform(seed, position) for seed in range(30) for position in range(30)}
-    assert len(num_samples) == 900
-    assert all(0 <= draw < 1 for draw in num_samples)
-
-
-def test_the_random_numbers_never_change() -> None:
-    """A cluster of mixed versions must draw alike, so these are part of the protocol."""
-    assert uniform(0, 0) == 0.011546754286331562
-    assert uniform(12345, 678) == 0.3558951948059388
-
-
-def test_a_tiny_temperature_takes_the_greatest() -> None:
+def test_a_tiny_temperature_takes_the_argmax() -> None:
     for temperature in (1e-300, 1e-9):
         setting = SamplingParams(temperature=temperature, seed=3)
-        assert draw(Case([-1e30, 3.0, 2.9999, -np.inf], setting, [], [])) == 1
+        assert sampled(Case([-1e30, 3.0, 2.9999, -np.inf], setting, [], [])) == 1
 
 
-def test_only_what_may_change_the_greatest_needs_all_logits() -> None:
-    silent = Sampler(SamplingParams(temperature=0, suppressed=(1,), min_length=5), 3)
-    assert silent.takes_greatest(5)
-    assert not silent.takes_greatest(4)
-    assert not Sampler(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), 3).takes_greatest(5)
-    assert not Sampler(SamplingParams(temperature=1), 3).takes_greatest(5)
+def test_only_what_may_change_the_argmax_needs_all_logits() -> None:
+    silent = SamplingState(SamplingParams(temperature=0, suppressed=(1,), min_length=5), 3)
+    assert silent.is_argmax(5)
+    assert not silent.is_argmax(4)
+    assert not SamplingState(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), 3).is_argmax(5)
+    assert not SamplingState(SamplingParams(temperature=1), 3).is_argmax(5)
 
 
 def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
@@ -265,20 +237,20 @@ def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
         prompt = generator.integers(0, 50_000, 3000).tolist()
         for row, setting in zip(logits.tolist(), settings, strict=True):
             case = Case(row, setting, prompt, prompt[:length])
-            assert draw(case) == naive(case)
+            assert sampled(case) == naive(case)
 
 
 class OnlySome:
-    """Allows the tokens 1 and 3, until one is drawn."""
+    """Allows the tokens 1 and 3, until one is sampled."""
 
     def __init__(self) -> None:
-        self.drawn: list[int] = []
+        self.tokens: list[int] = []
 
     def allowed(self) -> np.ndarray:
-        return np.array([False, not self.drawn, False, True])
+        return np.array([False, not self.tokens, False, True])
 
     def add(self, token: int) -> None:
-        self.drawn.append(token)
+        self.tokens.append(token)
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
@@ -296,14 +268,16 @@ def test_a_mask_goes_before_everything_else(
     temperature: float, logits: list[float], bias: tuple[tuple[int, float], ...]
 ) -> None:
     mask = OnlySome()
-    sampler = Sampler(SamplingParams(temperature=temperature, logit_bias=bias), 4, None, mask)
-    assert not sampler.takes_greatest(5)
-    drawn = [sampler.draw(np.array(logits, np.float32), position) for position in (5, 6)]
-    assert drawn == mask.drawn == [1, 3]
+    state = SamplingState(SamplingParams(temperature=temperature, logit_bias=bias), 4, None, mask)
+    assert not state.is_argmax(5)
+    tokens = [sample(np.array(logits, np.float32), state, position) for position in (5, 6)]
+    assert tokens == mask.tokens == [1, 3]
 
 
-def test_if_only_the_end_is_allowed_it_is_not_barred() -> None:
+def test_if_only_the_end_is_allowed_it_is_not_suppressed() -> None:
     mask = OnlySome()
     mask.add(1)
-    sampler = Sampler(SamplingParams(temperature=0, suppressed=(3,), min_length=9), 4, None, mask)
-    assert sampler.draw(np.zeros(4, np.float32), 5) == 3
+    state = SamplingState(
+        SamplingParams(temperature=0, suppressed=(3,), min_length=9), 4, None, mask
+    )
+    assert sample(np.zeros(4, np.float32), state, 5) == 3

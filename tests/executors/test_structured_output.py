@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
-from pxd.engine.sampling import GrammarFailed, Sampler
+from pxd.engine.sampling import GrammarFailed, SamplingState, sample
 from pxd.executors.structured_output import GrammarMask
 from pxd.wire import History, NewRequest, SamplingParams
 from tests.executors.contract.test_constraints import Schema, schemas
@@ -27,12 +27,12 @@ def go_on(grammar: bytes, seed: int, answer: tuple[int, ...] = ()) -> tuple[int,
     new_request = NewRequest(
         1, SamplingParams(grammar=grammar, seed=seed), history=History(output=answer)
     )
-    sampler = Sampler(
+    state = SamplingState(
         new_request.sampling, SIZE, None, GrammarMask(new_request, demo_masks(), SIZE)
     )
     while len(answer) < MOST and not set(answer[-1:]) & set(demo().vocabulary.eos):
         logits = np.random.default_rng(len(answer)).normal(size=SIZE)
-        answer += (sampler.draw(logits, len(answer)),)
+        answer += (sample(logits, state, len(answer)),)
     return answer
 
 

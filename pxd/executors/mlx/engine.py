@@ -18,6 +18,7 @@ from pxd.executors.mlx.checksums import checksum, weights_of
 from pxd.executors.mlx.kv_blocks import open_offload
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.measure import free_memory, wired_limit
+from pxd.executors.mlx.ops import MlxOps
 from pxd.executors.mlx.passes import Passes, parts_of
 from pxd.executors.mlx.prefix_cache import PrefixStore, can_share_prefixes
 from pxd.executors.mlx.request_caches import (
@@ -38,6 +39,7 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
+from pxd.executors.sampler import Sampler
 from pxd.executors.self_check import probe_step
 from pxd.executors.stage_memory import ADVICE, check_fits, kv_cache_budget
 from pxd.executors.step_checks import (
@@ -51,7 +53,6 @@ from pxd.executors.step_checks import (
     requests_of,
 )
 from pxd.executors.step_errors import code_of
-from pxd.executors.structured_output import Samplers
 from pxd.wire import ActivationQuant, Buffer, Row, Step, Tensor, scored_tokens
 
 log = logging.getLogger("pxd.executors.mlx")
@@ -106,7 +107,7 @@ class MlxEngine:
         width = loaded.stage.width(loaded.dtype, incoming=False)
         self._hidden_bytes = width * loaded.dtype.size
         self._passes = Passes(loaded.stage, batching=batching)
-        self._samplers = Samplers(Path(spec.path), loaded.stage.vocabulary)
+        self._sampler = Sampler(MlxOps(), Path(spec.path), loaded.stage.vocabulary)
         if can_share_prefixes(loaded.stage.make_caches()):
             self._prefixes = PrefixStore(self._requests)
         self._can_rollback = can_truncate(caches) and supports_speculation(
@@ -210,7 +211,7 @@ class MlxEngine:
             caches, length = stage.make_caches(), 0
             if self._prefixes is not None:
                 caches, length = self._prefixes.open(new_request, caches), new_request.cached
-            sampler = self._samplers.open(new_request) if stage.last else None
+            sampler = self._sampler.open(new_request) if stage.last else None
             number = new_request.request
             given = len(scored_tokens(new_request.task))
             self._requests[number] = Request(
@@ -274,7 +275,7 @@ class MlxEngine:
         if parts.fills or self._steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
         if passes.stage.last:
-            drawn = sorted(drawn for each in done for drawn in each.tokens())
+            drawn = sorted(drawn for each in done for drawn in each.tokens(self._sampler))
             return tuple(token for _, tokens in drawn for token in tokens)
         found = [pair for each in done for pair in zip(each.parts, each.hidden, strict=True)]
         found.sort(key=lambda pair: pair[0].begin)

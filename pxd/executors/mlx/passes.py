@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 import mlx.core as mx
 import numpy as np
 
-from pxd.engine.sampling import Pool
-from pxd.executors.mlx.decode import Draws
+from pxd.engine.sampling import Pooler
 from pxd.executors.mlx.request_caches import Request, batch_of, own_caches
 from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.protocol import SampleResult
+from pxd.executors.sampler import Sampler
 from pxd.executors.step_errors import NotFinite
 from pxd.wire import Row
 
@@ -34,7 +34,7 @@ class Part:
     end: int
 
     @property
-    def pool(self) -> Pool | None:
+    def pool(self) -> Pooler | None:
         """What takes the hidden states, on the last stage."""
         return self.request.sampler.pool if self.request.sampler is not None else None
 
@@ -59,7 +59,7 @@ class Pass:
 
     parts: list[Part]
     hidden: list[mx.array]
-    num_samples: Draws | None
+    logits: mx.array | None
     caches: Caches
     mark: mx.array | None = None
     normed: mx.array | None = None
@@ -67,8 +67,13 @@ class Pass:
     @property
     def arrays(self) -> list[object]:
         """The arrays to evaluate."""
-        drawn = self.num_samples.arrays if self.num_samples is not None else []
-        return [self.hidden, self.mark, self.normed, drawn, [cache.state for cache in self.caches]]
+        return [
+            self.hidden,
+            self.mark,
+            self.normed,
+            self.logits,
+            [cache.state for cache in self.caches],
+        ]
 
     def pool(self) -> None:
         [part, *_] = self.parts
@@ -81,11 +86,15 @@ class Pass:
             numbers = [self.parts[i].request.number for i in not_finite_among(self.hidden)]
             raise NotFinite("the hidden states", tuple(numbers))
 
-    def tokens(self) -> list[tuple[int, list[SampleResult]]]:
+    def tokens(self, sampler: Sampler) -> list[tuple[int, list[SampleResult]]]:
         """Return the drawn tokens, with the index in the step's tensor where each group begins."""
-        if self.num_samples is None:
+        if self.logits is None:
             return []
-        drawn, offset, found = self.num_samples.tokens(), 0, []
+        rows = [(part, i) for part in self.parts for i in range(part.end - part.begin)]
+        states = [part.request.sampler for part, _ in rows if part.request.sampler is not None]
+        positions = [part.position + 1 + i for part, i in rows]
+        requests = [part.request.number for part, _ in rows]
+        drawn, offset, found = sampler.sample(self.logits, states, positions, requests), 0, []
         for part in self.parts:
             count = part.end - part.begin
             found.append((part.begin, drawn[offset : offset + count]))
@@ -174,8 +183,7 @@ class Passes:
         request.length += count
         if not self.stage.last:
             return Pass(group, [output[0]], None, caches, mark_of(output))
-        positions = range(part.position + 1, part.position + 1 + count)
-        return Pass(group, [], Draws(output[0], [request] * count, positions), caches)
+        return Pass(group, [], output[0], caches)
 
     def _decode(self, inputs: mx.array, group: list[Part]) -> Pass:
         requests = [part.request for part in group]
@@ -195,9 +203,7 @@ class Passes:
         if not self.stage.last:
             rows_out = [output[row] for row in range(len(group))]
             return Pass(group, rows_out, None, caches, mark_of(output))
-        positions = [part.position + 1 for part in group]
-        num_samples = Draws(output[:, -1, :], requests, positions)
-        return Pass(group, [], num_samples, caches, normed=normed)
+        return Pass(group, [], output[:, -1, :], caches, normed=normed)
 
 
 def parts_of(rows: Sequence[Row], requests: dict[int, Request]) -> Parts:

@@ -23,7 +23,7 @@ from pxd.api.app import create_app
 from pxd.api.server import serve
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.engine.sampling import Sampler
+from pxd.engine.sampling import SamplingState, sample
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.executors.structured_output import GrammarMask, mask_server
 from pxd.process.fork_server import ForkServer
@@ -130,19 +130,19 @@ class Babbler(ScriptedExecutor):
 
     def __init__(self, script: Script, node: ServingNode) -> None:
         super().__init__(script, node)
-        self.samplers: dict[int, Sampler] = {}
+        self.samplers: dict[int, SamplingState] = {}
 
     def open(self, step: Step) -> None:
         super().open(step)
         for new_request in step.new_requests:
             mask = GrammarMask(new_request, demo_masks(), SIZE)
-            self.samplers[new_request.request] = Sampler(
+            self.samplers[new_request.request] = SamplingState(
                 new_request.sampling, SIZE, None, mask, new_request.task
             )
 
     def choose(self, request: int, place: int) -> int:
         logits = np.random.default_rng(place).normal(size=SIZE)
-        return self.samplers[request].draw(logits, place)
+        return sample(logits, self.samplers[request], place)
 
 
 class Client:

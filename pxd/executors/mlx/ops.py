@@ -1,0 +1,55 @@
+"""Implements the sampler's array functions with MLX."""
+
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from numpy.typing import NDArray
+
+
+class MlxOps:
+    """Implements `pxd.executors.array_ops.ArrayOps`, which gives the shapes and dtypes."""
+
+    exp: Any = staticmethod(mx.exp)
+    log: Any = staticmethod(mx.log)
+    log1p: Any = staticmethod(mx.log1p)
+    where: Any = staticmethod(mx.where)
+
+    def __init__(self) -> None:
+        self.on_cpu = mx.default_device().type == mx.DeviceType.cpu
+
+    def asarray(self, values: NDArray[Any]) -> mx.array:
+        return mx.array(values)
+
+    def arange(self, n: int) -> mx.array:
+        return mx.arange(n, dtype=mx.int32)
+
+    def to_numpy(self, *arrays: mx.array) -> list[NDArray[Any]]:
+        mx.eval(arrays)
+        return [np.array(array) for array in arrays]
+
+    def float32(self, x: mx.array) -> mx.array:
+        return x.astype(mx.float32)
+
+    def max(self, x: mx.array) -> mx.array:
+        return x.max(axis=-1, keepdims=True)
+
+    def sum(self, x: mx.array) -> mx.array:
+        return x.sum(axis=-1, keepdims=True)
+
+    def argmax(self, x: mx.array) -> mx.array:
+        return x.argmax(axis=-1, keepdims=True)
+
+    def greedy(self, x: mx.array) -> mx.array:
+        # `mlx_lm.generate_step` normalises in the model's dtype first, which can round two logits
+        # to one value. It reduces its single row over all axes; other kernels round differently.
+        axis = None if x.shape[0] == 1 else -1
+        return self.argmax(x - mx.logsumexp(x, axis=axis, keepdims=True))
+
+    def topk(self, x: mx.array, k: int) -> tuple[mx.array, mx.array]:
+        indices = mx.argpartition(-x, k - 1, axis=-1)[:, :k]
+        indices = self.gather(indices, mx.argsort(-self.gather(x, indices), axis=-1))
+        return self.gather(x, indices), indices.astype(mx.int32)
+
+    def gather(self, x: mx.array, indices: mx.array) -> mx.array:
+        return mx.take_along_axis(x, indices, axis=-1)

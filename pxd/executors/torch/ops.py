@@ -1,0 +1,51 @@
+"""Implements the sampler's array functions with PyTorch."""
+
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+
+
+class TorchOps:
+    """Implements `pxd.executors.array_ops.ArrayOps`, which gives the shapes and dtypes."""
+
+    exp = staticmethod(torch.exp)
+    log = staticmethod(torch.log)
+    log1p = staticmethod(torch.log1p)
+    where: Any = staticmethod(torch.where)
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self.on_cpu = device, device.type == "cpu"
+
+    def asarray(self, values: NDArray[Any]) -> torch.Tensor:
+        return torch.from_numpy(values).to(self._device)
+
+    def arange(self, n: int) -> torch.Tensor:
+        return torch.arange(n, dtype=torch.int32, device=self._device)
+
+    def to_numpy(self, *arrays: torch.Tensor) -> list[NDArray[Any]]:
+        return [array.cpu().numpy() for array in arrays]
+
+    def float32(self, x: torch.Tensor) -> torch.Tensor:
+        return x.float()
+
+    def max(self, x: torch.Tensor) -> torch.Tensor:
+        return x.amax(dim=-1, keepdim=True)
+
+    def sum(self, x: torch.Tensor) -> torch.Tensor:
+        return x.sum(dim=-1, keepdim=True)
+
+    def argmax(self, x: torch.Tensor) -> torch.Tensor:
+        if x.is_cpu:
+            # NumPy's argmax uses SIMD, and PyTorch's does not.
+            return torch.from_numpy(x.float().numpy().argmax(-1, keepdims=True))
+        return x.argmax(dim=-1, keepdim=True)
+
+    greedy = argmax
+
+    def topk(self, x: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+        values, indices = x.topk(k)
+        return values, indices.int()
+
+    def gather(self, x: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return x.gather(-1, indices.long())
