@@ -15,11 +15,13 @@ UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
 
 ON_THE_WAY = (
     *("api/**/*.py", "serving/requests/*.py", "serving/pipeline/head.py", "wire.py"),
-    *("chat/tokenizer*.py", "models/tool*.py", "chat/grammars.py", "chat/templates.py"),
+    *("chat/tokenizer*.py", "chat/tool*.py", "chat/grammars.py", "chat/templates.py"),
     *("chat/schemas.py", "chat/argument_types.py", "chat/reasoning.py"),
 )
 """The code that a request passes."""
 BOUND = re.compile(r"_?(MAX|MOST|LONGEST)(_\w+)?|\w+_(TIMEOUT|DEADLINE)_S")
+SHARED = ("fields", "sampling_params", "response_format", "tool_choice", "message_content")
+"""The modules with fields of several dialects."""
 UNNOTICED = {
     # They divide work among steps and frames.
     *(
@@ -36,9 +38,9 @@ UNNOTICED = {
     "SUBMIT_TIMEOUT_S",
     # Another way gives the same result.
     *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
-    *("MAX_SHORT", "_MAX_ERROR"),
+    *("MAX_SHORT", "_MAX_ERROR", "MAX_REASON", "MAX_KEPT"),
     # Nothing real comes near them.
-    *("MAX_ENDS", "_LONGEST_MARKER", "MAX_EXPIRES_S"),
+    *("MAX_ENDS", "_MAX_MARKER_LENGTH", "MAX_EXPIRES_S"),
 }
 """Bounds that do not change what a client gets."""
 
@@ -65,5 +67,8 @@ def test_every_bound_on_a_requests_way_is_in_the_table() -> None:
 
 
 def test_no_dialect_has_a_bound_without_a_name() -> None:
-    for file in (PACKAGE / "api/fields.py", *PACKAGE.glob("api/dialects/*.py")):
+    for file in (
+        *(PACKAGE / f"api/{name}.py" for name in SHARED),
+        *PACKAGE.glob("api/dialects/*.py"),
+    ):
         assert not re.findall(r"max_length=\d.*", file.read_text()), file.name
