@@ -16,7 +16,7 @@ from pxd.api.server import serve as serve_http
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.doctor.doctor import Doctor
-from pxd.doctor.findings import Report
+from pxd.doctor.findings import DoctorReport
 from pxd.executors.backends import KINDS
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.worker_process import quantize_model
@@ -44,7 +44,7 @@ from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.self_test import SelfTest
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import LinkProber
-from pxd.serving.status.recommendations import propose
+from pxd.serving.status.recommendations import recommend
 from pxd.serving.status.view import (
     Planning,
     model_views,
@@ -294,14 +294,14 @@ class Node:
     def metrics(self) -> bytes:
         return self.data_plane.metrics()
 
-    async def doctor(self) -> Report:
+    async def doctor(self) -> DoctorReport:
         return await self._doctor.examine()
 
     def planning(self) -> Planning | None:
         return planning(self.cluster.plan, self.cluster.members)
 
     async def recommendations(self) -> list[Recommendation]:
-        return await trio.to_thread.run_sync(propose, dict(self.cluster.members))
+        return await trio.to_thread.run_sync(recommend, dict(self.cluster.members))
 
     def _on_event(self, _event: GossipEvent) -> None:
         """Tell all parts that depend on the view of the cluster that it has changed."""

@@ -18,13 +18,13 @@ DEFAULT_HTTP = "127.0.0.1:8470"
 DEFAULT_LISTEN = "*:8471"
 DEFAULT_MODEL = "demo"
 GGUF = ".gguf"
-"""How the name of a file of llama.cpp ends."""
+"""The suffix of llama.cpp's model files."""
 DEFAULT_LEAVE_TIMEOUT_S = 20.0
 
 SERVICE_DATA_DIR = Path("/var/lib/pxd")
 """The data directory of the service that root installs. Only root can read it."""
 SERVICE_ADDRESS = Path("/run/pxd/daemon.json")
-"""Where that service tells all users its URL."""
+"""Where that service publishes its URL for all users."""
 
 WireDtype = Literal["native", "fp8", "int8", "auto"]
 ExecutorChoice = Literal["auto", "mlx", "torch", "sglang"]
@@ -108,7 +108,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     model: Annotated[
         str | None,
-        Option("Serve this model, named as for `pxd models use`.", "M"),
+        Option("Serve this model; takes the same names as `pxd models use`.", "M"),
     ] = None
     join: Annotated[
         str | None,
@@ -128,23 +128,23 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     open: Annotated[
         bool,
         Option(
-            "Answer everybody. Without it, the API asks for a key (`pxd key`) if --http lets other "
-            "machines reach it."
+            "Do not require an API key. By default a key (`pxd key`) is required if --http makes "
+            "the API reachable from other machines."
         ),
     ] = False
     known_hosts: Annotated[
         str,
         Option(
-            "Further names by which clients reach the API, with commas between them. It refuses "
-            "requests to names that it does not know, since a web page could have made them up.",
+            "Additional host names of the API, comma-separated. Requests to unknown names are "
+            "refused, to prevent DNS rebinding.",
             "NAMES",
         ),
     ] = ""
     cors: Annotated[
         str,
         Option(
-            "Let web pages of these origins use the API, such as https://chat.example; with commas "
-            "between them, or * for all.",
+            "Allow these CORS origins, such as https://chat.example; comma-separated, or * for "
+            "all.",
             "ORIGINS",
         ),
     ] = ""
@@ -152,10 +152,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         str | None, Option("Serve the API over TLS with this certificate (PEM).", "FILE")
     ] = None
     tls_key: Annotated[
-        str | None, Option("The certificate's key, if it is in another file.", "FILE")
+        str | None, Option("The certificate's private key, if it is in another file.", "FILE")
     ] = None
     listen: Annotated[
-        str | None, Option("Let other nodes connect here.", "HOST:PORT", default=DEFAULT_LISTEN)
+        str | None, Option("Listen for other nodes here.", "HOST:PORT", default=DEFAULT_LISTEN)
     ] = None
     name: Annotated[str, Option("Give this node a name.", "NAME", default="the host's name")]
     memory: Annotated[
@@ -168,8 +168,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     kv_offload: Annotated[
         float | None,
         Option(
-            "Keep up to this many GiB of a stage's KV cache on disk, also for the next start; or "
-            "in the host's memory if a GPU has its own.",
+            "Offload up to this many GiB of each stage's KV cache to disk, where it survives "
+            "restarts; with a discrete GPU, to host memory.",
             "GIB",
             min=0.001,
             max=1e6,
@@ -178,7 +178,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     request_timeout: Annotated[
         float,
         Option(
-            "Give up requests to this node's API that take longer.",
+            "Abort API requests that take longer than this.",
             "SECONDS",
             min=0.001,
             max=MAX_TIMEOUT_S,
@@ -187,7 +187,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     leave_timeout: Annotated[
         float,
         Option(
-            "Wait this long for others to take over when told to stop; 0 does not wait.",
+            "On shutdown, wait this long for other nodes to take over; 0 does not wait.",
             "SECONDS",
             min=0,
             max=3600,
@@ -203,17 +203,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     speculate: Annotated[
         Literal["auto", "on", "off"],
         Option(
-            "Guess tokens ahead from earlier text, and have the model check them. auto does it "
-            "where links are slow; off keeps drafts from guessing, too. The setting of a "
-            "pipeline's first node counts."
+            "Speculative decoding with prompt lookup. auto enables it where links are slow; off "
+            "also disables draft models. A pipeline uses the setting of its first node."
         ),
     ] = "auto"
     wire_dtype: Annotated[
         WireDtype,
         Option(
-            "Send hidden states to the next stage as this type. native is exact; fp8 and int8 "
-            "halve their size, and answers may differ; auto is fp8 where the link is slower than "
-            "the computing."
+            "The dtype of activations sent to the next stage. native is exact; fp8 and int8 halve "
+            "their size but may change the output; auto uses fp8 where the link is the bottleneck."
         ),
     ] = "native"
     executor: Annotated[
@@ -226,7 +224,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     tensor_parallel: Annotated[
         int,
         Option(
-            "Spread each stage over N GPUs of this machine; with --executor sglang only.",
+            "Tensor parallelism: shard each stage across N GPUs of this machine; with --executor "
+            "sglang only.",
             "N",
             min=1,
             max=64,
@@ -236,29 +235,25 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     priority: Annotated[
         int,
         Option(
-            "Lead the cluster rather than nodes with a smaller number: for a machine that is "
-            "always on.",
+            "Leader election priority; the highest wins. Raise it on a machine that is always on.",
             "N",
             min=-1000,
             max=1000,
         ),
     ] = 0
     mdns: Annotated[
-        bool, Option("Look for other nodes on the LAN, and be found.", flag="--mdns/--no-mdns")
+        bool, Option("Discover other nodes on the LAN with mDNS.", flag="--mdns/--no-mdns")
     ] = True
     relay: Annotated[
         bool,
         Option(
-            "Pass traffic on for members that cannot reach each other, if all can reach this node."
+            "Relay traffic between nodes that cannot reach each other. All must reach this one."
         ),
     ] = False
     log_format: Annotated[Literal["text", "json"], Option("Log to stderr in this format.")] = "text"
     log_requests: Annotated[
         bool,
-        Option(
-            "Log each request to this node's API when it ends: its model, tokens and speed, never "
-            "its text."
-        ),
+        Option("Log each API request when it ends: model, token counts and speed, never its text."),
     ] = False
 
     @property

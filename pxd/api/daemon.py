@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from pxd.doctor.findings import Report
+from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.operations.access_control import AccessControl
@@ -45,7 +45,7 @@ class Daemon(Protocol):
     def metrics(self) -> bytes:
         """This node's figures as Prometheus reads them."""
 
-    async def doctor(self) -> Report:
+    async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""
 
     def planning(self) -> Planning | None:

@@ -84,7 +84,7 @@ class PullEndpoint:
             if (model := next((each for each in models if each.name == name), None)) is not None:
                 if model.state == "serving":
                     return
-                if model.is_stuck(models) and trio.current_time() > began + SETTLES_S:
+                if model.is_blocked(models) and trio.current_time() > began + SETTLES_S:
                     raise ApiError(500, f"{name} cannot be served: {model.reason}")
                 status = f"{model.state}: {model.reason}" if model.reason else model.state
                 if status != reported:

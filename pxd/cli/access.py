@@ -8,7 +8,7 @@ import typer
 
 from pxd.cli.find_daemon import NotRunning
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, Json, Node, fail, say, with_examples
+from pxd.cli.options import DataDir, Json, Node, UsageError, fail, say, with_examples
 from pxd.serving.operations.types import Confirmations, KeyRotation, KickResult
 from pxd.settings import DataFiles, data_dir_option
 from pxd.views.formats import clean, plural, seconds
@@ -19,19 +19,19 @@ TICKET_HELP = with_examples(
     ("pxd start --join TICKET", "then, on the other machine"),
 )
 ROTATE_HELP = with_examples(
-    "Replace the cluster's key on all nodes while they run. Nodes that are off get in with the old "
-    "key, and are given the new one, until the grace period ends; after it, old tickets and nodes "
+    "Replace the cluster's key on all nodes while they run. Until the grace period ends, offline "
+    "nodes can rejoin with the old key and receive the new one; after it, old tickets and nodes "
     "with the old key are refused.",
-    ("pxd cluster-key rotate", "nodes that are off have 24 hours to return"),
+    ("pxd cluster-key rotate", "offline nodes have 24 hours to return"),
     ("pxd cluster-key rotate --grace 7d", "or a week"),
-    ("pxd cluster-key rotate --grace 0", "the old key ends at once, for example after a leak"),
+    ("pxd cluster-key rotate --grace 0", "revoke the old key at once, for example after a leak"),
     ("pxd ticket", "then, for new nodes: a ticket with the new key"),
 )
 KICK_HELP = with_examples(
-    "Ban a node from the cluster: every member hangs up on it and never lets it in again. It still "
-    "knows the cluster's key, with which its owner can come back under another identity, so "
+    "Ban a node from the cluster: every member disconnects it and refuses it from then on. It "
+    "still knows the cluster's key, with which its owner can come back under another identity, so "
     "replace the key as well unless you trust the owner.",
-    ("pxd kick ben", "by name, peer id or the beginning of one"),
+    ("pxd kick ben", "by name, peer id or id prefix"),
     ("pxd kick --rotate ben", "and replace the key, which ben does not get"),
     ("pxd kick --list", "who is banned"),
     ("pxd kick --undo ben", "let it in again"),
@@ -55,11 +55,11 @@ def ticket(node: Node = None, data_dir: DataDir = None) -> None:
 
 
 def parse_duration(text: str, flag: str = "--grace") -> float:
-    """Parse a time such as 24h into seconds. Raises `BadUse`."""
+    """Parse a time such as 24h into seconds. Raises `UsageError`."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text.strip())
     seconds = float(match[1]) * _UNITS[match[2]] if match else math.inf
     if not math.isfinite(seconds):
-        raise BadUse(f"{flag}: {text!r} is not a length of time such as 30m, 24h, 7d or 0")
+        raise UsageError(f"{flag}: {text!r} is not a length of time such as 30m, 24h, 7d or 0")
     return seconds
 
 
@@ -87,10 +87,10 @@ def _rotated(rotation: KeyRotation) -> str:
     if rotation.grace:
         old = f"The old key still works for {seconds(rotation.grace)}."
         tickets = "So do the tickets printed before"
-        remedy = "They get the new key when they come back before the old one ends."
+        remedy = "They get the new key when they come back before the old one expires."
     else:
         old = "The old key no longer works."
-        tickets = "Tickets printed before are void"
+        tickets = "Tickets printed before are invalid"
         remedy = "Start them with `pxd start --join TICKET` and a fresh ticket if they stay out."
     lines = [
         f"The cluster has a new key (number {rotation.generation + 1}). {old}",
@@ -101,16 +101,16 @@ def _rotated(rotation: KeyRotation) -> str:
             "The key before that one no longer works either: nodes that have been off since then "
             "need a new ticket."
         )
-    return "\n".join([*lines, told(rotation.confirmations, remedy)])
+    return "\n".join([*lines, confirmed_by(rotation.confirmations, remedy)])
 
 
-def told(
+def confirmed_by(
     result: Confirmations,
-    remedy: str = "They learn of it as soon as they meet a member that knows.",
+    remedy: str = "They get the update when they reconnect.",
 ) -> str:
-    """Say which members know. `remedy` says how the others will learn of it."""
+    """Say which members confirmed a change. `remedy` says how the others will get it."""
     if not (result.confirmed or result.unconfirmed):
-        return "There is no other node to tell."
+        return "There is no other node to notify."
     text = f"{plural(len(result.confirmed), 'other node')} confirmed it."
     if result.unconfirmed:
         names = ", ".join(f"{clean(node.name)} ({clean(node.id)})" for node in result.unconfirmed)
@@ -120,7 +120,7 @@ def told(
 
 def kick(
     who: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A name, a peer id or its beginning.")
+        str | None, typer.Argument(metavar="NODE", help="A name, a peer id or an id prefix.")
     ] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Let the node in again.")] = False,
     show: Annotated[bool, typer.Option("--list", help="Show who is banned.")] = False,
@@ -133,9 +133,9 @@ def kick(
     as_json: Json = False,
 ) -> None:
     if show == (who is not None):
-        raise BadUse("name one node to kick, or ask for the --list")
+        raise UsageError("name one node to kick, or ask for the --list")
     if undo + show + rotate > 1:
-        raise BadUse("--undo, --list and --rotate exclude each other")
+        raise UsageError("--undo, --list and --rotate exclude each other")
     client = Client(node, data_dir)
     if show:
         bans = client.control("bans", dict[str, list[dict[str, str]]])
@@ -161,8 +161,8 @@ def _kicked(result: KickResult) -> str:
     if result.banned:
         lines = [f"{name} is banned from the cluster."]
     else:
-        lines = [f"{name} may come in again; it tries by itself within two minutes."]
-    lines.append(told(result.confirmations))
+        lines = [f"{name} may join again; it retries within two minutes."]
+    lines.append(confirmed_by(result.confirmations))
     if result.rotation:
         lines.append(_rotated(result.rotation))
     elif result.banned:

@@ -1,24 +1,24 @@
-"""`pxd key`: make, list and revoke the keys with which clients use the API."""
+"""`pxd key`: create, list and revoke API keys."""
 
 from datetime import datetime
 from typing import Annotated
 
 import typer
 
-from pxd.cli.access import parse_duration, told
+from pxd.cli.access import confirmed_by, parse_duration
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, say, with_examples
+from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, say, with_examples
 from pxd.cli.output import screen_width, show
 from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.views.formats import clean
 from pxd.views.tables import Column, table
 
 CREATE_HELP = with_examples(
-    "Make an API key, which all nodes accept at once, and print it. Nobody can print it again. "
+    "Create an API key, which all nodes accept at once, and print it. It is shown only once. "
     "Clients need one where the API can be reached from other machines.",
     ("pxd key create laura", "for all models, until it is revoked"),
     ("pxd key create guest --expires 7d", "for a week"),
-    ("pxd key create phone --models demo --parallel 2", "for one model, 2 answers at once"),
+    ("pxd key create phone --models demo --parallel 2", "for one model, 2 concurrent completions"),
 )
 LIST_HELP = with_examples(
     "Show the valid API keys, with the requests and tokens that the nodes have counted since they "
@@ -26,7 +26,7 @@ LIST_HELP = with_examples(
     ("pxd key list", ""),
 )
 REVOKE_HELP = with_examples(
-    "End an API key on all nodes. Answers that have begun are finished.",
+    "Revoke an API key on all nodes. Running requests finish.",
     ("pxd key revoke guest", ""),
 )
 
@@ -35,27 +35,27 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the 
 key = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
 
-@key.command("create", help=CREATE_HELP, short_help="Make a key.")
+@key.command("create", help=CREATE_HELP, short_help="Create a key.")
 def create(
     name: Name,
     expires: Annotated[
-        str | None, typer.Option(metavar="TIME", help="How long it works: 12h, 30d.")
+        str | None, typer.Option(metavar="TIME", help="Expire after this time: 12h, 30d.")
     ] = None,
     models: Annotated[
-        str, typer.Option(metavar="NAMES", help="The only models for it, with commas between.")
+        str, typer.Option(metavar="NAMES", help="Allow only these models, comma-separated.")
     ] = "",
     parallel: Annotated[
         int,
         typer.Option(
-            metavar="N", min=0, help="At most N answers at once on each node; 0 is the default."
+            metavar="N", min=0, help="Max concurrent completions on each node; 0 uses the default."
         ),
     ] = 0,
     share_cache: Annotated[
         bool,
         typer.Option(
             "--share-cache",
-            help="Share cached prompts with you and with other such keys. That saves time, but "
-            "lets them test what the others have asked.",
+            help="Share the prefix cache with the owner and with other such keys. That saves time, "
+            "but lets them probe each other's prompts.",
         ),
     ] = False,
     node: Node = None,
@@ -64,16 +64,16 @@ def create(
 ) -> None:
     lasts = None if expires is None else parse_duration(expires, "--expires")
     if lasts == 0:
-        raise BadUse("--expires: a key has to work for some time")
+        raise UsageError("--expires: must be greater than 0")
     chosen = [model.strip() for model in models.split(",") if model.strip()]
     body = {"name": name, "expires_in": lasts, "models": chosen, "parallel": parallel}
     body["shares_cache"] = share_cache
     made = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
-    words = f"{made.key}\n\nKeep it: it is not shown again. {told(made.confirmations)}"
+    words = f"{made.key}\n\nSave it: it is not shown again. {confirmed_by(made.confirmations)}"
     say(made, words, as_json=as_json)
 
 
-@key.command("list", help=LIST_HELP, short_help="Show the keys, and what they were used for.")
+@key.command("list", help=LIST_HELP, short_help="Show the keys and their usage.")
 def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     keys = Client(node, data_dir).control("api-keys", list[ApiKeyView])
     if as_json:
@@ -86,20 +86,22 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 Column("tokens", [str(key.tokens) for key in keys], right=True),
                 Column("created", [_date(key.created) for key in keys], rank=1),
                 Column("expires", [_date(key.expires) for key in keys]),
-                Column("models", [clean(", ".join(key.models)) or "all" for key in keys], least=12),
+                Column(
+                    "models", [clean(", ".join(key.models)) or "all" for key in keys], min_width=12
+                ),
                 Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
                 Column("cache", ["shared" if key.shares_cache else "own" for key in keys]),
                 width=screen_width(),
             )
         )
     else:
-        print("There are no API keys; `pxd key create NAME` makes one.")
+        print("There are no API keys; `pxd key create NAME` creates one.")
 
 
-@key.command("revoke", help=REVOKE_HELP, short_help="End a key.")
+@key.command("revoke", help=REVOKE_HELP, short_help="Revoke a key.")
 def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
-    words = f"The key {clean(revoked.name)} no longer works. {told(revoked.confirmations)}"
+    words = f"The key {clean(revoked.name)} no longer works. {confirmed_by(revoked.confirmations)}"
     say(revoked, words, as_json=as_json)
 
 

@@ -11,20 +11,20 @@ from rich.console import Console
 from pxd.cli import progress
 from pxd.cli.conversation import Conversation
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, Node, with_examples
+from pxd.cli.options import DataDir, Node, UsageError, with_examples
 from pxd.views.tables import GREY
 
 HELP = with_examples(
-    "Talk to the model. With a question, print only the answer.",
-    ("pxd chat", "a conversation, until Ctrl-D; /help lists what it can"),
-    ('pxd chat "What is 2 + 3?"', "one answer"),
+    "Talk to the model. With a question, print only the reply.",
+    ("pxd chat", "a conversation, until Ctrl-D; /help lists the commands"),
+    ('pxd chat "What is 2 + 3?"', "one reply"),
     ("pxd chat < question.txt", "the same, from a file"),
     ("pxd chat --node http://ben:8470", "ask another node"),
 )
 
 # How long a program waits for a cluster that is not ready. A person can press Ctrl-C.
-PATIENCE_S = 60.0
-REASONING_LINES = 60
+NOT_READY_TIMEOUT_S = 60.0
+REASONING_CHARS = 60
 
 
 def chat(
@@ -34,16 +34,14 @@ def chat(
     node: Node = None,
     data_dir: DataDir = None,
     model: Annotated[str | None, typer.Option(metavar="M", help="The model to ask.")] = None,
-    system: Annotated[str | None, typer.Option(metavar="TEXT", help="A system message.")] = None,
+    system: Annotated[str | None, typer.Option(metavar="TEXT", help="The system prompt.")] = None,
     max_tokens: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="The longest answer.")
+        int | None, typer.Option(metavar="N", min=1, help="Max tokens to generate.")
     ] = None,
     temperature: Annotated[
-        float | None, typer.Option(metavar="T", min=0, max=2, help="0 is the likeliest answer.")
+        float | None, typer.Option(metavar="T", min=0, max=2, help="0 is greedy decoding.")
     ] = None,
-    seed: Annotated[
-        int | None, typer.Option(metavar="N", help="Repeats the same draw of tokens.")
-    ] = None,
+    seed: Annotated[int | None, typer.Option(metavar="N", help="The seed for sampling.")] = None,
 ) -> None:
     options = {"model": model, "max_tokens": max_tokens, "temperature": temperature, "seed": seed}
     conversation = Conversation(Client(node, data_dir), options, system)
@@ -51,7 +49,7 @@ def chat(
     if not words and not sys.stdin.isatty():
         words = sys.stdin.read().strip()
         if not words:
-            raise BadUse("there is no question on the standard input")
+            raise UsageError("there is no question on the standard input")
     if not words:
         # Other commands and single questions start faster without what a conversation needs.
         from pxd.cli.chat_session import ChatSession
@@ -59,31 +57,31 @@ def chat(
         ChatSession(conversation, data_dir).run()
         return
     try:
-        _say(conversation, words, math.inf if sys.stderr.isatty() else PATIENCE_S)
+        _say(conversation, words, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
     if sys.stdout.isatty():
         Console(highlight=False).print(str(conversation.summary), style=GREY)
 
 
-def _say(conversation: Conversation, question: str, patience: float) -> None:
-    """Print the answer as it arrives, and the progress until it begins.
+def _say(conversation: Conversation, question: str, timeout: float) -> None:
+    """Stream the completion, and show progress until its first token.
 
     Raises what `Client.chat` raises, and KeyboardInterrupt.
     """
-    last = thoughts = ""
+    last = recent_reasoning = ""
     with ExitStack() as waiting:
         show = waiting.enter_context(progress.shown())
 
-        def think(reasoning: str) -> None:
-            nonlocal thoughts
-            thoughts = (thoughts + reasoning)[-REASONING_LINES:]
-            show(f"thinking: {' '.join(thoughts.split())}")
+        def add_reasoning(reasoning: str) -> None:
+            nonlocal recent_reasoning
+            recent_reasoning = (recent_reasoning + reasoning)[-REASONING_CHARS:]
+            show(f"thinking: {' '.join(recent_reasoning.split())}")
 
         if sys.stderr.isatty():
-            conversation.on_reasoning = think
-        pieces = conversation.ask_patiently(
-            question, lambda reason: show(f"waiting: {reason}"), patience
+            conversation.on_reasoning = add_reasoning
+        pieces = conversation.ask_when_ready(
+            question, lambda reason: show(f"waiting: {reason}"), timeout
         )
         try:
             with closing(pieces):

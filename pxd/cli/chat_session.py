@@ -16,19 +16,19 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from pxd.cli.answer_view import AnswerView
+from pxd.cli.completion_view import CompletionView
 from pxd.cli.conversation import Conversation
 from pxd.cli.find_daemon import data_dir_of_environment
-from pxd.cli.options import Failed
+from pxd.cli.options import CommandError
 from pxd.settings import DEFAULT_MODEL, DataFiles, NoHome
 from pxd.views.formats import clean
 from pxd.views.tables import BLUE, GREY, RED
 
 COMMANDS = {
     "/help": "list these commands",
-    "/model [NAME]": "list the models, or ask another one from now on",
-    "/system [TEXT]": "tell the model how to behave; without TEXT, no longer",
-    "/clear": "forget what was said, and start over",
+    "/model [NAME]": "list the models, or switch to one",
+    "/system [TEXT]": "set the system prompt; without TEXT, clear it",
+    "/clear": "start a new conversation",
     "/save [FILE]": "write the conversation to a new file",
     "/bye": "leave, as Ctrl-D does",
 }
@@ -76,7 +76,7 @@ class ChatSession:
         self._data_dir = data_dir
 
     def run(self) -> None:
-        """Ask and answer until the end of the input."""
+        """Chat until the end of the input."""
         self._greet()
         prompt = _prompt_session(self._data_dir)
         while True:
@@ -92,12 +92,12 @@ class ChatSession:
                 if command := _COMMAND.match(message):
                     if command[0] == "/bye":
                         return
-                    self._obey(command[0], message[command.end() :].strip())
+                    self._run_command(command[0], message[command.end() :].strip())
                 elif message:
                     self._ask(message)
             except KeyboardInterrupt:
                 _note("(stopped)")
-            except Failed as error:
+            except CommandError as error:
                 _note(clean(str(error)), RED)
 
     def _greet(self) -> None:
@@ -113,19 +113,19 @@ class ChatSession:
         Console(highlight=False).print(heading.append(f" at {name}"))
         if [model.name for model in status.models] == [DEFAULT_MODEL]:
             _note("demo is a toy that can do sums. `pxd models use --only NAME` serves a real one.")
-        _note("Ctrl-C stops an answer, Alt-Enter begins a line, /help lists the commands.")
+        _note("Ctrl-C stops a reply, Alt-Enter starts a new line, /help lists the commands.")
 
     def _ask(self, message: str) -> None:
         conversation = self._conversation
         print()
-        with AnswerView() as view:
-            conversation.on_reasoning = view.think
-            with closing(conversation.ask_patiently(message, view.wait, math.inf)) as pieces:
+        with CompletionView() as view:
+            conversation.on_reasoning = view.add_reasoning
+            with closing(conversation.ask_when_ready(message, view.wait, math.inf)) as pieces:
                 for piece in pieces:
                     view.add(piece)
         _note(f"\n{conversation.summary}")
 
-    def _obey(self, command: str, text: str) -> None:
+    def _run_command(self, command: str, text: str) -> None:
         conversation = self._conversation
         match command:
             case "/help":
@@ -137,7 +137,7 @@ class ChatSession:
                 self._choose_model(text)
             case "/system":
                 conversation.system = text
-                _note("The model is told that from now on." if text else "No system message.")
+                _note("System prompt set." if text else "System prompt cleared.")
             case "/clear":
                 conversation.forget()
                 _note("A new conversation.")
@@ -147,18 +147,18 @@ class ChatSession:
                     with path.open("x", encoding="utf-8") as file:
                         file.write(conversation.transcript())
                 except (OSError, RuntimeError) as error:
-                    raise Failed(f"cannot write {path}: {error}") from error
+                    raise CommandError(f"cannot write {path}: {error}") from error
                 _note(f"Saved as {path}")
             case _:
-                raise Failed(f"there is no command {command}; /help lists them")
+                raise CommandError(f"there is no command {command}; /help lists them")
 
     def _choose_model(self, name: str) -> None:
         models = [each.name for each in self._conversation.client.status().models]
         if name and name not in models:
-            raise Failed(f"{name} is not served, but {', '.join(models) or 'no model'}")
+            raise CommandError(f"{name} is not served, but {', '.join(models) or 'no model'}")
         if name:
             self._conversation.options["model"] = name
-        # Without a name, the model that has been served longest answers.
+        # Without a name, the model that has been served longest is used.
         asked = name or self._conversation.options.get("model") or next(iter(models), "")
         for each in models:
             _note(f"{'●' if each == asked else ' '} {clean(each)}")

@@ -1,4 +1,4 @@
-"""`pxd config`: show and keep the options that `pxd start` uses when they are not given."""
+"""`pxd config`: show and save default options for `pxd start`."""
 
 import json
 import os
@@ -12,21 +12,27 @@ import typer
 from rich.console import Console
 
 from pxd.cli.find_daemon import data_dir_of_environment
-from pxd.cli.options import BadUse, DataDir, Failed, Json, print_json, with_examples
+from pxd.cli.options import CommandError, DataDir, Json, UsageError, print_json, with_examples
 from pxd.cli.output import show
-from pxd.cli.start import build_settings, kept_option, kept_options, read_config, read_kept
+from pxd.cli.start import (
+    build_settings,
+    config_option,
+    config_options,
+    parse_config_value,
+    read_config,
+)
 from pxd.old_names import current_option
 from pxd.settings import DataFiles, Settings, data_dir_option, expand_home
 from pxd.views.formats import clean
 from pxd.views.tables import GREY, PIPE_WIDTH, Column, table
 
 HELP = with_examples(
-    "Show or keep options of `pxd start`, by the same names. What is given to `pxd start` itself "
-    "comes first. They are in config.toml in the data directory.",
+    "Show or save options of `pxd start`. They are stored in config.toml in the data directory; "
+    "the command line takes precedence.",
     ("pxd config", "show all"),
     ("pxd config memory 8", "offer at most 8 GiB from the next start on"),
-    ("pxd config relay true", "an option without a value is true or false"),
-    ("pxd config memory --unset", "as if it had never been set"),
+    ("pxd config relay true", "flags take true or false"),
+    ("pxd config memory --unset", "back to the default"),
 )
 
 
@@ -34,8 +40,8 @@ def config(
     name: Annotated[
         str | None, typer.Argument(metavar="NAME", help="An option, such as memory.")
     ] = None,
-    value: Annotated[str | None, typer.Argument(metavar="VALUE", help="What to keep.")] = None,
-    unset: Annotated[bool, typer.Option("--unset", help="Keep it no longer.")] = False,
+    value: Annotated[str | None, typer.Argument(metavar="VALUE", help="The value to save.")] = None,
+    unset: Annotated[bool, typer.Option("--unset", help="Remove the saved value.")] = False,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
@@ -43,20 +49,20 @@ def config(
     kept = read_config(path.parent)
     if name is not None:
         name = current_option(name.removeprefix("--"))
-        field, _, _ = kept_option(name)
+        field, _, _ = config_option(name)
         if unset or value is not None:
             if unset and value is not None:
-                raise BadUse("give either a value or --unset")
+                raise UsageError("give either a value or --unset")
             kept.pop(field, None)
             if value is not None:
-                kept |= [read_kept(name, value, typed=False)]
+                kept |= [parse_config_value(name, value, typed=False)]
             # Paths become absolute, and every value is checked as `pxd start` does it.
             checked = getattr(build_settings(**kept, data_dir=path.parent), field)
             _write(path, name, None if unset else checked)
             kept |= {} if unset else {field: checked}
     elif unset:
-        raise BadUse("--unset needs the name of an option")
-    options = {each: option for each, option in kept_options().items() if name in (None, each)}
+        raise UsageError("--unset needs the name of an option")
+    options = {each: option for each, option in config_options().items() if name in (None, each)}
     if as_json:
         print_json({each: kept[field] for each, (field, *_) in options.items() if field in kept})
         return
@@ -67,13 +73,13 @@ def config(
     ]
     columns = (
         Column("option", list(options), style="bold"),
-        Column("value", [clean(each) for each in values], least=12),
-        Column("from", ["kept" if each[0] in kept else "default" for each in options.values()]),
+        Column("value", [clean(each) for each in values], min_width=12),
+        Column("from", ["saved" if each[0] in kept else "default" for each in options.values()]),
         Column("", [each[2].help for each in options.values()], rank=1, style=GREY),
     )
     show(table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
     if value is not None or unset:
-        show("", f"`pxd start{data_dir_option(path.parent)}` uses it from the next time on.")
+        show("", f"`pxd start{data_dir_option(path.parent)}` will use it from now on.")
     elif name is None:
         show("", "`pxd start --help` says what they mean.")
 
@@ -87,7 +93,7 @@ def _written(value: object) -> str:
 def _write(path: Path, name: str, value: object) -> None:
     """Replace the line of one option, so that what people wrote beside it stays.
 
-    Raises `Failed`.
+    Raises `CommandError`.
     """
     import tomllib
 
@@ -104,7 +110,7 @@ def _write(path: Path, name: str, value: object) -> None:
         lines.append(f"{name} = {json.dumps(value, ensure_ascii=False)}")
     text = "".join(f"{line}\n" for line in lines)
     if tomllib.loads(text) != others | ({} if value is None else {name: value}):
-        raise Failed(f"{path} is not written as one option a line; edit it by hand")
+        raise CommandError(f"{path} is not written as one option a line; edit it by hand")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(path, text.encode())
@@ -113,4 +119,4 @@ def _write(path: Path, name: str, value: object) -> None:
             owner = path.parent.stat()
             os.chown(path, owner.st_uid, owner.st_gid)
     except OSError as error:
-        raise Failed(f"cannot write {path}: {error.strerror or error}") from error
+        raise CommandError(f"cannot write {path}: {error.strerror or error}") from error

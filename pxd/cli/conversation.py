@@ -1,4 +1,4 @@
-"""Keeps one conversation with a model and asks for the next answer."""
+"""Keeps one conversation with a model and requests the next completion."""
 
 import time
 from collections.abc import Callable, Generator, Mapping
@@ -7,41 +7,41 @@ from typing import Any
 
 import msgspec
 
-from pxd.cli.http_client import Client, Refused
-from pxd.views.formats import clean_answer, plural, rate, short_time
+from pxd.cli.http_client import Client, DaemonError
+from pxd.views.formats import clean_output, plural, rate, short_time
 
 DEFAULT_RETRY_S = 2.0
-MILD = 0.7
+DEFAULT_TEMPERATURE = 0.7
 """At temperature 1, small models ramble. Models whose files name a temperature keep it."""
 
 
-class Summary(msgspec.Struct):
-    """Timings of an answer in seconds. `tokens` is 0 until the answer is complete."""
+class CompletionStats(msgspec.Struct):
+    """Timings of a completion in seconds. `tokens` is 0 until it has finished."""
 
     tokens: int = 0
-    until_first: float = 0.0
+    ttft: float = 0.0
     total: float = 0.0
     finish: str = ""
 
     @property
     def rate(self) -> float:
         """Tokens per second after the first."""
-        elapsed = self.total - self.until_first
+        elapsed = self.total - self.ttft
         return (self.tokens - 1) / elapsed if self.tokens > 1 and elapsed > 0 else 0.0
 
     def __str__(self) -> str:
         parts = [plural(self.tokens, "token")]
         if self.rate:
             parts.append(f"{rate(self.rate)} tokens/s")
-        parts.append(f"first after {short_time(self.until_first)}")
+        parts.append(f"first token after {short_time(self.ttft)}")
         if self.finish == "length":
             parts.append("cut at the length limit")
         return " · ".join(parts)
 
 
 class Conversation:
-    """Sends `options`, fields of the API, with every question. Calls `on_reasoning` with what a
-    thinking model thinks, which is not part of its answers."""
+    """Sends `options`, fields of the API, with every request. Passes reasoning to `on_reasoning`;
+    it is not part of the history."""
 
     def __init__(
         self, client: Client, options: Mapping[str, object] | None = None, system: str | None = None
@@ -50,7 +50,7 @@ class Conversation:
         self.options = dict(options or {})
         self.system = system
         self._said: list[dict[str, str]] = []
-        self.summary = Summary()
+        self.summary = CompletionStats()
         self.on_reasoning: Callable[[str], None] = lambda _: None
 
     def forget(self) -> None:
@@ -66,16 +66,16 @@ class Conversation:
         return [*system, *self._said]
 
     def ask(self, question: str) -> Generator[str, None, None]:
-        """Yield the answer piece by piece. What arrives is remembered even if the rest fails.
+        """Stream the completion. What arrives is added to the history even if the rest fails.
 
-        Raises what `Client.chat` raises. Closing the iterator cancels the answer everywhere.
+        Raises what `Client.chat` raises. Closing the iterator cancels the request on all nodes.
         """
-        self.summary = Summary()
+        self.summary = CompletionStats()
         message = {"role": "user", "content": question}
         answer: list[str] = []
         began = time.monotonic()
         request: dict[str, Any] = {
-            "default_temperature": MILD,
+            "default_temperature": DEFAULT_TEMPERATURE,
             **self.options,
             "messages": [*self._messages(), message],
             "stream_options": {"include_usage": True},
@@ -101,25 +101,25 @@ class Conversation:
             reasoning += choice["delta"].get("reasoning_content") or ""
             text += choice["delta"].get("content") or ""
             summary.finish = choice.get("finish_reason") or summary.finish
-        if (reasoning or text) and not summary.until_first:
-            summary.until_first = summary.total
+        if (reasoning or text) and not summary.ttft:
+            summary.ttft = summary.total
         if reasoning:
-            self.on_reasoning(clean_answer(reasoning))
-        return clean_answer(text)
+            self.on_reasoning(clean_output(reasoning))
+        return clean_output(text)
 
-    def ask_patiently(
-        self, question: str, on_wait: Callable[[str], None], patience: float
+    def ask_when_ready(
+        self, question: str, on_wait: Callable[[str], None], timeout: float
     ) -> Generator[str, None, None]:
         """Like `ask`, but while the cluster is not ready, report why and ask again.
 
-        Raises `Refused` after `patience` seconds of waiting.
+        Raises `DaemonError` after `timeout` seconds of waiting.
         """
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while True:
             try:
                 yield from self.ask(question)
                 return
-            except Refused as error:
+            except DaemonError as error:
                 if error.code != "not_ready" or time.monotonic() >= deadline:
                     raise
                 on_wait(str(error))

@@ -19,11 +19,11 @@ POLL_S = 0.2
 
 
 def run_detached(settings: Settings, command: list[str]) -> None:
-    """Like `start_detached`, and say how to go on."""
+    """Like `start_detached`, and print the next steps."""
     start_detached(settings, command)
     client = Client(None, settings.data_dir)
     if settings.join:
-        progress.wait_for_company(client)
+        progress.wait_for_peers(client)
     started = client.control("started", Started)
     welcome.welcome(settings, started, "`pxd stop` ends it.")
 

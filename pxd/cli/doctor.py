@@ -1,4 +1,4 @@
-"""`pxd doctor`: examine this node and its network, and say what to do."""
+"""`pxd doctor`: run diagnostics on this node and its network, and suggest fixes."""
 
 import logging
 import sys
@@ -9,23 +9,22 @@ import typer
 
 from pxd.cli import doctor_view, progress
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled
-from pxd.cli.http_client import Client, Unreachable
+from pxd.cli.http_client import Client, DaemonUnreachable
 from pxd.cli.options import DataDir, Json, Node, print_json, with_examples
-from pxd.doctor.findings import Finding, Report, problem
+from pxd.doctor.findings import DoctorReport, Finding, problem
 from pxd.settings import Settings, data_dir_option, default_name, keep_caches_below
 
 HELP = with_examples(
-    "Examine this machine and its connections to other nodes, and say how to fix problems: can it "
-    "be reached, does multicast work, is it the same key, the same release and the same model. "
-    "Takes up to ten seconds. Without a daemon, it looks at the machine alone. "
-    "Exit code 0: no problem; 1: there is one.",
+    "Run diagnostics on this machine and its connections, and suggest fixes: reachability, "
+    "multicast, and mismatched keys, versions or model files. Takes up to ten seconds. Without a "
+    "daemon, it checks only the machine. Exit code 0: no problem; 1: there is one.",
     ("pxd doctor", "this machine's node"),
     ("pxd doctor --data-dir DIR", "another node on this machine"),
-    ("pxd doctor --json", "for programs"),
+    ("pxd doctor --json", "machine-readable output"),
 )
 
 
-def _without_daemon(data_dir: Path, first: Finding, *, silent: bool = False) -> Report:
+def _without_daemon(data_dir: Path, first: Finding, *, silent: bool = False) -> DoctorReport:
     keep_caches_below(data_dir)
     import trio
 
@@ -37,7 +36,7 @@ def _without_daemon(data_dir: Path, first: Finding, *, silent: bool = False) -> 
     return trio.run(partial(examine_alone, settings, first, silent=silent))
 
 
-def _examine(node: str | None, data_dir: Path | None) -> Report:
+def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
     """Ask the daemon, or examine this machine alone if its daemon does not run or answer."""
     try:
         found = find_controlled(node, data_dir)
@@ -46,8 +45,8 @@ def _examine(node: str | None, data_dir: Path | None) -> Report:
         remedy = f"start it:\npxd start{data_dir_option(error.data_dir)}"
         return _without_daemon(error.data_dir, problem("daemon", text, remedy))
     try:
-        return Client(node, data_dir).control("doctor", Report)
-    except Unreachable:
+        return Client(node, data_dir).control("doctor", DoctorReport)
+    except DaemonUnreachable:
         text = f"the daemon (process {found.pid}) runs, but does not answer at {found.url}"
         directory = data_dir or data_dir_of_environment()
         remedy = (
@@ -60,7 +59,7 @@ def _examine(node: str | None, data_dir: Path | None) -> Report:
 def doctor(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     try:
         with progress.shown(quiet=not sys.stderr.isatty()) as show:
-            show("examining; this takes a few seconds")
+            show("running diagnostics; this takes a few seconds")
             report = _examine(node, data_dir)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None

@@ -1,4 +1,4 @@
-"""Draws the findings of `pxd doctor`, each with a mark and a remedy."""
+"""Draws the findings of `pxd doctor`, each with a symbol and a remedy."""
 
 from collections import Counter
 
@@ -8,21 +8,21 @@ from rich.table import Table
 from rich.text import Text
 
 from pxd.cli import output
-from pxd.doctor.findings import Finding, Report
+from pxd.doctor.findings import DoctorReport, Finding
 from pxd.views.formats import clean, plural
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED
 
-_MARKS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
+_SYMBOLS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
 _COLOURS = {"ok": GREEN, "note": BLUE, "warning": AMBER, "problem": RED}
 
 
-def show(report: Report) -> None:
+def show(report: DoctorReport) -> None:
     """Write the report to standard output."""
     output.show(_heading(report), Text(), _table(report), Text(), _summary(report))
 
 
-def _heading(report: Report) -> Text:
-    alone = "" if report.daemon else "  no daemon: only this machine was looked at"
+def _heading(report: DoctorReport) -> Text:
+    alone = "" if report.daemon else "  no daemon: only this machine was checked"
     return Text.assemble(
         ("pxd doctor", f"bold {BLUE}"),
         (f"  {clean(report.node)}", "bold"),
@@ -31,7 +31,7 @@ def _heading(report: Report) -> Text:
     )
 
 
-def _table(report: Report) -> Table:
+def _table(report: DoctorReport) -> Table:
     table = Table.grid(padding=(0, 1, 0, 0))
     table.add_column(no_wrap=True)
     table.add_column(no_wrap=True)
@@ -42,7 +42,7 @@ def _table(report: Report) -> Table:
         label = "" if finding.check == last else finding.check
         last = finding.check
         table.add_row(
-            Text(_MARKS[finding.level], f"bold {colour}"),
+            Text(_SYMBOLS[finding.level], f"bold {colour}"),
             Text(clean(label), GREY),
             _body(finding),
         )
@@ -72,7 +72,7 @@ def _remedy(remedy: str, *, loud: bool) -> Table:
     return grid
 
 
-def _summary(report: Report) -> Text:
+def _summary(report: DoctorReport) -> Text:
     counts = Counter(finding.level for finding in report.findings)
     worst = next((level for level in ("problem", "warning") if counts[level]), "ok")
     words = [plural(counts[level], level) for level in ("problem", "warning") if counts[level]]

@@ -13,16 +13,16 @@ from pxd.views.formats import clean, layers
 
 HELP = with_examples(
     "Take a node out of service: others take over its layers and its requests. It stays in the "
-    "cluster and answers clients, and is still drained after a restart.",
+    "cluster and still serves the API, and is still drained after a restart.",
     ("pxd drain ben", "by name or peer id; waits until it holds nothing"),
     ("pxd drain --no-wait ben", "without waiting"),
     ("pxd resume ben", "undo it"),
 )
 RESUME_HELP = with_examples(
-    "Let a drained node take part again.", ("pxd resume ben", "by name, peer id or its beginning")
+    "Put a drained node back into service.", ("pxd resume ben", "by name, peer id or id prefix")
 )
 
-Who = Annotated[str, typer.Argument(metavar="NODE", help="A name, a peer id or its beginning.")]
+Who = Annotated[str, typer.Argument(metavar="NODE", help="A name, a peer id or an id prefix.")]
 
 
 def drain(
@@ -44,17 +44,18 @@ def drain(
 
 def resume(who: Who, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     result = Client(node, data_dir).control("resume", DrainResult, {"node": who})
-    done = "takes part again" if result.changed else "was not drained"
+    done = "is back in service" if result.changed else "was not drained"
     say(result, f"{clean(result.node.name or result.node.id)} {done}.", as_json=as_json)
 
 
 def _left(status: ClusterStatus, peer: str) -> str:
-    """Say what the node still holds; empty once it holds nothing. Raises `progress.Stuck`."""
+    """Say what the node still holds; empty once it holds nothing. Raises
+    `progress.CannotProceed`."""
     found = next((each for each in status.nodes if each.id == peer), None)
     if found is None or found.state in ("dead", "left"):
         return ""
     if not found.drained:
-        return "waiting for this node to hear of it"
+        return "waiting for this node to get the update"
     if found.stages:
         _check_replaceable(status, found)
         held = ", ".join(
@@ -71,13 +72,14 @@ def _left(status: ClusterStatus, peer: str) -> str:
 
 
 def _check_replaceable(status: ClusterStatus, node: NodeView) -> None:
-    """Raise `progress.Stuck` if a model cannot be served without the node and so stays on it."""
+    """Raise `progress.CannotProceed` if a model cannot be served without the node and so stays on
+    it."""
     for model in status.models:
         needed = any(stage.node == node.id for chain in model.retiring for stage in chain)
         if needed and not model.pipelines and model.state == "serving" and model.reason:
             name, what = clean(node.name), clean(model.name)
-            raise progress.Stuck(
-                f"{name} is drained, but {what} goes on being served with it, as the others cannot "
+            raise progress.CannotProceed(
+                f"{name} is drained, but {what} is still served with it, as the others cannot "
                 f"serve it without {name}: {clean(model.reason)}. Start more nodes, or end it with "
                 f"`pxd models stop {what}`; `pxd resume {name}` undoes the drain"
             )

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.cli.options import Failed
+from pxd.cli.options import CommandError
 from pxd.settings import (
     SERVICE_ADDRESS,
     SERVICE_DATA_DIR,
@@ -21,7 +21,7 @@ from pxd.wire import DECODE_ERRORS
 FOR_ROOT = "pxd runs as a service of this machine: put `sudo` before this command"
 
 
-class NoDaemon(Failed):
+class NoDaemon(CommandError):
     """No daemon can be addressed; the message says what to do."""
 
 
@@ -33,7 +33,7 @@ class NotRunning(NoDaemon):
         self.data_dir = data_dir
 
 
-class Found(msgspec.Struct, frozen=True):
+class DaemonAddress(msgspec.Struct, frozen=True):
     """A daemon, as described by the file that it keeps in its data directory while it runs."""
 
     url: str = msgspec.field(name="http")
@@ -65,7 +65,7 @@ def as_url(node: str) -> str:
     return f"{parts.scheme}://{parts.netloc}"
 
 
-def find_daemon(node: str | None, data_dir: Path | None) -> Found:
+def find_daemon(node: str | None, data_dir: Path | None) -> DaemonAddress:
     """Try `--node`, `--data-dir`, PXD_NODE, PXD_DATA_DIR, the default instance and the machine's
     service in order.
 
@@ -74,7 +74,7 @@ def find_daemon(node: str | None, data_dir: Path | None) -> Found:
     if node is None and data_dir is None:
         node = os.environ.get("PXD_NODE") or None
     if node is not None:
-        return Found(as_url(node))
+        return DaemonAddress(as_url(node))
     try:
         return read_daemon_file(data_dir or data_dir_of_environment())
     except NotRunning:
@@ -84,16 +84,16 @@ def find_daemon(node: str | None, data_dir: Path | None) -> Found:
         return service
 
 
-def _machine_service() -> Found | None:
+def _machine_service() -> DaemonAddress | None:
     """The service that root installed here, if it runs; with its token if this is root."""
     try:
-        found = msgspec.json.decode(SERVICE_ADDRESS.read_bytes(), type=Found)
+        found = msgspec.json.decode(SERVICE_ADDRESS.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         return None
     return read_daemon_file(SERVICE_DATA_DIR) if os.access(SERVICE_DATA_DIR, os.R_OK) else found
 
 
-def find_controlled(node: str | None, data_dir: Path | None) -> Found:
+def find_controlled(node: str | None, data_dir: Path | None) -> DaemonAddress:
     """Like `find_daemon`, but with the token for what only the daemon's user may do.
 
     A daemon named by its URL must be that of the data directory. Raises `NoDaemon`.
@@ -134,13 +134,13 @@ def _is_own(path: Path) -> bool:
     return stat.st_uid == os.getuid() and S_ISREG(stat.st_mode)
 
 
-def read_daemon_file(data_dir: Path) -> Found:
+def read_daemon_file(data_dir: Path) -> DaemonAddress:
     """Raises `NotRunning` if there is no such file, and `NoDaemon` if it cannot be used."""
     files = DataFiles(data_dir)
     path = files.daemon_elsewhere if _is_own(files.daemon_elsewhere) else files.daemon
     start = f"pxd start{data_dir_option(data_dir)}"
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Found)
+        found = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
         message = f"no node runs {where}; start one with `{start}`"

@@ -12,14 +12,14 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.cli.find_daemon import Found, find_controlled, find_daemon
-from pxd.cli.options import Failed
+from pxd.cli.find_daemon import DaemonAddress, find_controlled, find_daemon
+from pxd.cli.options import CommandError
 from pxd.serving.status_types import ClusterStatus
 from pxd.settings import is_loopback
 from pxd.wire import DECODE_ERRORS
 
 TIMEOUT_S = 10.0
-# Telling every member takes up to 5 s, and three times that where a key is replaced at once. The
+# Notifying every member takes up to 5 s, and three times that where a key is replaced at once. The
 # doctor answers within 10 s, and two may ask at once.
 CONTROL_TIMEOUT_S = 30.0
 # A busy daemon sends a comment at least every ten seconds.
@@ -32,14 +32,14 @@ _REACHABLE = (
 )
 _KEY = ". The pxd command sends the key that is in the variable PXD_API_KEY"
 
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
 
-class Unreachable(Failed):
+class DaemonUnreachable(CommandError):
     """No pxd daemon answers at the URL."""
 
 
-class Refused(Failed):
+class DaemonError(CommandError):
     """The daemon answered with an error. `retry_after` is in seconds, if the daemon gave a time."""
 
     def __init__(self, message: str, code: str | None, retry_after: float | None) -> None:
@@ -47,24 +47,24 @@ class Refused(Failed):
         self.code, self.retry_after = code, retry_after
 
 
-class StreamFailed(Failed):
-    """The answer broke off; the message says why."""
+class StreamFailed(CommandError):
+    """The stream was interrupted; the message says why."""
 
 
-def _refusal(response: http.client.HTTPResponse, url: str) -> Refused:
+def _refusal(response: http.client.HTTPResponse, url: str) -> DaemonError:
     body = response.read(MAX_RESPONSE)
     header = response.headers.get("Retry-After", "")
     retry_after = float(header) if header.isdecimal() else None
     try:
         error = json.loads(body)["error"]
         remedy = _KEY if error["code"] == "invalid_api_key" else ""
-        return Refused(f"{error['message']}{remedy}", error["code"], retry_after)
+        return DaemonError(f"{error['message']}{remedy}", error["code"], retry_after)
     except (ValueError, TypeError, KeyError):
         text = f"{url} answered with HTTP status {response.status}; is it a pxd daemon?"
-        return Refused(text, None, retry_after)
+        return DaemonError(text, None, retry_after)
 
 
-def _tls(found: Found) -> ssl.SSLContext:
+def _tls(found: DaemonAddress) -> ssl.SSLContext:
     context = ssl.create_default_context()
     if found.token:
         # A certificate rarely names the address at which a machine reaches itself.
@@ -75,7 +75,7 @@ def _tls(found: Found) -> ssl.SSLContext:
 
 @contextlib.contextmanager
 def _response(
-    found: Found, path: str, body: object, timeout: float | None
+    found: DaemonAddress, path: str, body: object, timeout: float | None
 ) -> Iterator[http.client.HTTPResponse]:
     """Send a GET without a body, else a POST."""
     parts = urlsplit(found.url)
@@ -101,31 +101,33 @@ def _response(
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         remedy = "" if is_loopback(host) else _REACHABLE
-        raise Unreachable(f"no pxd daemon answers at {found.url} ({reason}){remedy}") from error
+        raise DaemonUnreachable(
+            f"no pxd daemon answers at {found.url} ({reason}){remedy}"
+        ) from error
     finally:
         connection.close()
 
 
-def _parse(raw: bytes, kind: type[AnswerT], url: str) -> AnswerT:
+def _parse(raw: bytes, kind: type[ResponseT], url: str) -> ResponseT:
     try:
         return msgspec.json.decode(raw, type=kind)
     except DECODE_ERRORS as error:
         text = f"the server at {url} is not a pxd daemon of this version ({error})"
-        raise Unreachable(text) from error
+        raise DaemonUnreachable(text) from error
 
 
 class Client:
     """Talks to the daemon that `--node` and `--data-dir` name.
 
     Each request looks it up again, as it may have restarted on another port. All requests raise
-    `NoDaemon`, `Unreachable` and `Refused`.
+    `NoDaemon`, `DaemonUnreachable` and `DaemonError`.
     """
 
     def __init__(self, node: str | None, data_dir: Path | None = None) -> None:
         self._node = node
         self._data_dir = data_dir
 
-    def get(self, path: str, kind: type[AnswerT]) -> AnswerT:
+    def get(self, path: str, kind: type[ResponseT]) -> ResponseT:
         """Send a GET to a route that needs no token."""
         found = find_daemon(self._node, self._data_dir)
         with _response(found, path, None, TIMEOUT_S) as response:
@@ -135,16 +137,17 @@ class Client:
         return self.get("/cluster/status", ClusterStatus)
 
     def control(
-        self, path: str, kind: type[AnswerT], body: object = None, *, patient: bool = False
-    ) -> AnswerT:
-        """Call a route that is for the daemon's own user. `patient` waits as long as it takes."""
+        self, path: str, kind: type[ResponseT], body: object = None, *, no_timeout: bool = False
+    ) -> ResponseT:
+        """Call a route that is for the daemon's own user. `no_timeout` waits as long as it
+        takes."""
         found = find_controlled(self._node, self._data_dir)
-        timeout = None if patient else CONTROL_TIMEOUT_S
+        timeout = None if no_timeout else CONTROL_TIMEOUT_S
         with _response(found, f"/cluster/{path}", body, timeout) as response:
             return _parse(response.read(MAX_RESPONSE), kind, found.url)
 
     def chat(self, request: dict[str, Any]) -> Generator[dict[str, Any], None, None]:
-        """Yield the chunks of a streamed chat completion. Closing the iterator cancels the answer.
+        """Yield the chunks of a streamed chat completion. Closing the iterator cancels the request.
 
         After the first chunk, it raises only `StreamFailed`.
         """
@@ -155,16 +158,16 @@ class Client:
             with _response(found, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
                 while (line := response.readline(MAX_RESPONSE)) != b"data: [DONE]\n":
                     if not line:
-                        raise StreamFailed("the daemon closed the connection during the answer")
+                        raise StreamFailed("the daemon closed the connection during the response")
                     if line.startswith(b"data: "):
                         chunk = json.loads(line.removeprefix(b"data: "))
                         if "error" in chunk:
                             raise StreamFailed(str(chunk["error"].get("message")))
                         began = True
                         yield chunk
-        except Unreachable as error:
+        except DaemonUnreachable as error:
             if began:
-                raise StreamFailed(f"the daemon went away during the answer: {error}") from error
+                raise StreamFailed(f"the daemon went away during the response: {error}") from error
             raise
         except ValueError as error:
-            raise StreamFailed(f"the daemon sent an invalid answer: {error}") from error
+            raise StreamFailed(f"the daemon sent an invalid response: {error}") from error

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, read_daemon_file
-from pxd.cli.options import Failed, fail, tell, with_examples
+from pxd.cli.options import CommandError, fail, print_wrapped, with_examples
 from pxd.cli.service_managers import service_manager
 from pxd.settings import SERVICE_DATA_DIR
 from pxd.views.formats import gib
@@ -35,18 +35,18 @@ def command_path() -> str:
 
 
 def _home() -> Path:
-    """The directory that belongs to pxd alone. Raises `Failed`."""
+    """The directory that belongs to pxd alone. Raises `CommandError`."""
     home = Path(sys.prefix).resolve().parent
     if not (SINGLE_FILE or (home / "source").exists()):
-        raise Failed(f"scripts/install did not make {sys.prefix}; use what did")
+        raise CommandError(f"scripts/install did not make {sys.prefix}; use what did")
     if not os.access(home, os.W_OK):
-        raise Failed(f"{home} belongs to root: put `sudo` before this command")
+        raise CommandError(f"{home} belongs to root: put `sudo` before this command")
     return home
 
 
 def update() -> None:
     if SINGLE_FILE:
-        fail(f"put the new file in the place of {SINGLE_FILE}, then restart this machine's node")
+        fail(f"replace {SINGLE_FILE} with the new file, then restart this machine's node")
     home = _home()
     source = (home / "source").read_text().strip()
     script = home / "install"
@@ -87,6 +87,8 @@ def uninstall(
         os.unlink(command)
     shutil.rmtree(home)
     hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
-    tell(f"pxd is removed. Models from Hugging Face stay in {hub}, where other programs use them.")
+    print_wrapped(
+        f"pxd is removed. Models from Hugging Face stay in {hub}, where other programs use them."
+    )
     if SINGLE_FILE:
         print(f"The file {SINGLE_FILE} is all that is left to delete.")

@@ -9,11 +9,12 @@ from pxd.cli.join import start_here
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
 from pxd.identity import InvitationStatus
 from pxd.serving.status_types import ClusterStatus
-from pxd.views.formats import clean, listed, plural, spelled
+from pxd.views.formats import clean, format_code, listed, plural
 
 HELP = with_examples(
-    "Let another machine join: show a code that works once, for ten minutes, and say who came. "
-    "Starts a node here if none runs. After each machine there is a new code, until Ctrl-C.",
+    "Let another machine join: show a code that works once, for ten minutes, and report who "
+    "joined. Starts a node here if none runs. After each machine there is a new code, until "
+    "Ctrl-C.",
     ("pxd invite", "here"),
     ("pxd join CODE", "then, on a machine in the same network"),
     ("pxd ticket", "for machines that come later, or from other networks"),
@@ -33,7 +34,7 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
         return
     while True:
         before = _alive(client.status())
-        print(f"On the other machine:\n\n  pxd join {spelled(code.code)}\n", flush=True)
+        print(f"On the other machine:\n\n  pxd join {format_code(code.code)}\n", flush=True)
         caller = _used_by(client, code.code)
         status = progress.wait(client, _arrival(before, caller), quiet=False)
         new = ", ".join(clean(name) for peer, name in _alive(status).items() if peer not in before)
@@ -43,7 +44,7 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
 
 def _used_by(client: Client, code: str) -> str:
     """Wait until somebody has used the code; ends the command if nobody can any more."""
-    with progress.leaving_at_ctrl_c(), progress.shown() as show:
+    with progress.exit_on_ctrl_c(), progress.shown() as show:
         while True:
             now = client.control("invited", InvitationStatus)
             if now.code != code:
@@ -53,11 +54,11 @@ def _used_by(client: Client, code: str) -> str:
             wrong = listed(list(dict.fromkeys(map(clean, now.wrong))))
             if now.state == "void":
                 fail(
-                    f"the code is void, because too many wrong ones came from {wrong}. If that was "
-                    "you, run `pxd invite` again"
+                    f"the code was revoked, because too many wrong ones came from {wrong}. If "
+                    "that was you, run `pxd invite` again"
                 )
             if now.state == "expired":
-                fail("nobody came, and the code has expired; `pxd invite` makes a new one")
+                fail("nobody joined, and the code has expired; `pxd invite` makes a new one")
             tried = f"; {plural(len(now.wrong), 'wrong one')} came from {wrong}" if wrong else ""
             left = f"{now.seconds // 60:.0f}:{int(now.seconds) % 60:02}"
             show(f"the code works once, for {left} more{tried}")
@@ -76,7 +77,9 @@ def _arrival(before: dict[str, str], caller: str) -> progress.Left:
         if _alive(status).keys() - before:
             return ""
         if time.monotonic() > until:
-            raise progress.Stuck(f"{caller} has the cluster's key, but no node came; look there")
+            raise progress.CannotProceed(
+                f"{caller} has the cluster's key, but no node joined; check that machine"
+            )
         return f"{caller} showed the code and starts its node"
 
     return left

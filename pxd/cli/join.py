@@ -13,7 +13,7 @@ from pxd.cli import progress
 from pxd.cli.detach import start_detached
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, fail, with_examples
+from pxd.cli.options import DataDir, UsageError, fail, with_examples
 from pxd.cli.start import build_settings, command_line, read_config
 from pxd.settings import DEFAULT_LISTEN, data_dir_option, expand_home, parse_endpoint
 from pxd.views.formats import listed
@@ -49,7 +49,7 @@ def join(
         client.control("join", dict[str, str], {"ticket": ticket})
     else:
         start_here(data_dir, ticket)
-    progress.wait_for_company(client)
+    progress.wait_for_peers(client)
     which = data_dir_option(data_dir) if data_dir else ""
     print(f"\n  chat    pxd chat{which}\n  status  pxd status{which}")
 
@@ -66,7 +66,7 @@ def _digits(code: str) -> str:
 
     digits = re.sub(r"[\s-]", "", code)
     if len(digits) != DIGITS or not (digits.isascii() and digits.isdecimal()):
-        raise BadUse(f"a code has {DIGITS} digits, such as 482-190-371; `pxd invite` shows one")
+        raise UsageError(f"a code has {DIGITS} digits, such as 482-190-371; `pxd invite` shows one")
     return digits
 
 
@@ -79,7 +79,7 @@ def _endpoint(at: str | None) -> tuple[str, int] | None:
     try:
         return parse_endpoint(at if re.search(r":\d+$", at) else f"{at}:{port}")
     except ValueError as error:
-        raise BadUse(f"--at: {error}") from error
+        raise UsageError(f"--at: {error}") from error
 
 
 def _ticket(code: str, at: tuple[str, int] | None) -> str:

@@ -26,7 +26,7 @@ from pxd.cli import (
     status,
     stop,
 )
-from pxd.cli.options import Failed, fail, with_examples
+from pxd.cli.options import CommandError, fail, with_examples
 from pxd.lean_imports import without_torch
 from pxd.old_names import current_option
 from pxd.settings import NoHome
@@ -37,7 +37,7 @@ class _Pxd(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         try:
             return super().invoke(ctx)
-        except Failed as error:
+        except CommandError as error:
             fail(clean(str(error)), error.exit_code)
         except NoHome as error:
             fail(str(error))
@@ -54,16 +54,17 @@ app = typer.Typer(
         "token_normalize_func": current_option,
     },
     help=with_examples(
-        "One model, several machines: every machine runs the same daemon, any of them answers.",
+        "One model, several machines: every machine runs the same daemon, and any of them serves "
+        "the API.",
         ("pxd start", "start a node"),
         ("pxd invite", "show a code with which another machine joins"),
         ("pxd join CODE", "there: start a node in that cluster"),
         ("pxd status", "see the cluster from any of its nodes"),
         ("pxd chat", "talk to the model"),
-        ("pxd open", "the same in a browser, and all settings"),
-        ("pxd models use NAME", "serve another model beside those served"),
-        ("pxd doctor", "find out what is wrong, and what to do"),
-        ("pxd plan", "see how fast it should be, and what would help"),
+        ("pxd open", "open the web page: chat and settings"),
+        ("pxd models use NAME", "serve an additional model"),
+        ("pxd doctor", "run diagnostics and suggest fixes"),
+        ("pxd plan", "predict the speed, and what would improve it"),
     ),
 )
 
@@ -92,7 +93,7 @@ app.command("start", help=start.HELP, short_help="Run a node here.")(start.start
 app.command(
     "config",
     help=config.HELP,
-    short_help="Keep options for `pxd start`.",
+    short_help="Save options for `pxd start`.",
     # Numbers may be negative.
     context_settings={"ignore_unknown_options": True},
 )(config.config)
@@ -102,24 +103,20 @@ app.command("chat", help=chat.HELP, short_help="Talk to the model.")(chat.chat)
 app.command("open", help=open_page.HELP, short_help="Open the page in a browser.")(
     open_page.open_page
 )
-app.command("doctor", help=doctor.HELP, short_help="Find out what is wrong.")(doctor.doctor)
+app.command("doctor", help=doctor.HELP, short_help="Run diagnostics.")(doctor.doctor)
 app.command("invite", help=invite.HELP, short_help="Let another machine join.")(invite.invite)
 app.command("join", help=join.HELP, short_help="Join a cluster with its code.")(join.join)
-app.command("ticket", help=access.TICKET_HELP, short_help="Print what others need to join.")(
+app.command("ticket", help=access.TICKET_HELP, short_help="Print a ticket for joining.")(
     access.ticket
 )
-app.add_typer(
-    models.app, name="models", help="The models that the cluster serves, and some that fit it."
-)
+app.add_typer(models.app, name="models", help="Manage models, or list recommended ones.")
 app.command("drain", help=drain.HELP, short_help="Take a node out of service.")(drain.drain)
 app.command("resume", help=drain.RESUME_HELP, short_help="Undo a drain.")(drain.resume)
-app.add_typer(api_keys.key, name="key", help="The keys with which clients use the API.")
-app.add_typer(
-    access.cluster_key, name="cluster-key", help="The key with which machines join the cluster."
-)
+app.add_typer(api_keys.key, name="key", help="Manage API keys.")
+app.add_typer(access.cluster_key, name="cluster-key", help="Manage the cluster key.")
 app.command("kick", help=access.KICK_HELP, short_help="Ban a node from the cluster.")(access.kick)
 app.command("stop", help=stop.HELP, short_help="Stop the node on this machine.")(stop.stop)
-app.add_typer(service.app, name="service", help="A node that starts with this machine.")
+app.add_typer(service.app, name="service", help="Run pxd as a system service.")
 app.command("update", help=installation.UPDATE_HELP, short_help="Update pxd.")(installation.update)
 app.command("uninstall", help=installation.UNINSTALL_HELP, short_help="Remove pxd.")(
     installation.uninstall

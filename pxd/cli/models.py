@@ -9,9 +9,18 @@ import typer
 
 from pxd.cli import progress
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, say, tell, with_examples
+from pxd.cli.options import (
+    DataDir,
+    Json,
+    Node,
+    UsageError,
+    print_json,
+    print_wrapped,
+    say,
+    with_examples,
+)
 from pxd.cli.output import show
-from pxd.cli.recommendations import propose
+from pxd.cli.recommendations import recommend
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_names import with_adapter
@@ -23,12 +32,12 @@ from pxd.views.status import Overview
 from pxd.views.tables import Column, table
 
 USE_HELP = with_examples(
-    "Serve a model beside those already served, if memory allows. All nodes remember it.",
-    ("pxd models use Qwen/Qwen3-8B", "beside the others; waits until it is served"),
-    ("pxd models use --only demo", "instead of the others, which go on until it is served"),
+    "Serve a model in addition to the current ones, if memory allows. All nodes remember it.",
+    ("pxd models use Qwen/Qwen3-8B", "in addition to the others; waits until it is served"),
+    ("pxd models use --only demo", "replaces the others once it is served"),
     ("pxd models use Qwen/Qwen3-8B --quantize 4", "makes Qwen3-8B-4bit and serves that"),
-    ("pxd models use Qwen/Qwen3-8B --adapter ./sql", "makes sql of both and serves that"),
-    ("pxd models use Qwen/Qwen3-8B --draft Qwen/Qwen3-0.6B", "the same answers, sooner"),
+    ("pxd models use Qwen/Qwen3-8B --adapter ./sql", "merges them as sql and serves that"),
+    ("pxd models use Qwen/Qwen3-8B --draft Qwen/Qwen3-0.6B", "speculative decoding"),
 )
 STOP_HELP = with_examples(
     "Stop serving a model. It takes no new requests; running ones have a minute to finish.",
@@ -50,12 +59,12 @@ LIST_HELP = with_examples(
     "Show the models, their states, which nodes hold which layers, and which have files.",
     ("pxd models list", ""),
     ("pxd models list --local", "what the hub's cache, Ollama, LM Studio and llama.cpp have here"),
-    ("pxd models list --json", "for programs"),
+    ("pxd models list --json", "machine-readable output"),
 )
 
-app = typer.Typer(callback=propose, invoke_without_command=True, rich_markup_mode=None)
+app = typer.Typer(callback=recommend, invoke_without_command=True, rich_markup_mode=None)
 
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
 Model = Annotated[
     str,
@@ -70,8 +79,8 @@ Quantize = Annotated[
     typer.Option(
         "--quantize",
         metavar="BITS",
-        help="A copy with 2, 3, 4, 5, 6 or 8 bits for each weight, made on this node by MLX; "
-        "it is called NAME-BITSbit.",
+        help="Quantise to 2, 3, 4, 5, 6 or 8 bits per weight, with MLX on this node. The copy "
+        "is named NAME-BITSbit.",
     ),
 ]
 Adapter = Annotated[
@@ -79,14 +88,14 @@ Adapter = Annotated[
     typer.Option(
         "--adapter",
         metavar="ADAPTER",
-        help="A copy with this LoRA adapter of mlx-lm or PEFT, a directory or a Hugging Face id; "
-        "it is called as the adapter.",
+        help="Merge this mlx-lm or PEFT LoRA adapter, a directory or a Hugging Face id. The copy "
+        "is named after the adapter.",
     ),
 ]
 Called = Annotated[
     str,
     typer.Option(
-        "--name", metavar="NAME", help="What the copy with an adapter is to be called instead."
+        "--name", metavar="NAME", help="Another name for the model merged with --adapter."
     ),
 ]
 
@@ -163,8 +172,8 @@ def use(
         str,
         typer.Option(
             metavar="D|auto|off",
-            help="Have a small model with the same vocabulary guess tokens, for NAME to check. "
-            "auto takes one that is served or was added.",
+            help="The draft model for speculative decoding; it must have the same vocabulary. "
+            "auto picks one that is served or was added.",
         ),
     ] = "",
     no_wait: progress.NoWait = False,
@@ -173,14 +182,14 @@ def use(
     as_json: Json = False,
 ) -> None:
     if trust_remote_code is not None and (quantize is not None or adapter):
-        raise BadUse(
+        raise UsageError(
             "--trust-remote-code goes with neither --quantize nor --adapter: "
-            "a copy made here never runs its makers' code"
+            "a copy made here never runs remote code"
         )
     client, model = Client(node, data_dir), _resolved(name, adapter, called)
     draft = draft if draft in ("", AUTO, OFF) else _resolved(draft, None, "")
     if quantize is not None and no_wait:
-        raise BadUse(
+        raise UsageError(
             "--no-wait does not go with --quantize: the copy can be served once it is made"
         )
     body = {
@@ -191,21 +200,23 @@ def use(
         "draft": draft,
         "quantize": _bits(quantize),
     }
-    result = _ask_patiently(client, "use", ModelChoiceResult, body, quiet=as_json)
+    result = _call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
     say(result, _chosen(result), as_json=as_json)
     if no_wait:
         return
-    pace = progress.Pace()
-    served = partial(_until_served, name=result.model, pace=pace)
+    download_rate = progress.DownloadRate()
+    served = partial(_until_served, name=result.model, download_rate=download_rate)
     status = progress.wait(client, served, quiet=as_json)
     if only and result.outgoing:
-        # Until they end, they answer the requests that name no model.
+        # Until they stop, they serve the requests that name no model.
         progress.wait(client, partial(_until_ended, names=result.outgoing), quiet=as_json)
     if not as_json:
         warning = "".join(
             clean(each.warning) for each in status.models if each.name == result.model
         )
-        tell(f"{clean(result.model)} is served" + (f", but {warning}." if warning else "."))
+        print_wrapped(
+            f"{clean(result.model)} is served" + (f", but {warning}." if warning else ".")
+        )
 
 
 @app.command("stop", help=STOP_HELP, short_help="Stop serving a model.")
@@ -225,11 +236,11 @@ def stop(
 
     def left(status: ClusterStatus) -> str:
         served = any(each.name == result.model for each in status.models)
-        return f"{model} ends; requests that run have a minute" if served else ""
+        return f"{model} is stopping; running requests have a minute" if served else ""
 
     progress.wait(client, left, quiet=as_json)
     if not as_json:
-        tell(f"{model} is stopped; `pxd models use {shlex.quote(model)}` serves it again.")
+        print_wrapped(f"{model} is stopped; `pxd models use {shlex.quote(model)}` serves it again.")
 
 
 @app.command("add", help=ADD_HELP, short_help="Fetch a model's files to this node.")
@@ -245,7 +256,7 @@ def add(
 ) -> None:
     client = Client(node, data_dir)
     body = {"model": _resolved(name, adapter, called), "name": called, "quantize": _bits(quantize)}
-    result = _ask_patiently(client, "add", AddedView, body, quiet=as_json)
+    result = _call_with_progress(client, "add", AddedView, body, quiet=as_json)
     if not no_wait:
         progress.wait(client, lambda status: _until_here(status, result.name), quiet=as_json)
     state = "on its way to this node" if no_wait and result.state != "here" else "on this node"
@@ -254,7 +265,7 @@ def add(
     say(result, words, as_json=as_json)
 
 
-@app.command("remove", help=REMOVE_HELP, short_help="Delete a model's files that came here.")
+@app.command("remove", help=REMOVE_HELP, short_help="Delete a model's downloaded files.")
 def remove(name: Model, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     body = {"model": _known(name)}
     result = Client(node, data_dir).control("models/remove", Removed, body)
@@ -265,16 +276,16 @@ def remove(name: Model, node: Node = None, data_dir: DataDir = None, as_json: Js
 
 
 def _resolved(name: str, adapter: str | None, called: str) -> str:
-    """Make the paths of directories absolute. Raises `BadUse` for one that is missing."""
+    """Make the paths of directories absolute. Raises `UsageError` for one that is missing."""
     if called and adapter is None:
-        raise BadUse("--name goes with --adapter: other models have names already")
+        raise UsageError("--name goes with --adapter: other models have names already")
     try:
         model = resolve_model(name)
         adapter = adapter and resolve_model(adapter)
     except ValueError as error:
-        raise BadUse(str(error)) from error
+        raise UsageError(str(error)) from error
     if adapter and "/" not in adapter:
-        raise BadUse(f"--adapter: there is no directory {adapter!r}, and hub ids have an owner")
+        raise UsageError(f"--adapter: there is no directory {adapter!r}, and hub ids have an owner")
     return with_adapter(model, adapter) if adapter else model
 
 
@@ -288,29 +299,29 @@ def _known(name: str) -> str:
 
 def _bits(bits: int | None) -> int | None:
     if bits is not None and bits not in BITS:
-        raise BadUse(f"--quantize: MLX supports {', '.join(map(str, BITS))} bits, not {bits}")
+        raise UsageError(f"--quantize: MLX supports {', '.join(map(str, BITS))} bits, not {bits}")
     return bits
 
 
-def _ask_patiently(
-    client: Client, verb: str, answer: type[AnswerT], body: object, *, quiet: bool
-) -> AnswerT:
+def _call_with_progress(
+    client: Client, verb: str, kind: type[ResponseT], body: object, *, quiet: bool
+) -> ResponseT:
     """Call a route that makes the daemon look up a model, which takes minutes for a large one."""
 
     def words(status: ClusterStatus) -> str:
         coming = (_until_here(status, e.name) for e in status.added if e.state == "fetching")
         return clean(status.inspecting) or next(coming, "waiting for the daemon")
 
-    with progress.meanwhile(client, words, quiet=quiet):
-        return client.control(f"models/{verb}", answer, body, patient=True)
+    with progress.while_waiting(client, words, quiet=quiet):
+        return client.control(f"models/{verb}", kind, body, no_timeout=True)
 
 
 def _until_here(status: ClusterStatus, name: str) -> str:
     view = next((each for each in status.added if each.name == name), None)
     if view is None:
-        raise progress.Stuck(f"{clean(name)} was removed meanwhile")
+        raise progress.CannotProceed(f"{clean(name)} was removed meanwhile")
     if view.state == "failed":
-        raise progress.Stuck(f"{clean(name)} cannot be fetched: {clean(view.reason)}")
+        raise progress.CannotProceed(f"{clean(name)} cannot be fetched: {clean(view.reason)}")
     if view.state == "here":
         return ""
     where = f", {clean(view.reason)}" if view.reason else ""
@@ -322,7 +333,7 @@ def _chosen(result: ModelChoiceResult) -> str:
     ending = ", ".join(map(clean, result.outgoing))
     words = f"The cluster will serve {names}" + (f", and {ending} until then." if ending else ".")
     if left_out := ", ".join(map(clean, result.left_out)):
-        words += f"\n{clean(result.model)} has settings that pxd leaves out: {left_out}."
+        words += f"\n{clean(result.model)} has settings that pxd ignores: {left_out}."
     return words
 
 
@@ -331,16 +342,18 @@ def _until_ended(status: ClusterStatus, names: list[str]) -> str:
     return f"stopping {clean(left[0])}" if left else ""
 
 
-def _until_served(status: ClusterStatus, name: str, pace: progress.Pace) -> str:
-    """Say what is still missing; empty once the model is served. Raises `progress.Stuck`."""
+def _until_served(status: ClusterStatus, name: str, download_rate: progress.DownloadRate) -> str:
+    """Say what is still missing; empty once the model is served. Raises
+    `progress.CannotProceed`."""
     model = next((each for each in status.models if each.name == name), None)
     if model is None:
         return f"{clean(name)} is being planned"
     if model.state == "serving" and model.pipelines:
         return ""
-    if model.is_stuck(status.models):
+    if model.is_blocked(status.models):
         state = "failed" if model.state == "failed" else "has to wait"
-        raise progress.Stuck(f"{clean(name)} {state}: {clean(model.reason)}")
+        raise progress.CannotProceed(f"{clean(name)} {state}: {clean(model.reason)}")
     return (
-        progress.loading(status, pace) or f"{clean(name)} is {model.state}: {clean(model.reason)}"
+        progress.loading(status, download_rate)
+        or f"{clean(name)} is {model.state}: {clean(model.reason)}"
     )

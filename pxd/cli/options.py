@@ -29,13 +29,13 @@ DataDir = Annotated[
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 
-class Failed(Exception):
+class CommandError(Exception):
     """Ends the command with its message, which goes to stderr in one line."""
 
     exit_code = 1
 
 
-class BadUse(Failed):
+class UsageError(CommandError):
     """An option or a file cannot be used; the message says why."""
 
     exit_code = 2
@@ -57,7 +57,7 @@ def with_examples(summary: str, *examples: tuple[str, str]) -> str:
 
 def fail(message: str, code: int = 1) -> NoReturn:
     """End the command with one line on stderr."""
-    print(_broken(f"pxd: {message}", sys.stderr), file=sys.stderr)
+    print(_wrapped(f"pxd: {message}", sys.stderr), file=sys.stderr)
     raise typer.Exit(code)
 
 
@@ -70,15 +70,15 @@ def say(result: object, words: str, *, as_json: bool) -> None:
     if as_json:
         print_json(result)
     else:
-        tell(words)
+        print_wrapped(words)
 
 
-def tell(words: str) -> None:
+def print_wrapped(words: str) -> None:
     """Print sentences on stdout."""
-    print(_broken(words, sys.stdout))
+    print(_wrapped(words, sys.stdout))
 
 
-def _broken(text: str, output: TextIO) -> str:
+def _wrapped(text: str, output: TextIO) -> str:
     """Break lines that are too long for a terminal between words, but not within commands."""
     if not output.isatty():
         return text

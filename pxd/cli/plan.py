@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, Json, Node, print_json, with_examples
+from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, with_examples
 from pxd.cli.output import show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
 from pxd.planning.result import Strategy
@@ -16,22 +16,22 @@ MAX_WHAT_IF = 8
 
 HELP = with_examples(
     "Plan a model for the live cluster, or for machines that need not exist: who holds which "
-    "layers, time to the first token, time per token, tokens/s, the bottleneck, and what one more "
+    "layers, time to first token, time per token, tokens/s, the bottleneck, and what one more "
     "machine would change or how much memory is missing.\n\n"
     'The cluster file is {"nodes": [NODE, ...], "rtt_ms": {"a": {"b": 1.0}}, '
     '"bandwidth_gbps": {"a": {"b": 1.25}}, "water_fill_only": ["a", "b"]}; all but the nodes may '
     "be left out. Every gbps is in gigabytes a second (1e9 bytes), not in bits. "
     "water_fill_only asks for one pipeline of these nodes in this order. "
     'A NODE is {"id": "a", "machine": "rtx-4090"}, or {"id": "a", "num_gpus": 1, '
-    '"tflops_fp16": 165, "memory_gib": 24, "memory_bandwidth_gbps": 1008} with the figures of one '
-    'of its GPUs; "count": 3 stands for a-1, a-2 and a-3. All of that memory counts, '
+    '"tflops_fp16": 165, "memory_gib": 24, "memory_bandwidth_gbps": 1008} with the specs of one '
+    'of its GPUs; "count": 3 stands for a-1, a-2 and a-3. All of that memory is used, '
     "whereas a live node offers only a part of its own.\n\n"
-    "Exit code: 0 with a plan, 1 if the model does not fit (the answer says what is "
-    "missing) or no daemon answers, 2 for input that cannot be used.",
+    "Exit code: 0 with a plan, 1 if the model does not fit (the output says what is missing) or "
+    "no daemon answers, 2 for input that cannot be used.",
     ("pxd plan", "the live cluster"),
     ("pxd plan --what-if rtx-4090", "with one more machine"),
     ("pxd plan --model Qwen/Qwen3-32B --cluster home.json", "machines of a file"),
-    ("pxd plan --machines", "what the catalogue has"),
+    ("pxd plan --machines", "list the known machines"),
 )
 
 
@@ -51,16 +51,16 @@ def plan(
         Strategy,
         typer.Option(
             help="How nodes are divided into pipelines; auto beats the others, but gives up to 15% "
-            "of the tokens/s for a second pipeline, with which a death stops nothing."
+            "of the tokens/s for a second pipeline, which survives the loss of a node."
         ),
     ] = "auto",
     param_ratio: Annotated[
         float | None,
-        typer.Option(metavar="R", help="The part of memory for weights, by default 0.75."),
+        typer.Option(metavar="R", help="The fraction of memory for weights, by default 0.75."),
     ] = None,
     kv_ratio: Annotated[
         float | None,
-        typer.Option(metavar="R", help="The part of memory for KV caches, by default 0.2."),
+        typer.Option(metavar="R", help="The fraction of memory for the KV cache, by default 0.2."),
     ] = None,
     what_if: Annotated[
         list[str] | None,
@@ -76,31 +76,31 @@ def plan(
     if machines:
         _list_machines(as_json=as_json)
         return
-    from pxd.cli.plan_inputs import ask_daemon, ask_file, with_shares
+    from pxd.cli.plan_inputs import request_from_daemon, request_from_file, with_shares
     from pxd.views.plan import PlanView
-    from pxd.views.plan_report import answer_to, for_programs
+    from pxd.views.plan_report import make_report, to_json
 
     wanted = _wanted(what_if or [])
     if cluster is not None:
-        question = ask_file(cluster, model)
+        request = request_from_file(cluster, model)
     else:
-        question = ask_daemon(Client(node, data_dir), model)
-    answer = answer_to(with_shares(question, param_ratio, kv_ratio), strategy, wanted)
+        request = request_from_daemon(Client(node, data_dir), model)
+    report = make_report(with_shares(request, param_ratio, kv_ratio), strategy, wanted)
     if as_json:
-        print_json(for_programs(answer))
+        print_json(to_json(report))
     else:
-        show(PlanView(answer))
-    if answer.plan.shortage is not None:
+        show(PlanView(report))
+    if report.plan.shortage is not None:
         raise typer.Exit(1)
 
 
 def _wanted(names: list[str]) -> list[MachineSpec]:
     if len(names) > MAX_WHAT_IF:
-        raise BadUse(f"--what-if: at most {MAX_WHAT_IF} machines at once")
+        raise UsageError(f"--what-if: at most {MAX_WHAT_IF} machines at once")
     try:
         return [find_machine(name) for name in names]
     except ValueError as error:
-        raise BadUse(f"--what-if: {error}; `pxd plan --machines` lists all") from error
+        raise UsageError(f"--what-if: {error}; `pxd plan --machines` lists all") from error
 
 
 def _list_machines(*, as_json: bool) -> None:

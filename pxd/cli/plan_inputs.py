@@ -7,61 +7,65 @@ from typing import Any
 import msgspec
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse
+from pxd.cli.options import UsageError
 from pxd.planning.cluster_file import MAX_BYTES, decode_json, parse_cluster
 from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning
-from pxd.views.formats import told_apart
-from pxd.views.plan_report import Question
+from pxd.views.formats import unique_names
+from pxd.views.plan_report import PlanRequest
 
 
-def ask_file(path: Path, model: str | None) -> Question:
-    """Raises `BadUse`."""
+def request_from_file(path: Path, model: str | None) -> PlanRequest:
+    """Raises `UsageError`."""
     if model is None:
-        raise BadUse("--cluster needs a model to plan for: name it with --model")
+        raise UsageError("--cluster needs a model to plan for: name it with --model")
     try:
         cluster = parse_cluster(_read(path))
     except ValueError as error:
-        raise BadUse(f"{path}: {error}") from error
+        raise UsageError(f"{path}: {error}") from error
     inputs = PlanInputs(
         model=_model(model, all_mlx=cluster.all_mlx),
         offers=cluster.offers,
         settings=PLAN_SETTINGS,
         links=cluster.links,
     )
-    return Question(model, inputs, {}, cluster.machines, cluster.order)
+    return PlanRequest(model, inputs, {}, cluster.machines, cluster.order)
 
 
-def ask_daemon(client: Client, model: str | None) -> Question:
-    """Raises `Failed`."""
+def request_from_daemon(client: Client, model: str | None) -> PlanRequest:
+    """Raises `CommandError`."""
     live = client.get("/cluster/planning", Planning)
-    names = told_apart(live.names)
+    names = unique_names(live.names)
     if model is None:
-        return Question(live.model, live.inputs, names)
+        return PlanRequest(live.model, live.inputs, names)
     # A node's measured speed depends on the model that it ran.
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)
     cost = _model(model, all_mlx=False)
-    return Question(model, msgspec.structs.replace(live.inputs, model=cost, offers=offers), names)
+    return PlanRequest(
+        model, msgspec.structs.replace(live.inputs, model=cost, offers=offers), names
+    )
 
 
-def with_shares(question: Question, weights: float | None, kv: float | None) -> Question:
+def with_shares(request: PlanRequest, weights: float | None, kv: float | None) -> PlanRequest:
     """Replace the shares of memory for weights and KV caches; None keeps the usual one.
 
-    Raises `BadUse`.
+    Raises `UsageError`.
     """
     for option, share in (("--param-ratio", weights), ("--kv-ratio", kv)):
         if share is not None and not 0 < share <= 1:
-            raise BadUse(f"{option} must be above 0 and at most 1, not {share:g}")
-    usual = question.inputs.settings
+            raise UsageError(f"{option} must be above 0 and at most 1, not {share:g}")
+    usual = request.inputs.settings
     weights = usual.weight_share if weights is None else weights
     kv = usual.kv_share if kv is None else kv
     if weights + kv > 1:
-        raise BadUse(f"--param-ratio {weights:g} and --kv-ratio {kv:g} together exceed the memory")
+        raise UsageError(
+            f"--param-ratio {weights:g} and --kv-ratio {kv:g} together exceed the memory"
+        )
     shares = msgspec.structs.replace(usual, weight_share=weights, kv_share=kv)
-    inputs = msgspec.structs.replace(question.inputs, settings=shares)
-    return msgspec.structs.replace(question, inputs=inputs)
+    inputs = msgspec.structs.replace(request.inputs, settings=shares)
+    return msgspec.structs.replace(request, inputs=inputs)
 
 
 def _model(name: str, *, all_mlx: bool) -> ModelCost:
@@ -69,9 +73,9 @@ def _model(name: str, *, all_mlx: bool) -> ModelCost:
     try:
         cost = _file_cost(path, all_mlx) if path.suffix == ".json" else _catalog_cost(name)
     except ValueError as error:
-        raise BadUse(f"{name}: {error}") from error
+        raise UsageError(f"{name}: {error}") from error
     if not cost.layers:
-        raise BadUse(f"{name}: the model has no layers")
+        raise UsageError(f"{name}: the model has no layers")
     return cost
 
 
@@ -83,7 +87,7 @@ def _catalog_cost(name: str) -> ModelCost:
     try:
         return read_cost(fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name))
     except ModelError as error:
-        raise BadUse(str(error)) from error
+        raise UsageError(str(error)) from error
 
 
 def _file_cost(path: Path, all_mlx: bool) -> ModelCost:
@@ -104,7 +108,7 @@ def _read(path: Path) -> bytes:
             raw = file.read(MAX_BYTES + 1)
     except (OSError, RuntimeError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        raise BadUse(f"cannot read {path}: {reason}") from error
+        raise UsageError(f"cannot read {path}: {reason}") from error
     if len(raw) > MAX_BYTES:
-        raise BadUse(f"{path} is larger than {MAX_BYTES >> 20} MiB")
+        raise UsageError(f"{path} is larger than {MAX_BYTES >> 20} MiB")
     return raw

@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.text import Text
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import Failed, fail
+from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import FETCH_SHARE, StageReport
 from pxd.serving.status_types import ClusterStatus, NodeView
 from pxd.views.formats import clean, gib, layers, listed, seconds
@@ -24,26 +24,26 @@ EVERY_S = 0.5
 QUIET_S = 1.0
 """Show nothing for anything faster: nobody could read it."""
 
-STUCK_S = 5.0
-"""The plan needs a moment to follow a command, so that nothing counts as stuck before this."""
+GIVE_UP_AFTER_S = 5.0
+"""The plan takes a moment to reflect a command, so `CannotProceed` is ignored for this long."""
 
 CONNECTS_S = 30.0
 
 NoWait = Annotated[
-    bool, typer.Option("--no-wait", help="Return at once; `pxd status` shows how far it is.")
+    bool, typer.Option("--no-wait", help="Return at once; `pxd status` shows the progress.")
 ]
 
-FIGURES_EVERY_S = 30.0
+NUMBERS_EVERY_S = 30.0
 """In a log, percentages and times alone are worth a line only now and then."""
 
-_FIGURES = re.compile(r"[\d.]+")
+_NUMBERS = re.compile(r"[\d.]+")
 
 Show = Callable[[str], None]
 Left = Callable[[ClusterStatus], str]
-"""Says what is missing yet; empty when nothing is. Raises `Stuck`."""
+"""Says what is still missing; empty when nothing is. Raises `CannotProceed`."""
 
 
-class Stuck(Exception):
+class CannotProceed(Exception):
     """The wait cannot succeed by itself; the message says why and what to do."""
 
 
@@ -61,8 +61,8 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
 
     def show(words: str) -> None:
         nonlocal last, printed
-        news = _FIGURES.sub("", words) != _FIGURES.sub("", last)
-        if news or (words != last and time.monotonic() - printed >= FIGURES_EVERY_S):
+        is_new = _NUMBERS.sub("", words) != _NUMBERS.sub("", last)
+        if is_new or (words != last and time.monotonic() - printed >= NUMBERS_EVERY_S):
             # If both go to one file, earlier output must come first.
             sys.stdout.flush()
             print(f"  {words}", file=sys.stderr, flush=True)
@@ -72,28 +72,28 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
 
 
 @contextlib.contextmanager
-def leaving_at_ctrl_c() -> Iterator[None]:
+def exit_on_ctrl_c() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        print("pxd: no longer watching; the cluster goes on", file=sys.stderr)
+        print("pxd: no longer watching; the cluster continues", file=sys.stderr)
         raise typer.Exit(130) from None
 
 
 def wait(client: Client, left: Left, *, quiet: bool) -> ClusterStatus:
     """Wait for a status of which nothing is `left`. Show what is, unless `quiet`.
 
-    Ends the command if it stays stuck, if the daemon goes away, and at Ctrl-C.
+    Ends the command if it stays blocked, if the daemon goes away, and at Ctrl-C.
     """
-    stuck_since = None
-    with leaving_at_ctrl_c(), shown(quiet=quiet) as show:
+    blocked_since = None
+    with exit_on_ctrl_c(), shown(quiet=quiet) as show:
         while True:
             try:
                 status = client.status()
-                words, stuck_since = left(status), None
-            except Stuck as error:
-                stuck_since = stuck_since or time.monotonic()
-                if time.monotonic() - stuck_since > STUCK_S:
+                words, blocked_since = left(status), None
+            except CannotProceed as error:
+                blocked_since = blocked_since or time.monotonic()
+                if time.monotonic() - blocked_since > GIVE_UP_AFTER_S:
                     fail(str(error))
                 words = "planning"
             if not words:
@@ -108,7 +108,7 @@ def others(status: ClusterStatus) -> list[str]:
     return [clean(each.name) for each in alive if each.id != status.self_id]
 
 
-def wait_for_company(client: Client) -> None:
+def wait_for_peers(client: Client) -> None:
     """Wait until a node that has just joined is connected with a member, and say with whom."""
     until = time.monotonic() + CONNECTS_S
 
@@ -116,10 +116,10 @@ def wait_for_company(client: Client) -> None:
         if others(status):
             return ""
         if time.monotonic() > until:
-            why = "; ".join(map(clean, status.hints)) or "`pxd doctor` looks for why"
-            raise Stuck(
-                "this machine has the cluster's key, but no connection with a member yet. It goes "
-                f"on trying: {why}"
+            why = "; ".join(map(clean, status.hints)) or "`pxd doctor` can find out why"
+            raise CannotProceed(
+                "this machine has the cluster's key, but no connection with a member yet. It "
+                f"keeps trying: {why}"
             )
         return "connecting with the others"
 
@@ -128,7 +128,7 @@ def wait_for_company(client: Client) -> None:
 
 
 @contextlib.contextmanager
-def meanwhile(
+def while_waiting(
     client: Client, words: Callable[[ClusterStatus], str], *, quiet: bool
 ) -> Iterator[None]:
     """While the body waits for the daemon, show `words` of its status, unless `quiet`."""
@@ -141,21 +141,21 @@ def meanwhile(
             while not done.wait(EVERY_S):
                 # Off a terminal every change prints a line, so leave the time out.
                 passed = f" ({time.monotonic() - began:.0f} s)" if sys.stderr.isatty() else ""
-                with contextlib.suppress(Failed):
+                with contextlib.suppress(CommandError):
                     show(words(client.status()) + passed)
 
     watching = threading.Thread(target=watch)
     watching.start()
     try:
-        with leaving_at_ctrl_c():
+        with exit_on_ctrl_c():
             yield
     finally:
         done.set()
         watching.join()
 
 
-class Pace:
-    """Says how far downloads are: bytes, speed and time left."""
+class DownloadRate:
+    """Describes the progress of downloads: bytes, speed and time left."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[float, float, float, float]] = {}
@@ -174,23 +174,25 @@ class Pace:
         return text
 
 
-def loading(status: ClusterStatus, pace: Pace | None = None) -> str:
+def loading(status: ClusterStatus, download_rate: DownloadRate | None = None) -> str:
     """List the stages that are loading, with their progress; by model."""
     by_model: dict[str, list[str]] = {}
     for node in status.nodes:
         for stage in node.stages:
             if stage.state == "loading":
-                words = _loads(node, stage, status, pace)
+                words = _loads(node, stage, status, download_rate)
                 by_model.setdefault(clean(stage.model), []).append(words)
     return "; ".join(f"{model}: {', '.join(words)}" for model, words in by_model.items())
 
 
-def _loads(node: NodeView, stage: StageReport, status: ClusterStatus, pace: Pace | None) -> str:
+def _loads(
+    node: NodeView, stage: StageReport, status: ClusterStatus, download_rate: DownloadRate | None
+) -> str:
     who = f"{clean(node.name)} {layers(stage.start, stage.end)}"
     model = next((each for each in status.models if each.name == stage.model), None)
-    if pace and model and model.layers and stage.reason.startswith("fetching"):
+    if download_rate and model and model.layers and stage.reason.startswith("fetching"):
         size = model.size * (stage.end - stage.start) / model.layers
         share = min(1.0, stage.progress / FETCH_SHARE)
-        return f"{who} {pace.words(f'{node.id} {stage.model}', size, share)}"
+        return f"{who} {download_rate.words(f'{node.id} {stage.model}', size, share)}"
     why = f" ({clean(stage.reason)})" if stage.reason else ""
     return f"{who} loads, {stage.progress:.0%}{why}"

@@ -1,22 +1,22 @@
-"""`pxd models` alone: propose models for the machines of the cluster."""
+"""`pxd models` alone: recommend models for the machines of the cluster."""
 
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import BadUse, DataDir, Json, Node, print_json
+from pxd.cli.options import DataDir, Json, Node, UsageError, print_json
 from pxd.cli.output import show
 from pxd.serving.status_types import Recommendation
 from pxd.views.formats import gib, rate
 from pxd.views.tables import Column, table
 
 
-def propose(
+def recommend(
     context: typer.Context, node: Node = None, data_dir: DataDir = None, as_json: Json = False
 ) -> None:
-    """The models that the cluster serves. Without a command: propose some that fit."""
+    """The models that the cluster serves. Without a command: recommend some that fit."""
     if context.invoked_subcommand:
         if node or data_dir or as_json:
-            raise BadUse(f"write options after `pxd models {context.invoked_subcommand}`")
+            raise UsageError(f"write options after `pxd models {context.invoked_subcommand}`")
         return
     found = Client(node, data_dir).control("recommendations", list[Recommendation])
     if as_json:
@@ -35,7 +35,7 @@ def propose(
     )
     if fitting:
         print(f"`pxd models use {fitting[0].name}` fetches and serves the first.")
-    print("Others go by their ids on Hugging Face. `pxd models list` shows what is served.")
+    print("For other models, use their Hugging Face ids. `pxd models list` shows what is served.")
 
 
 def _speed(recommendation: Recommendation) -> str:

@@ -14,13 +14,13 @@ import typer
 from pxd.cli import models, progress
 from pxd.cli.find_daemon import FOR_ROOT, NotRunning, read_daemon_file
 from pxd.cli.installation import SINGLE_FILE
-from pxd.cli.options import BadUse, Failed, fail, tell, with_examples
-from pxd.cli.service_managers import LEAVE_S, STARTS_S, Manager, service_manager
+from pxd.cli.options import CommandError, UsageError, fail, print_wrapped, with_examples
+from pxd.cli.service_managers import LEAVE_S, STARTS_S, ServiceManager, service_manager
 from pxd.cli.start import (
     CONTEXT,
     build_settings,
     command_line,
-    given_options,
+    explicit_options,
     hide,
     parameters,
 )
@@ -37,12 +37,12 @@ INSTALL_HELP = with_examples(
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
 
-def _installed() -> Manager:
+def _installed() -> ServiceManager:
     manager = service_manager()
     if not manager.definition.exists():
         if SERVICE_ADDRESS.exists() and os.getuid() != 0:
-            raise Failed(FOR_ROOT)
-        raise Failed("there is no pxd service yet; `pxd service install` makes one")
+            raise CommandError(FOR_ROOT)
+        raise CommandError("there is no pxd service yet; `pxd service install` makes one")
     return manager
 
 
@@ -50,11 +50,11 @@ def install(context: typer.Context, **options: Any) -> None:
     machine = os.getuid() == 0 and sys.platform != "darwin"
     settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if machine else None)
     if settings.leave_timeout >= LEAVE_S:
-        raise BadUse(f"--leave-timeout: the system ends a service after {LEAVE_S} s")
+        raise UsageError(f"--leave-timeout: the system ends a service after {LEAVE_S} s")
     # The cluster remembers its models. This command would choose that one again at each start,
     # whatever people have chosen since.
     lasting = msgspec.structs.replace(settings, model=None)
-    command = command_line(lasting, given_options(context, options) - {"model"})
+    command = command_line(lasting, explicit_options(context, options) - {"model"})
     if machine and not all(path.stat().st_mode & 0o001 for path in Path(command[0]).parents):
         remedy = "install pxd with `sudo scripts/install`"
         if SINGLE_FILE:
@@ -72,9 +72,11 @@ def install(context: typer.Context, **options: Any) -> None:
     if settings.join:
         hide(settings.join)
     note = manager.install(command, settings.join)
-    tell("pxd runs as a service, and starts with this machine. `pxd status` shows the cluster.")
+    print_wrapped(
+        "pxd runs as a service, and starts with this machine. `pxd status` shows the cluster."
+    )
     if note:
-        tell(note)
+        print_wrapped(note)
     if settings.model:
         _await_node(settings.data_dir)
         models.use(settings.model, only=True, data_dir=settings.data_dir)
@@ -104,7 +106,9 @@ app.command("install", help=INSTALL_HELP, short_help="Run a node as a service.")
 def uninstall() -> None:
     """Stop the service and remove it. Keys and models stay."""
     _installed().uninstall()
-    tell("The service has ended and is removed. Keys and models stay; `pxd start` uses them.")
+    print_wrapped(
+        "The service has ended and is removed. Keys and models stay; `pxd start` uses them."
+    )
 
 
 @app.command("restart")
@@ -124,7 +128,9 @@ def status() -> None:
 
 @app.command("logs")
 def logs(
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until Ctrl-C.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Follow the log until Ctrl-C.")
+    ] = False,
 ) -> None:
     """Show the end of the service's log."""
     command = _installed().log_command(follow=follow)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
-from pxd.cli.options import Failed
+from pxd.cli.options import CommandError
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR
 
 STARTS_S = 120
@@ -74,8 +74,8 @@ CapabilityBoundingSet=
 """
 
 
-class Manager(Protocol):
-    """A service manager. All methods raise `Failed`."""
+class ServiceManager(Protocol):
+    """A service manager. All methods raise `CommandError`."""
 
     definition: Path
     """The file that describes the service; it exists while the service is installed."""
@@ -93,7 +93,7 @@ class Manager(Protocol):
     def log_command(self, *, follow: bool) -> list[str]: ...
 
 
-def service_manager() -> Manager:
+def service_manager() -> ServiceManager:
     return Launchd() if sys.platform == "darwin" else Systemd()
 
 
@@ -106,7 +106,7 @@ def _run(*command: str) -> str:
         result = subprocess.CompletedProcess(command, 124, "", "it did not end")
     if result.returncode:
         why = result.stderr.strip() or f"exit code {result.returncode}"
-        raise Failed(f"`{' '.join(command)}` failed: {why}")
+        raise CommandError(f"`{' '.join(command)}` failed: {why}")
     return result.stdout
 
 
@@ -142,9 +142,9 @@ class Systemd:
     def install(self, command: Sequence[str], ticket: str | None) -> str:
         try:
             _run(*self._systemctl, "daemon-reload")
-        except Failed as error:
+        except CommandError as error:
             remedy = "`pxd start --detach` runs a node until the machine restarts"
-            raise Failed(f"systemd does not work here; {remedy}. {error}") from error
+            raise CommandError(f"systemd does not work here; {remedy}. {error}") from error
         if ticket:
             known = self._environment.read_text() if self._environment.exists() else ""
             lines = [line for line in known.splitlines() if not line.startswith("PXD_JOIN=")]
@@ -159,7 +159,7 @@ class Systemd:
             return ""
         try:
             _run("loginctl", "enable-linger")
-        except Failed:
+        except CommandError:
             command = f"sudo loginctl enable-linger {getpass.getuser()}"
             return f"It runs only while you are logged in; to change that: `{command}`"
         return ""
@@ -167,8 +167,8 @@ class Systemd:
     def restart(self) -> None:
         try:
             _run(*self._systemctl, "restart", "pxd")
-        except Failed as error:
-            raise Failed("the service does not start; `pxd service logs` says why") from error
+        except CommandError as error:
+            raise CommandError("the service does not start; `pxd service logs` says why") from error
 
     def uninstall(self) -> None:
         _run(*self._systemctl, "disable", "--now", "pxd")
@@ -249,7 +249,7 @@ class Launchd:
         """What launchd says of the job; None if it does not know it."""
         try:
             return _run("launchctl", "print", f"{self._domain}/{self.label}")
-        except Failed:
+        except CommandError:
             return None
 
     def _unload(self) -> None:
@@ -260,5 +260,5 @@ class Launchd:
         deadline = time.monotonic() + LEAVE_S
         while self._state() is not None:
             if time.monotonic() > deadline:
-                raise Failed("the service does not end; `pxd service logs` says why")
+                raise CommandError("the service does not end; `pxd service logs` says why")
             time.sleep(0.2)

@@ -17,7 +17,7 @@ from pxd.cli import welcome
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.installation import command_path
-from pxd.cli.options import BadUse, fail, with_examples
+from pxd.cli.options import UsageError, fail, with_examples
 from pxd.old_names import current_option
 from pxd.serving.status_types import Started
 from pxd.settings import (
@@ -39,21 +39,19 @@ _JOIN = "PXD_JOIN"
 HELP = with_examples(
     "Run a node here, in the foreground, until Ctrl-C or `pxd stop`. "
     "Keys and the cluster are remembered: from the second time on, `pxd start` is enough.",
-    ("pxd start", "a new cluster, or the one it knows"),
-    ("pxd start --join TICKET", "the cluster of that ticket"),
-    ("pxd start --model Qwen/Qwen3-8B", "and have it serve this model"),
+    ("pxd start", "start a new cluster, or rejoin the last one"),
+    ("pxd start --join TICKET", "join the cluster of that ticket"),
+    ("pxd start --model Qwen/Qwen3-8B", "start and serve this model"),
     ("pxd start --memory 8", "offer at most 8 GiB"),
-    ("pxd config memory 8", "the same, whenever it starts"),
-    ("pxd start --detach", "go on when this terminal is closed"),
+    ("pxd config memory 8", "the same, for every later start"),
+    ("pxd start --detach", "run in the background"),
 )
 
 _DETACH = inspect.Parameter(
     "detach",
     inspect.Parameter.KEYWORD_ONLY,
     default=False,
-    annotation=Annotated[
-        bool, typer.Option("--detach", help="Run in the background, also without this terminal.")
-    ],
+    annotation=Annotated[bool, typer.Option("--detach", help="Run in the background.")],
 )
 
 
@@ -78,8 +76,8 @@ def parameters() -> Iterator[inspect.Parameter]:
         )
 
 
-def kept_options() -> dict[str, tuple[str, Any, Option]]:
-    """What `pxd config` can keep, by its name there: field, type and description. The data
+def config_options() -> dict[str, tuple[str, Any, Option]]:
+    """The options that `pxd config` can save, by name: field, type and description. The data
     directory holds that file. A ticket and a model are given once, and the node remembers them."""
     return {
         _flag(field, hint.__metadata__[0]).split("/")[0].removeprefix("--"): (
@@ -92,23 +90,25 @@ def kept_options() -> dict[str, tuple[str, Any, Option]]:
     }
 
 
-def kept_option(name: str) -> tuple[str, Any, Option]:
-    """Raises `BadUse` for an unknown name."""
-    known = kept_options()
+def config_option(name: str) -> tuple[str, Any, Option]:
+    """Raises `UsageError` for an unknown name."""
+    known = config_options()
     if name == "model":
-        raise BadUse("model is not kept, as all nodes remember it: `pxd models use` chooses one")
+        raise UsageError(
+            "model is not a saved option, as all nodes remember it: `pxd models use` chooses one"
+        )
     if name not in known:
         [near] = difflib.get_close_matches(name, known, 1, 0.0)
-        raise BadUse(f"there is no setting {name!r}; the nearest is {near!r}")
+        raise UsageError(f"there is no setting {name!r}; the nearest is {near!r}")
     return known[name]
 
 
-def read_kept(name: str, value: object, *, typed: bool = True) -> tuple[str, Any]:
+def parse_config_value(name: str, value: object, *, typed: bool = True) -> tuple[str, Any]:
     """The field that `name` means, and its value; from text if it is not `typed`.
 
-    Raises `BadUse`.
+    Raises `UsageError`.
     """
-    field, kind, _ = kept_option(current_option(name))
+    field, kind, _ = config_option(current_option(name))
     try:
         found = msgspec.convert(value, kind, strict=typed)
     except msgspec.ValidationError:
@@ -119,22 +119,24 @@ def read_kept(name: str, value: object, *, typed: bool = True) -> tuple[str, Any
         expected = " or ".join(choices) or next(
             words[each] for each in (kind, *get_args(kind)) if each in words
         )
-        raise BadUse(f"{name}: {value!r} is not {expected}")
+        raise UsageError(f"{name}: {value!r} is not {expected}")
     return field, found
 
 
 def read_config(data_dir: Path) -> dict[str, Any]:
-    """What `pxd config` keeps in that directory, by field. Raises `BadUse`."""
+    """The options saved in that directory, by field. Raises `UsageError`."""
     path = DataFiles(data_dir).config
     # Other commands start faster without it.
     import tomllib
 
     try:
-        return dict(read_kept(*item) for item in tomllib.loads(path.read_text("utf-8")).items())
+        return dict(
+            parse_config_value(*item) for item in tomllib.loads(path.read_text("utf-8")).items()
+        )
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, BadUse) as error:
-        raise BadUse(f"{path}: {error}") from error
+    except (OSError, ValueError, UsageError) as error:
+        raise UsageError(f"{path}: {error}") from error
 
 
 def _flag(name: str, option: Option) -> str:
@@ -142,13 +144,13 @@ def _flag(name: str, option: Option) -> str:
 
 
 def _checked(flag: str, read: Callable[[Any], Any], value: Any) -> Any:
-    """Convert an option's value with `read`; None if it is not given. Raises `BadUse`."""
+    """Convert an option's value with `read`; None if it is not given. Raises `UsageError`."""
     from pxd.identity import IdentityError
 
     try:
         return None if value is None else read(value)
     except (ValueError, IdentityError) as error:
-        raise BadUse(f"{flag}: {error}") from error
+        raise UsageError(f"{flag}: {error}") from error
 
 
 def _check_range(option: Option, value: float) -> None:
@@ -179,7 +181,7 @@ def resolve_model(value: str) -> str:
             if len(files) > 1:
                 names = ", ".join(file.name for file in files[:8])
                 raise ValueError(f"{value!r} has several models, so name one: {names}")
-            # In the hub's cache it is a link to a file without a telling name.
+            # In the hub's cache it is a link to a file named by its hash.
             return str(files[0].absolute())
         return str(path.resolve())
     if value.endswith(GGUF) and path.is_file():
@@ -195,7 +197,7 @@ def _file(value: str) -> str:
 
 
 def build_settings(**options: Any) -> Settings:
-    """Build settings from the given options. Raises `BadUse`."""
+    """Build settings from the given options. Raises `UsageError`."""
     from pxd.identity import Ticket
 
     for name, hint in get_type_hints(Settings, include_extras=True).items():
@@ -205,7 +207,7 @@ def build_settings(**options: Any) -> Settings:
     _checked("--listen", parse_endpoint, options.get("listen"))
     _checked("--join", Ticket.parse, options.get("join"))
     if options.get("tls_key") and not options.get("tls_cert"):
-        raise BadUse("--tls-key: the certificate is missing, which --tls-cert names")
+        raise UsageError("--tls-key: the certificate is missing, which --tls-cert names")
     settings = Settings(
         **options
         | {
@@ -224,12 +226,12 @@ def build_settings(**options: Any) -> Settings:
         able = [name for name, kind in KINDS.items() if kind.spreads_stages]
         if settings.executor not in able:
             which = " or ".join(able)
-            raise BadUse(f"--tp: only --executor {which} can spread a stage over several GPUs")
+            raise UsageError(f"--tp: only --executor {which} can shard a stage across several GPUs")
     return settings
 
 
-def given_options(context: typer.Context, options: Iterable[str]) -> set[str]:
-    """Those that somebody has given, on the command line or in the environment."""
+def explicit_options(context: typer.Context, options: Iterable[str]) -> set[str]:
+    """The options that were set on the command line or in the environment."""
     sources = {name: context.get_parameter_source(name) for name in options}
     return {name for name, source in sources.items() if source and source.name != "DEFAULT"}
 
@@ -255,7 +257,7 @@ def command_line(settings: Settings, given: Container[str] = ()) -> list[str]:
 
 
 def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
-    given = given_options(context, options)
+    given = explicit_options(context, options)
     kept = read_config(expand_home(options["data_dir"] or data_dir_of_environment()))
     settings = build_settings(**options | {name: kept[name] for name in kept.keys() - given})
     if settings.join:

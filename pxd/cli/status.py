@@ -14,7 +14,7 @@ from rich.text import Text
 
 from pxd.cli import output
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Failed, Json, Node, print_json, with_examples
+from pxd.cli.options import CommandError, DataDir, Json, Node, print_json, with_examples
 from pxd.old_names import with_old_fields
 from pxd.serving.status_types import ClusterStatus
 from pxd.views.status import Overview
@@ -24,7 +24,7 @@ HELP = with_examples(
     "Show the cluster as a node sees it: nodes, leader, models, and who holds which layers.",
     ("pxd status", "once"),
     ("pxd status --watch", "live, until Ctrl-C"),
-    ("pxd status --json", "for programs"),
+    ("pxd status --json", "machine-readable output"),
     ("pxd status --node http://ben:8470", "as another node sees it"),
 )
 
@@ -53,20 +53,20 @@ def status(
         return
 
 
-def _every_second(client: Client) -> Iterator[ClusterStatus | Failed]:
-    """Yield the status, or why there is none. Raises `Failed` if the first request fails."""
+def _every_second(client: Client) -> Iterator[ClusterStatus | CommandError]:
+    """Yield the status, or why there is none. Raises `CommandError` if the first request fails."""
     yield client.status()
     while True:
         time.sleep(WATCH_EVERY_S)
         try:
             yield client.status()
-        except Failed as error:
+        except CommandError as error:
             yield error
 
 
 def _watch_lines(client: Client, *, as_json: bool) -> None:
     for found in _every_second(client):
-        if isinstance(found, Failed):
+        if isinstance(found, CommandError):
             print(f"pxd: {found}; trying again", file=sys.stderr)
         elif as_json:
             print(msgspec.json.encode(with_old_fields(found)).decode())
@@ -80,7 +80,7 @@ def _watch_screen(client: Client) -> None:
     gone_since = 0.0
     with Live(console=Console(highlight=False), auto_refresh=False) as live:
         for found in _every_second(client):
-            if not isinstance(found, Failed):
+            if not isinstance(found, CommandError):
                 shown, gone_since = Overview(found), 0.0
                 live.update(Group(shown, Text("\nCtrl-C ends", GREY)), refresh=True)
                 continue

@@ -9,13 +9,13 @@ import typer
 from pxd.cli import progress
 from pxd.cli.find_daemon import find_controlled, is_running
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Failed, Node, fail, with_examples
+from pxd.cli.options import CommandError, DataDir, Node, fail, with_examples
 from pxd.serving.status_types import Leaving
 from pxd.views.formats import clean
 
 HELP = with_examples(
-    "Stop the node on this machine. It waits until others have taken over and its clients have "
-    "their answers, but no longer than `pxd start --leave-timeout`.",
+    "Stop the node on this machine. It waits until others have taken over and running requests "
+    "have finished, but no longer than `pxd start --leave-timeout`.",
     ("pxd stop", "the default instance"),
     ("pxd stop --now", "without waiting"),
     ("pxd stop --data-dir DIR", "another one"),
@@ -38,7 +38,7 @@ def stop(
         while found.pid is not None and is_running(found.pid):
             if time.monotonic() > deadline:
                 fail(f"the daemon is still leaving after {seconds:g} s; its log says why")
-            with suppress(Failed):  # Once it has left, it no longer answers.
+            with suppress(CommandError):  # Once it has left, it no longer answers.
                 status = client.status()
                 if status.waits_for:
                     waiting = f"waiting for {clean(status.waits_for)}"

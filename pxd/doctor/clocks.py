@@ -39,15 +39,17 @@ async def compare(
 def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
     """`offsets` is the result of `compare`."""
     if not offsets:
-        return [findings.note("clock", "no other node told its time")]
+        return [findings.note("clock", "no other node reported its time")]
     wrong = {
         name: offset.seconds
         for name, offset in offsets.items()
         if abs(offset.seconds) - offset.uncertainty > TOLERATED_S
     }
     if not wrong:
-        most = max(abs(offset.seconds) + offset.uncertainty for offset in offsets.values())
-        text = f"the clocks of {len(offsets) + 1} nodes agree to within {formats.seconds(most)}"
+        max_offset = max(abs(offset.seconds) + offset.uncertainty for offset in offsets.values())
+        text = (
+            f"the clocks of {len(offsets) + 1} nodes agree to within {formats.seconds(max_offset)}"
+        )
         return [findings.ok("clock", text)]
     # This node's own clock also gets a vote.
     middle = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
@@ -58,7 +60,7 @@ def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
         text = f"clocks differ: {formats.listed(differ)} that of this machine"
     macos = sys.platform == "darwin"
     command = "sudo sntp -sS time.apple.com" if macos else "sudo timedatectl set-ntp true"
-    remedy = f"put the wrong one right; on this machine:\n{command}"
+    remedy = f"correct the wrong one; on this machine:\n{command}"
     return [findings.warning("clock", text, remedy)]
 
 

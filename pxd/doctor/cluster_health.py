@@ -36,15 +36,15 @@ def _nodes(facts: Facts) -> list[Finding]:
     found = []
     if suspect := [peer for peer in facts.peers if peer.state == "suspect"]:
         text = f"no answer from {_since(suspect)}"
-        remedy = "is that machine overloaded, asleep, or off the network? `pxd doctor` there tells"
+        remedy = "is that machine overloaded, asleep, or off the network? run `pxd doctor` there"
         found.append(findings.warning("nodes", text, remedy))
     if apart := [peer.name for peer in facts.peers if peer.state == "alive" and peer.host is None]:
         text = f"no connection with {formats.listed(apart)}, though known to be alive"
         remedy = "run `pxd doctor` there, too: at least one must be able to connect to the other"
         found.append(findings.warning("nodes", text, remedy))
     if dead := [peer for peer in facts.peers if peer.state == "dead"]:
-        text = f"gone without a goodbye: {_since(dead)}"
-        found.append(findings.note("nodes", text, "if that was not meant, look at that machine"))
+        text = f"left without notice: {_since(dead)}"
+        found.append(findings.note("nodes", text, "if that was not intended, check that machine"))
     alive = sum(peer.state == "alive" for peer in facts.peers) + 1
     return found or [findings.ok("nodes", f"{formats.plural(alive, 'node')} in the cluster")]
 
@@ -62,7 +62,7 @@ def models(facts: Facts) -> list[Finding]:
         if stage.state in ("failed", "restarting"):
             text = f"layers {stage.start} to {stage.end} of {stage.model} here: {stage.state}"
             text += f" ({stage.reason})" if stage.reason else ""
-            remedy = "the daemon's log on this machine has the executor's last words"
+            remedy = "the daemon's log on this machine has the executor's last output"
             make = findings.problem if stage.state == "failed" else findings.warning
             found.append(make("model", text, remedy))
     return found

@@ -1,4 +1,4 @@
-"""Checks disk and memory: room for keys and models, and for the memory that the node offers."""
+"""Checks disk and memory: free space for keys and models, and the memory that the node offers."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +17,7 @@ SWAP_NOTED = 0.05
 """The share of the machine's memory."""
 
 
-class Machine(msgspec.Struct, frozen=True, kw_only=True):
+class DiskAndMemory(msgspec.Struct, frozen=True, kw_only=True):
     """Disk and memory of this machine; all sizes are in bytes."""
 
     data_dir: Path
@@ -32,12 +32,12 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     """Memory that this process and its executors hold."""
 
 
-def look(data_dir: Path) -> Machine:
+def measure(data_dir: Path) -> DiskAndMemory:
     """Blocks for some milliseconds; run it in a worker thread."""
     from huggingface_hub import constants
 
     cache = Path(constants.HF_HUB_CACHE)
-    return Machine(
+    return DiskAndMemory(
         data_dir=data_dir,
         data_free=_free(data_dir),
         cache_dir=cache,
@@ -51,9 +51,9 @@ def look(data_dir: Path) -> Machine:
 
 def _free(path: Path) -> int:
     """The bytes that can be written at `path`, or at its nearest existing parent."""
-    for place in (path, *path.parents):
+    for parent in (path, *path.parents):
         with suppress(OSError):
-            return int(psutil.disk_usage(str(place)).free)
+            return int(psutil.disk_usage(str(parent)).free)
     return 0
 
 
@@ -68,7 +68,7 @@ def _own_memory() -> int:
     return total
 
 
-def disk(machine: Machine | None) -> list[Finding]:
+def disk(machine: DiskAndMemory | None) -> list[Finding]:
     if machine is None:
         return [findings.note("disk", "disk and memory could not be checked in time")]
     if machine.data_free < DATA_NEEDED:
@@ -84,22 +84,24 @@ def disk(machine: Machine | None) -> list[Finding]:
     return [findings.ok("disk", text)]
 
 
-def memory(machine: Machine | None, offered: int | None) -> list[Finding]:
+def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
     """`offered` is how many bytes a daemon here offers to models; None without a daemon."""
     if machine is None:
         return []
-    room = machine.available + machine.own
+    usable = machine.available + machine.own
     total = formats.gib(machine.total)
     if offered is None:
         text = f"{formats.gib(machine.available)} of {total} memory available"
         found = [findings.ok("memory", text)]
-    elif offered > room:
+    elif offered > usable:
         text = f"this node offers {formats.gib(offered)} to models, but other programs leave only "
-        offer = max(0.5, int(room / formats.GIB * 2) / 2)
+        offer = max(0.5, int(usable / formats.GIB * 2) / 2)
         remedy = f"close some of them, or restart pxd with `--memory {offer:g}`"
-        found = [findings.warning("memory", f"{text}{formats.gib(room)} of {total}", remedy)]
+        found = [findings.warning("memory", f"{text}{formats.gib(usable)} of {total}", remedy)]
     else:
-        text = f"offers {formats.gib(offered)} to models; {formats.gib(room)} of {total} are there"
+        text = (
+            f"offers {formats.gib(offered)} to models; {formats.gib(usable)} of {total} are there"
+        )
         found = [findings.ok("memory", f"{text} for it")]
     if machine.swapped > SWAP_NOTED * machine.total:
         text = f"{formats.gib(machine.swapped)} are swapped out, which makes everything slow"

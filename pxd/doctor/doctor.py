@@ -1,4 +1,4 @@
-"""Runs the checks of `pxd doctor`: collects facts concurrently, then judges them in order."""
+"""Runs the checks of `pxd doctor`: collects facts concurrently, then evaluates them in order."""
 
 import logging
 import time
@@ -26,7 +26,7 @@ from pxd.doctor import (
 )
 from pxd.doctor.executor_check import executors
 from pxd.doctor.facts import gather, interfaces
-from pxd.doctor.findings import Finding, Report
+from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
 from pxd.executors.executor_choice import choose_executor
@@ -42,7 +42,7 @@ from pxd.views import formats
 log = logging.getLogger("pxd.doctor")
 
 DEADLINE_S = 9.0
-"""Time limit for all checks that wait for something, so that the answer comes within 10 s."""
+"""Time limit for all checks that wait for something, so that the report comes within 10 s."""
 
 ALONE_DEADLINE_S = 30.0
 """The same without a daemon, when starting an executor takes most of the time."""
@@ -66,7 +66,7 @@ async def all_within(seconds: float, *calls: Callable[[], Awaitable[Any]]) -> li
     return results
 
 
-def judge(check: Callable[..., list[Finding]], *arguments: Any) -> list[Finding]:
+def run_check(check: Callable[..., list[Finding]], *arguments: Any) -> list[Finding]:
     """Run `check`. If it fails, its finding says so, and the others are not affected."""
     try:
         return check(*arguments)
@@ -80,8 +80,8 @@ def _in_thread(call: Callable[..., object], *arguments: object) -> Callable[[], 
     return partial(trio.to_thread.run_sync, call, *arguments, abandon_on_cancel=True)
 
 
-def _report(node: str, began: float, found: Sequence[Finding], *, daemon: bool) -> Report:
-    return Report(
+def _report(node: str, began: float, found: Sequence[Finding], *, daemon: bool) -> DoctorReport:
+    return DoctorReport(
         node=node,
         version=pxd.__version__,
         daemon=daemon,
@@ -92,8 +92,8 @@ def _report(node: str, began: float, found: Sequence[Finding], *, daemon: bool) 
 
 
 class Doctor:
-    """Examines this node when asked, and helps others to examine themselves by serving their
-    requests to dial back and to tell the time."""
+    """Runs diagnostics on this node, and serves the dial-back and clock requests that the
+    diagnostics of other nodes send."""
 
     def __init__(
         self,
@@ -116,20 +116,20 @@ class Doctor:
         member = self._cluster.members.get(peer)
         return member.record.addresses if member and member.live else ()
 
-    async def examine(self) -> Report:
-        """Takes little more than `DEADLINE_S`; runs one examination at a time."""
+    async def examine(self) -> DoctorReport:
+        """Takes little more than `DEADLINE_S`; runs one diagnosis at a time."""
         async with self._lock:
             began = time.monotonic()
             cluster = self._cluster
             facts = gather(self._network, cluster.members, self._status(), self._settings)
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
-            walls, asked, loops, offsets, machine, files, gpu = await all_within(
+            firewalls, asked, loops, offsets, machine, files, gpu = await all_within(
                 DEADLINE_S,
                 partial(firewall.detect, _ports(*facts.ports)),
                 partial(reachability.ask, self._network, facts),
                 partial(multicast_probe.test_all, facts.interfaces),
                 partial(clocks.compare, self._clock, self._network, facts.connected),
-                _in_thread(disk_and_memory.look, self._settings.data_dir),
+                _in_thread(disk_and_memory.measure, self._settings.data_dir),
                 _in_thread(versions_and_files.files, facts, sources),
                 _in_thread(hardware.gpu_maker),
             )
@@ -137,21 +137,21 @@ class Doctor:
         # Other programs do not fill a graphics card's own memory.
         offered = None if device and device.kind in ("cuda", "rocm") else facts.own.memory
         found = [
-            *judge(cluster_health.daemon, facts),
-            *judge(cluster_health.models, facts),
-            *judge(reachability.reach, facts, asked, walls),
-            *judge(firewall.firewall, walls, reachability.reached(asked), facts.ports[0]),
-            *judge(multicast.multicast, facts, loops, walls),
-            *judge(refused_peers.door, facts),
-            *judge(versions_and_files.versions, facts),
-            *judge(versions_and_files.models, facts),
+            *run_check(cluster_health.daemon, facts),
+            *run_check(cluster_health.models, facts),
+            *run_check(reachability.reach, facts, asked, firewalls),
+            *run_check(firewall.firewall, firewalls, reachability.reached(asked), facts.ports[0]),
+            *run_check(multicast.multicast, facts, loops, firewalls),
+            *run_check(refused_peers.refusals, facts),
+            *run_check(versions_and_files.versions, facts),
+            *run_check(versions_and_files.models, facts),
             *(files or ()),
-            *(judge(clocks.clocks, offsets) if facts.connected else ()),
-            *judge(slow_links.links, facts),
-            *judge(disk_and_memory.disk, machine),
-            *judge(disk_and_memory.memory, machine, offered),
-            *judge(executors, device, "", gpu or ""),
-            *judge(sandbox, self._settings.data_dir),
+            *(run_check(clocks.clocks, offsets) if facts.connected else ()),
+            *run_check(slow_links.links, facts),
+            *run_check(disk_and_memory.disk, machine),
+            *run_check(disk_and_memory.memory, machine, offered),
+            *run_check(executors, device, "", gpu or ""),
+            *run_check(sandbox, self._settings.data_dir),
         ]
         return _report(self._settings.name, began, found, daemon=True)
 
@@ -161,30 +161,32 @@ def _ports(listen: int, data: int) -> list[Port]:
     return [("tcp", listen), ("tcp", data), firewall.MDNS]
 
 
-async def examine_alone(settings: Settings, first: Finding, *, silent: bool = False) -> Report:
+async def examine_alone(
+    settings: Settings, first: Finding, *, silent: bool = False
+) -> DoctorReport:
     """Examine this machine without a daemon. `first` says why there is no daemon to ask. `silent`
     means that one runs and holds its ports."""
     began = time.monotonic()
     port = parse_endpoint(DEFAULT_LISTEN)[1]
-    walls, loops, device, machine, taken, gpu = await all_within(
+    firewalls, loops, device, machine, taken, gpu = await all_within(
         ALONE_DEADLINE_S,
         partial(firewall.detect, _ports(port, port + 1)),
         partial(multicast_probe.test_all, interfaces()),
         _measured,
-        _in_thread(disk_and_memory.look, settings.data_dir),
+        _in_thread(disk_and_memory.measure, settings.data_dir),
         partial(_taken, [port, port + 1]),
         _in_thread(hardware.gpu_maker),
     )
     found = [
         first,
         *([] if silent else _free_ports(port, taken)),
-        *judge(firewall.firewall, walls, None, port),
-        *judge(multicast.loopback, loops, walls),
+        *run_check(firewall.firewall, firewalls, None, port),
+        *run_check(multicast.loopback, loops, firewalls),
         *_neighbours(loops or ()),
-        *judge(disk_and_memory.disk, machine),
-        *judge(disk_and_memory.memory, machine, None),
-        *judge(executors, *(device or (None, "it took too long")), gpu or ""),
-        *judge(sandbox, settings.data_dir),
+        *run_check(disk_and_memory.disk, machine),
+        *run_check(disk_and_memory.memory, machine, None),
+        *run_check(executors, *(device or (None, "it took too long")), gpu or ""),
+        *run_check(sandbox, settings.data_dir),
     ]
     return _report(settings.name, began, found, daemon=False)
 
@@ -221,7 +223,7 @@ def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
     return [findings.note("ports", text, remedy)]
 
 
-def _neighbours(loops: Sequence[multicast_probe.Loop]) -> list[Finding]:
+def _neighbours(loops: Sequence[multicast_probe.MulticastResult]) -> list[Finding]:
     hosts = sorted({host for each in loops for host in each.answers})
     text = f"pxd runs on this network at {formats.listed(hosts)}"
     return [findings.ok("neighbours", text)] if hosts else []

@@ -11,7 +11,7 @@ from pxd.doctor.findings import Finding
 from pxd.executors.backends import KINDS
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import ExecutorError
-from pxd.views.formats import figure
+from pxd.views.formats import three_digits
 
 
 def _why_not(kind: str) -> str:
@@ -31,11 +31,11 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
     is the maker of this machine's GPU."""
     if device is None or not device.executors:
         text = f"no executor works on this machine: {failure or 'it has not been measured'}"
-        remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` tells more"
+        remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` shows more"
         return [findings.problem("executor", text, remedy)]
     details = tuple(f"{kind}: {_why_not(kind)}" for kind in KINDS if kind not in device.executors)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
-    speed = f"{figure(device.tflops)} TFLOP/s, {figure(device.bandwidth)} GB/s"
+    speed = f"{three_digits(device.tflops)} TFLOP/s, {three_digits(device.bandwidth)} GB/s"
     text = f"{' and '.join(device.executors)} works on {where} ({speed})"
     if device.kind == "cpu" and gpu:
         why, remedy = _why_no_gpu(gpu)
@@ -52,7 +52,7 @@ def _why_no_gpu(gpu: str) -> tuple[str, str]:
         return why, "`pxd start --executor torch` uses it, or says what fails"
     why = f"PyTorch {version} is for CPUs only" if version else "PyTorch is not installed"
     if gpu == "AMD" and shutil.which("rocm_agent_enumerator") is None:
-        return why, "install ROCm, if it supports this GPU, then ask the doctor again"
+        return why, "install ROCm, if it supports this GPU, then run `pxd doctor` again"
     if (Path(sys.prefix).resolve().parent / "source").exists():
         return why, "install PyTorch for it, then start the node again:\npxd update"
     return why, "in a copy of pxd's repository, install pxd with PyTorch for it:\nscripts/install"

@@ -17,7 +17,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import direct
 from pxd.serving.status_types import ClusterStatus
 from pxd.settings import Settings
-from pxd.views.formats import told_apart
+from pxd.views.formats import unique_names
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -104,7 +104,7 @@ def gather(
 ) -> Facts:
     own = members[network.peer_id].record
     own_hosts = hosts_of(own)
-    names = told_apart({peer: member.record.name for peer, member in members.items()})
+    names = unique_names({peer: member.record.name for peer, member in members.items()})
     relayed = network.relayed()
     bandwidths = {link.peer: link.bandwidth for link in own.links if link.bandwidth > 0}
     peers = []

@@ -11,23 +11,23 @@ Level = Literal["ok", "note", "warning", "problem"]
 class Finding(msgspec.Struct, frozen=True):
     level: Level
     check: str
-    """What was checked, in one word for programs."""
+    """What was checked, as a machine-readable name."""
     text: str
     remedy: str = ""
     """What to do, in one line. Further lines are commands to copy as they are."""
     details: tuple[str, ...] = ()
-    """More lines with figures."""
+    """Additional lines, such as measurements."""
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     version: str
     daemon: bool
-    """Whether a daemon made this examination."""
+    """Whether a daemon ran the checks."""
     healthy: bool
     """Whether none of the findings is a problem."""
     seconds: float
-    """How long the examination took."""
+    """How long the checks took."""
     findings: tuple[Finding, ...]
 
 

@@ -37,13 +37,13 @@ class Firewall(msgspec.Struct, frozen=True):
     """A firewall that is active, or may be."""
 
     name: str
-    shut: Mapping[Port, Obstacle] = {}
+    blocked: Mapping[Port, Obstacle] = {}
     """The ports of pxd that it blocks, or may block."""
-    look: str = ""
+    list_command: str = ""
     """The command with which root can see its rules, if they are hidden from this process."""
 
     def ports(self, *, sure: bool) -> list[Port]:
-        return [port for port, obstacle in self.shut.items() if obstacle.sure is sure]
+        return [port for port, obstacle in self.blocked.items() if obstacle.sure is sure]
 
 
 Firewalls = Sequence[Firewall] | None
@@ -77,14 +77,14 @@ async def _linux(ports: Sequence[Port]) -> list[Firewall]:
         # ufw and firewalld manage the rules of the tools below themselves.
         return [front]
     found = []
-    for name, look, read in (
+    for name, list_command, read in (
         ("nftables", "nft list ruleset", nft_chains),
         ("iptables", "iptables -S INPUT", iptables_chains),
     ):
-        if answer := await run(*look.split()):
+        if answer := await run(*list_command.split()):
             code, text = answer
             if code:
-                found.append(Firewall(name, look=f"sudo {look}"))
+                found.append(Firewall(name, list_command=f"sudo {list_command}"))
             elif chains := [chain for chain in read(text) if chain.rules or chain.drops]:
                 return [*found, _filter(name, chains, ports)]
     return found
@@ -96,8 +96,8 @@ def _filter(name: str, chains: Sequence[Chain], ports: Sequence[Port]) -> Firewa
 
 
 async def _ufw(ports: Sequence[Port]) -> Firewall | None:
-    look = "ufw status verbose"
-    if (answer := await run(*look.split())) is None:
+    list_command = "ufw status verbose"
+    if (answer := await run(*list_command.split())) is None:
         return None
     code, text = answer
     if code == 0:
@@ -106,7 +106,7 @@ async def _ufw(ports: Sequence[Port]) -> Firewall | None:
         enabled = "ENABLED=yes" in UFW_CONF.read_text()
     except OSError:
         enabled = True
-    return Firewall("ufw", look=f"sudo {look}") if enabled else None
+    return Firewall("ufw", list_command=f"sudo {list_command}") if enabled else None
 
 
 async def _firewalld(ports: Sequence[Port]) -> Firewall | None:
@@ -114,7 +114,7 @@ async def _firewalld(ports: Sequence[Port]) -> Firewall | None:
         return None
     code, zone = await run("firewall-cmd", "--list-all") or (1, "")
     if code:
-        return Firewall("firewalld", look="sudo firewall-cmd --list-all")
+        return Firewall("firewalld", list_command="sudo firewall-cmd --list-all")
     if "target: ACCEPT" in zone:
         return Firewall("firewalld")
     specs = " ".join(re.findall(r"^ *ports: (.*)", zone, re.MULTILINE))
@@ -139,7 +139,7 @@ async def _macos(ports: Sequence[Port]) -> list[Firewall]:
         obstacle = Obstacle(rule, "", sure=all_blocked)
         found.append(Firewall("the macOS firewall", dict.fromkeys(ports, obstacle)))
     if "Status: Enabled" in (await run("pfctl", "-s", "info") or (0, ""))[1]:
-        found.append(Firewall("pf", look="sudo pfctl -s rules"))
+        found.append(Firewall("pf", list_command="sudo pfctl -s rules"))
     return found
 
 
@@ -161,11 +161,11 @@ _COMMANDS = {
 }
 
 
-def _opening(firewall: Firewall, ports: Sequence[Port]) -> str:
+def _remedy(firewall: Firewall, ports: Sequence[Port]) -> str:
     """The remedy, and the commands that let `ports` through."""
     lines = [f"open {listed(ports)}:"]
     for port in ports:
-        chain = firewall.shut[port].chain
+        chain = firewall.blocked[port].chain
         commands = _COMMANDS[firewall.name].format(protocol=port[0], port=port[1], chain=chain)
         lines += commands.splitlines()
     return "\n".join(dict.fromkeys(lines))
@@ -177,18 +177,18 @@ def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
     if firewalls is None:
         return f"let {which} through every firewall from there to here"
     for each in firewalls:
-        if shut := [port for port in each.ports(sure=True) if port in ports]:
-            return f"open {listed(shut)} in {each.name} on this machine, see `firewall`"
+        if blocked := [port for port in each.ports(sure=True) if port in ports]:
+            return f"open {listed(blocked)} in {each.name} on this machine, see `firewall`"
     for each in firewalls:
-        if shut := [port for port in each.ports(sure=False) if port in ports]:
-            return f"{each.name} on this machine may be why; {_opening(each, shut)}"
-    if looks := [each.look for each in firewalls if each.look]:
+        if blocked := [port for port in each.ports(sure=False) if port in ports]:
+            return f"{each.name} on this machine may be why; {_remedy(each, blocked)}"
+    if looks := [each.list_command for each in firewalls if each.list_command]:
         what = f"check whether a firewall on this machine blocks {which}:"
         return "\n".join([what, *looks])
     return (
-        "no firewall on this machine keeps them out, so look between the machines: routers, "
-        f"switches and cloud rules must let {which} through, and Wi-Fi guest networks keep "
-        "machines apart"
+        "no firewall on this machine keeps them out, so check the network between the machines: "
+        f"routers, switches and cloud rules must let {which} through, and Wi-Fi guest networks "
+        "keep machines apart"
     )
 
 
@@ -201,29 +201,33 @@ def firewall(firewalls: Firewalls, reached: bool | None, listen: int) -> list[Fi
         return [findings.note("firewall", "the firewall's rules could not be read in time")]
     if not firewalls:
         return [findings.ok("firewall", "no firewall is active on this machine")]
-    if active := [each for each in firewalls if not each.look]:
+    if active := [each for each in firewalls if not each.list_command]:
         return [_active(each, reached, ("tcp", listen)) for each in active]
     text = f"only root can see the rules of {formats.listed(each.name for each in firewalls)}"
     if reached:
         return [findings.ok("firewall", f"{text}; others get through")]
-    return [findings.note("firewall", text, "\n".join(["look:", *(f.look for f in firewalls)]))]
+    return [
+        findings.note(
+            "firewall", text, "\n".join(["list them:", *(f.list_command for f in firewalls)])
+        )
+    ]
 
 
 def _active(each: Firewall, reached: bool | None, listen: Port) -> Finding:
     if blocked := each.ports(sure=True):
-        found = [each.shut[port] for port in blocked]
+        found = [each.blocked[port] for port in blocked]
         why = dict.fromkeys(": ".join(filter(None, (one.chain, one.rule))) for one in found)
         text = f"{each.name} on this machine blocks {listed(blocked)} ({'; '.join(why)})"
         if listen in blocked and reached is False:
-            return findings.problem("firewall", text, _opening(each, blocked))
+            return findings.problem("firewall", text, _remedy(each, blocked))
         if listen in blocked and reached:
             text += ", and yet others get through"
-        return findings.warning("firewall", text, _opening(each, blocked))
-    if each.shut and not reached:
+        return findings.warning("firewall", text, _remedy(each, blocked))
+    if each.blocked and not reached:
         unknown = each.ports(sure=False)
         text = f"{each.name} is active; whether it lets {listed(unknown)} through depends on more "
-        text += "than can be told here"
+        text += "than can be checked here"
         return findings.note(
-            "firewall", text, f"if others cannot connect, {_opening(each, unknown)}"
+            "firewall", text, f"if others cannot connect, {_remedy(each, unknown)}"
         )
     return findings.ok("firewall", f"{each.name} is active and lets pxd through")

@@ -1,4 +1,4 @@
-"""Reads a packet filter's rules, and tells whether they let a new connection through.
+"""Reads a packet filter's rules, and decides whether they let a new connection through.
 
 It reads rules as text. A rule with parts that it does not understand counts as one that may apply.
 """
@@ -14,7 +14,7 @@ Port = tuple[Literal["tcp", "udp"], int]
 _NEVER = r"(?!)"
 
 
-class Dialect(msgspec.Struct, frozen=True, kw_only=True):
+class RuleSyntax(msgspec.Struct, frozen=True, kw_only=True):
     """How a tool writes the parts of a rule. The value is the last group that matches."""
 
     harmless: str
@@ -28,7 +28,7 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     verdict: str
 
 
-NFT = Dialect(
+NFT = RuleSyntax(
     harmless=r'counter packets \d+ bytes \d+|comment "[^"]*"'
     r'|\blog\b( (prefix "[^"]*"|(level|group|flags|snaplen|queue-threshold) \S+))*',
     elsewhere=r'iif(name)? "lo"',
@@ -38,7 +38,7 @@ NFT = Dialect(
     ports=r"(?:\bth)? dport (\{.*?\}|\d[\d-]*)",
     verdict=r"\b(accept|drop|reject|jump|goto|queue|return|vmap)\b.*",
 )
-IPTABLES = Dialect(
+IPTABLES = RuleSyntax(
     harmless=r'-A INPUT|-m \S+|--comment ("(\\.|[^"\\])*"|\S+)',
     elsewhere=r"-i lo\b",
     state=r"--(?:ct)?state (\S+)",
@@ -46,7 +46,7 @@ IPTABLES = Dialect(
     ports=r"--dports? (\S+)",
     verdict=r"-[jg] (\S+).*",
 )
-UFW = Dialect(
+UFW = RuleSyntax(
     harmless=r"#.*|\bIN\b|Anywhere",
     elsewhere=r"\b(OUT|FWD)\b|\(v6\)",
     protocol=r"/(tcp|udp)\b",
@@ -66,7 +66,7 @@ _OUTCOMES = {
 class Chain(msgspec.Struct, frozen=True):
     """Rules that every packet to this machine passes."""
 
-    dialect: Dialect
+    dialect: RuleSyntax
     rules: Sequence[str]
     drops: bool
     """Whether it drops packets that no rule decides about."""
@@ -104,7 +104,7 @@ def _obstacle(chain: Chain, port: Port) -> Obstacle | None:
     return Obstacle(deciding["drop"], chain.name, sure="accept" not in deciding)
 
 
-def _outcomes(rule: str, dialect: Dialect, port: Port) -> set[str]:
+def _outcomes(rule: str, dialect: RuleSyntax, port: Port) -> set[str]:
     """The possible outcomes for a new connection to `port`: accept, drop, or the next rule."""
     # Negated conditions such as "! -s 10.0.0.1" are not evaluated.
     rest = re.sub(r"! \S+ \S+", "!", re.sub(dialect.harmless, "", rule))

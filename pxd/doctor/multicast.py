@@ -6,7 +6,7 @@ from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer, is_inner
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall import MDNS, Firewalls, how_to_open
-from pxd.doctor.multicast_probe import Loop
+from pxd.doctor.multicast_probe import MulticastResult
 from pxd.p2p.address.multiaddrs import parse_address
 from pxd.views import formats
 
@@ -14,7 +14,7 @@ SETTLED_S = 20.0
 JOIN = "`pxd invite` there shows a code; here, `pxd join CODE --at HOST`"
 
 
-def loopback(loops: Sequence[Loop] | None, firewalls: Firewalls) -> list[Finding]:
+def loopback(loops: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
     """Report the test of each interface."""
     if loops is None:
         return [findings.note("multicast", "the multicast test took too long")]
@@ -33,7 +33,9 @@ def loopback(loops: Sequence[Loop] | None, firewalls: Firewalls) -> list[Finding
     return found or [findings.note("multicast", text, f"join by address: {JOIN}")]
 
 
-def multicast(facts: Facts, loops: Sequence[Loop] | None, firewalls: Firewalls) -> list[Finding]:
+def multicast(
+    facts: Facts, loops: Sequence[MulticastResult] | None, firewalls: Firewalls
+) -> list[Finding]:
     """Check `loopback`, and whether the nodes that should be heard are heard."""
     if not facts.settings.mdns:
         text = "this node does not look for others on the network (--no-mdns)"
@@ -48,7 +50,9 @@ def multicast(facts: Facts, loops: Sequence[Loop] | None, firewalls: Firewalls) 
     return found + _foreign(facts)
 
 
-def _neighbours(facts: Facts, loops: Sequence[Loop], firewalls: Firewalls) -> list[Finding]:
+def _neighbours(
+    facts: Facts, loops: Sequence[MulticastResult], firewalls: Firewalls
+) -> list[Finding]:
     heard = {each.peer for each in facts.discovered.heard}
     answered = {host for loop in loops for host in loop.answers}
     near = [peer for peer in facts.live if _is_near(facts, peer)]

@@ -17,7 +17,7 @@ WAIT_S = 1.0
 TRIES = 2
 
 
-class Loop(msgspec.Struct, frozen=True):
+class MulticastResult(msgspec.Struct, frozen=True):
     """The test of one interface. `failure` is empty if the packet came back. `answers` are the
     hosts of other pxd nodes that answered the query."""
 
@@ -33,7 +33,7 @@ def query() -> bytes:
     return header + name + struct.pack(">HH", 12, 1)
 
 
-async def test(interface: LocalAddress) -> Loop:
+async def test(interface: LocalAddress) -> MulticastResult:
     """Takes at most `TRIES` times `WAIT_S`, or `WAIT_S` if the packet comes back."""
     own = socket.inet_aton(interface.host)
     try:
@@ -52,12 +52,12 @@ async def test(interface: LocalAddress) -> Loop:
             await sender.bind((interface.host, 0))
             return await _exchange(interface, receiver, sender)
     except OSError as error:
-        return Loop(interface, str(error.strerror or error))
+        return MulticastResult(interface, str(error.strerror or error))
 
 
 async def _exchange(
     interface: LocalAddress, receiver: trio.socket.SocketType, sender: trio.socket.SocketType
-) -> Loop:
+) -> MulticastResult:
     packet = query()
     heard: set[str] = set()
     back = trio.Event()
@@ -94,13 +94,13 @@ async def _exchange(
             if back.is_set():
                 break
         nursery.cancel_scope.cancel()
-    return Loop(interface, "" if back.is_set() else failure, tuple(sorted(heard)))
+    return MulticastResult(interface, "" if back.is_set() else failure, tuple(sorted(heard)))
 
 
-async def test_all(interfaces: Sequence[LocalAddress]) -> list[Loop]:
+async def test_all(interfaces: Sequence[LocalAddress]) -> list[MulticastResult]:
     """Test all interfaces at once. Failures on tunnels and inner networks are normal and left
     out."""
-    loops: list[Loop] = []
+    loops: list[MulticastResult] = []
 
     async def one(interface: LocalAddress) -> None:
         loop = await test(interface)

@@ -27,7 +27,7 @@ _WORDS: dict[Outcome, str] = {
 }
 
 
-class Asked(msgspec.Struct, frozen=True):
+class DialBackReport(msgspec.Struct, frozen=True):
     """A peer's attempts to connect, one for each address of this node."""
 
     peer: Peer
@@ -51,18 +51,18 @@ def choose(peers: Sequence[Peer]) -> list[Peer]:
     return sorted(peers, key=rank)[:ASKED]
 
 
-async def ask(network: Network, facts: Facts) -> list[Asked]:
-    found: list[Asked] = []
+async def ask(network: Network, facts: Facts) -> list[DialBackReport]:
+    found: list[DialBackReport] = []
 
     async def one(peer: Peer) -> None:
         request = DialBack(facts.ports[1])
         try:
             answer = await network.call(peer.id, DIAL, request, timeout=ASK_TIMEOUT_S)
         except NetworkError as error:
-            found.append(Asked(peer, (), str(error)))
+            found.append(DialBackReport(peer, (), str(error)))
         else:
             tried = (result for result in answer.results if result.listen != "skipped")
-            found.append(Asked(peer, tuple(tried)))
+            found.append(DialBackReport(peer, tuple(tried)))
 
     async with trio.open_nursery() as nursery:
         for peer in choose(facts.connected):
@@ -70,14 +70,16 @@ async def ask(network: Network, facts: Facts) -> list[Asked]:
     return sorted(found, key=lambda each: each.peer.name)
 
 
-def reached(asked: Sequence[Asked] | None) -> bool | None:
+def reached(asked: Sequence[DialBackReport] | None) -> bool | None:
     """Whether any peer got through to the listen port; None if no peer on another machine tried, as
     only that would test a firewall here."""
     tried = [each.works for each in asked or () if each.results and not each.peer.here]
     return any(tried) if tried else None
 
 
-def reach(facts: Facts, asked: Sequence[Asked] | None, firewalls: Firewalls) -> list[Finding]:
+def reach(
+    facts: Facts, asked: Sequence[DialBackReport] | None, firewalls: Firewalls
+) -> list[Finding]:
     if not facts.connected:
         text = "there is no other node to ask whether it can connect to this one"
         return [findings.note("reach", text)]
@@ -117,11 +119,11 @@ def reach(facts: Facts, asked: Sequence[Asked] | None, firewalls: Firewalls) -> 
     return [findings.note("reach", text, "", details), *data]
 
 
-def _names(asked: Sequence[Asked]) -> str:
+def _names(asked: Sequence[DialBackReport]) -> str:
     return formats.listed(each.peer.name for each in asked)
 
 
-def _line(facts: Facts, asked: Asked) -> str:
+def _line(facts: Facts, asked: DialBackReport) -> str:
     """A line such as "from ben: 10.0.0.1 (eth0) works, 10.8.0.1 (wg0) no answer"."""
     names = {local.host: f" ({local.interface})" for local in facts.interfaces}
     hosts = [(parse_address(result.address).host, result.listen) for result in asked.results]
@@ -129,19 +131,19 @@ def _line(facts: Facts, asked: Asked) -> str:
     return f"from {asked.peer.name}: {tried or asked.failure}"
 
 
-def _data_port(facts: Facts, able: Sequence[Asked], firewalls: Firewalls) -> list[Finding]:
+def _data_port(facts: Facts, able: Sequence[DialBackReport], firewalls: Firewalls) -> list[Finding]:
     """Check which of the peers that reach the listen port also reach the data port."""
     data = facts.ports[1]
-    suppressed = [
+    blocked = [
         each
         for each in able
         if not any(result.listen == result.data == "ok" for result in each.results)
     ]
-    if not suppressed:
+    if not blocked:
         text = f"{_names(able)} can open data channels on port {data}"
         return [findings.ok("data-port", text)]
     text = (
-        f"{_names(suppressed)} cannot connect to the data port {data} of this machine: activations "
-        "take the slower way through the control connection"
+        f"{_names(blocked)} cannot connect to the data port {data} of this machine: activations "
+        "take the slower path through the control connection"
     )
     return [findings.warning("data-port", text, how_to_open(firewalls, [("tcp", data)]))]

@@ -15,13 +15,13 @@ RECENT_S = 600.0
 _REASONS = {
     "old-key": ("cluster-key", findings.problem),
     "version": ("protocol", findings.problem),
-    "banned": ("door", findings.warning),
-    "too-many-failures": ("door", findings.warning),
+    "banned": ("access", findings.warning),
+    "too-many-failures": ("access", findings.warning),
 }
 """The check to which a refusal belongs, and how bad it is. Wrong keys are handled separately."""
 
 
-def door(facts: Facts) -> list[Finding]:
+def refusals(facts: Facts) -> list[Finding]:
     members = {peer.id for peer in facts.connected}
     # Repeated attempts count once, and nodes that have been admitted since do not count.
     refused = {

@@ -16,7 +16,9 @@ NARROW_GBS = 0.05
 def _line(peer: Peer) -> str:
     rtt = "rtt not measured yet" if peer.rtt is None else f"{peer.rtt * 1000:.2f} ms"
     speed = (
-        f"{formats.figure(peer.bandwidth)} GB/s" if peer.bandwidth else "bandwidth not measured yet"
+        f"{formats.three_digits(peer.bandwidth)} GB/s"
+        if peer.bandwidth
+        else "bandwidth not measured yet"
     )
     way = ", through a relay" * peer.relayed or ", on this machine" * peer.here
     return f"{peer.name}: {rtt}, {speed}{way}"

@@ -51,7 +51,9 @@ def models(facts: Facts) -> list[Finding]:
             continue
         text = f"the files of {model_name} differ between nodes, which cannot serve it together"
         remedy = f"copy the same files to all nodes, then `pxd models use {model_name}`"
-        details = tuple(f"{mark[:12]}: {formats.listed(on)}" for mark, on in revisions.items())
+        details = tuple(
+            f"{fingerprint[:12]}: {formats.listed(on)}" for fingerprint, on in revisions.items()
+        )
         found.append(findings.warning("model-files", text, remedy, details))
     return found
 
@@ -63,7 +65,7 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
     """
     found = []
     for name, source in sources.items():
-        lenders = [
+        holders = [
             peer.name for peer in facts.live if name in {held.name for held in peer.record.models}
         ]
         try:
@@ -71,16 +73,16 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
                 continue
             text = f"nothing of {name} has been fetched from the hub to this machine yet"
         except ModelError as error:
-            if not lenders and name in {held.name for held in facts.own.models}:
+            if not holders and name in {held.name for held in facts.own.models}:
                 continue  # a copy that was made here
-            if not lenders:
+            if not holders:
                 remedy = (
                     "put the model there on one node at least, or choose one by its hub id: "
                     "`pxd models use M`"
                 )
                 found.append(findings.problem("model-files", str(error), remedy))
                 continue
-        if lenders:
-            text = f"this node gets its files of {name} from {formats.listed(lenders)}"
+        if holders:
+            text = f"this node gets its files of {name} from {formats.listed(holders)}"
         found.append(findings.note("model-files", text))
     return found

@@ -8,11 +8,11 @@ import trio
 
 from pxd.api.errors import SERVER, ApiError
 from pxd.serving.status.view import Planning
-from pxd.views.formats import clean, rate, told_apart
-from pxd.views.one_more_machine import Candidate, OneMore
+from pxd.views.formats import clean, rate, unique_names
+from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.wire import DECODE_ERRORS
 
-LONGEST_S = 120.0
+TIMEOUT_S = 120.0
 SUGGESTED = {
     "m4-pro-64": "Mac mini M4 Pro, 64 GB",
     "m3-ultra-256": "Mac Studio M3 Ultra, 256 GB",
@@ -29,12 +29,12 @@ class Advice(msgspec.Struct, frozen=True):
     """Best first, with what each would change."""
 
 
-class _Answer(msgspec.Struct):
-    one_more: OneMore
+class _PlanOutput(msgspec.Struct):
+    one_more: WhatIfResult
 
 
 async def advice(planning: Planning | None, data_dir: Path) -> Advice:
-    """Have `pxd plan` work it out: many machines take long, and this process has answers to give.
+    """Run `pxd plan` in a subprocess: it is slow for many machines, and must not delay requests.
 
     Raises `ApiError`.
     """
@@ -45,17 +45,17 @@ async def advice(planning: Planning | None, data_dir: Path) -> Advice:
     command += ["--data-dir", str(data_dir)]
     command += [f"--what-if={name}" for name in SUGGESTED]
     output = b""
-    with trio.move_on_after(LONGEST_S):
+    with trio.move_on_after(TIMEOUT_S):
         done = await trio.run_process(
             command, capture_stdout=True, capture_stderr=True, check=False
         )
         output = done.stdout
     try:
-        found = msgspec.json.decode(output, type=_Answer).one_more
+        found = msgspec.json.decode(output, type=_PlanOutput).one_more
     except DECODE_ERRORS as error:
         message = "this takes too long here; `pxd plan --what-if MACHINE` answers it"
         raise ApiError(503, message, type=SERVER, code="no_plan") from error
-    names = told_apart(planning.names)
+    names = unique_names(planning.names)
     return Advice(
         model=clean(planning.model),
         machines=[
@@ -69,7 +69,7 @@ async def advice(planning: Planning | None, data_dir: Path) -> Advice:
     )
 
 
-def _change(candidate: Candidate) -> str:
+def _change(candidate: WhatIfCandidate) -> str:
     if not candidate.fits:
         return f"{candidate.missing_gib or 0:.0f} GiB would still be missing"
     if candidate.gain <= 0:

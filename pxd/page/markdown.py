@@ -1,7 +1,7 @@
 """Renders a model's Markdown as safe HTML that cannot run scripts.
 
-Tags in the text are shown as text, links lead to the web only, and pictures are links: loading one
-would tell its server what was said here.
+Tags in the text are shown as text, links lead to the web only, and images become links: loading one
+could leak the conversation to its server.
 """
 
 import html
@@ -48,7 +48,7 @@ _HARMLESS = {
 
 
 def render(text: str, *, colours: bool = True) -> Rendered:
-    """Render an answer, of which more may follow. May take any time and memory, so the daemon
+    """Render a completion that may still grow. May take any time and memory, so the daemon
     runs it in `pxd.page.markdown_worker`."""
     tokens = _MARKDOWN.parse(text)
     last = max((n for n, token in enumerate(tokens) if _begins_block(token)), default=0)
@@ -101,7 +101,7 @@ class _Renderer(RendererHTML):
 
     def image(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         source = html.escape(str(tokens[index].attrs["src"]))
-        words = html.escape(tokens[index].content or "picture")
+        words = html.escape(tokens[index].content or "image")
         return f'<a href="{source}" {_ELSEWHERE}>{words}</a>'
 
     def link_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:

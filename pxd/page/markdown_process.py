@@ -24,7 +24,7 @@ class Rendered(msgspec.Struct, frozen=True):
     length: int
 
 
-class Renderer:
+class MarkdownRenderer:
     """Starts its processes when they are first needed. Threads may share it."""
 
     def __init__(self) -> None:

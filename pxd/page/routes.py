@@ -24,17 +24,18 @@ from pxd.api.request_body import read_json_body
 from pxd.api.rules import CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn, cookie_name
 from pxd.page.advice import advice
-from pxd.page.markdown_process import Renderer
-from pxd.page.picture import draw
+from pxd.page.dashboard import build_dashboard
+from pxd.page.markdown_process import MarkdownRenderer
 from pxd.serving.status_types import ClusterStatus
-from pxd.views.formats import clean, gib, rate, spelled
+from pxd.views.formats import clean, format_code, gib, rate
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
 FRESH_S = 1.0
-"""However many pages are open, this node looks for changes no more often than this."""
+"""However many pages are open, this node polls for changes no more often than this."""
 FORECAST_S = 30.0
-"""Then the cluster is drawn in any case, since how fast it should be can change unseen."""
+"""After this long the page is rendered again in any case, as predictions can change on their
+own."""
 
 HEADERS = {
     "content-security-policy": (
@@ -74,13 +75,13 @@ class Page:
         self._templates.filters |= {"clean": clean, "gib": gib, "rate": rate}
         self._templates.globals["settings"] = daemon.settings
         self._templates.filters["day"] = lambda at: f"{datetime.fromtimestamp(at):%Y-%m-%d}"
-        self._drawing, self._advising = trio.Lock(), trio.Lock()
+        self._render_lock, self._advice_lock = trio.Lock(), trio.Lock()
         # Long texts take long, and others need threads, too.
-        self._rendering = trio.CapacityLimiter(2)
-        self._renderer = Renderer()
-        self._drawn: dict[str, str] = {}
+        self._markdown_limiter = trio.CapacityLimiter(2)
+        self._renderer = MarkdownRenderer()
+        self._rendered: dict[str, str] = {}
         self._seen: object = None
-        self._looked_at = -FRESH_S
+        self._checked_at = -FRESH_S
 
     def routes(self, others: Endpoint) -> list[RuledRoute]:
         """`others` answers clients at `/` that are no browsers."""
@@ -104,15 +105,17 @@ class Page:
         ]
 
     async def page(self, request: Request) -> Response:
-        return _respond(request, await self._draw("page.html"), "text/html")
+        return _respond(request, await self._render("page.html"), "text/html")
 
     async def cluster(self, request: Request) -> Response:
-        """The parts of the page that show how the cluster is."""
-        return _respond(request, await self._draw("cluster.html"), "text/html")
+        """The parts of the page that show the cluster's state."""
+        return _respond(request, await self._render("cluster.html"), "text/html")
 
     async def markdown(self, request: Request) -> Response:
         text = decode_body(await read_json_body(request), MarkdownText).text
-        shown = await trio.to_thread.run_sync(self._renderer.render, text, limiter=self._rendering)
+        shown = await trio.to_thread.run_sync(
+            self._renderer.render, text, limiter=self._markdown_limiter
+        )
         return json_response(shown, headers=HEADERS)
 
     async def enter(self, request: Request) -> Response:
@@ -143,31 +146,31 @@ class Page:
         return RuledRoute(f"/page/{name}", respond, CONTROL)
 
     async def _advice(self) -> object:
-        async with self._advising:
+        async with self._advice_lock:
             return await advice(self._daemon.planning(), self._daemon.settings.data_dir)
 
     async def _invitation(self) -> object:
         line = f"pxd start --join {self._daemon.ticket()}"
         return {
-            "code": spelled(self._daemon.invite().code),
+            "code": format_code(self._daemon.invite().code),
             "line": line,
-            "picture": segno.make(line, error="l").svg_inline(omitsize=True),
+            "qr_code": segno.make(line, error="l").svg_inline(omitsize=True),
         }
 
-    async def _draw(self, template: str) -> str:
-        async with self._drawing:
+    async def _render(self, template: str) -> str:
+        async with self._render_lock:
             now = trio.current_time()
-            if now >= self._looked_at + FRESH_S:
+            if now >= self._checked_at + FRESH_S:
                 seen = now // FORECAST_S, _shown(self._daemon.status())
                 if seen != self._seen:
-                    self._picture = draw(await self._daemon.status_with_forecasts())
+                    self._dashboard = build_dashboard(await self._daemon.status_with_forecasts())
                     self._seen = seen
-                    self._drawn.clear()
-                self._looked_at = now
-            if template not in self._drawn:
-                shown = self._templates.get_template(template).render(picture=self._picture)
-                self._drawn[template] = shown
-            return self._drawn[template]
+                    self._rendered.clear()
+                self._checked_at = now
+            if template not in self._rendered:
+                shown = self._templates.get_template(template).render(dashboard=self._dashboard)
+                self._rendered[template] = shown
+            return self._rendered[template]
 
 
 def _shown(status: ClusterStatus) -> ClusterStatus:

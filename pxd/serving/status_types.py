@@ -17,12 +17,12 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     from this node to that one, are None if not measured.
 
     `path` is how this node is connected with it, empty if it is not: "punched" goes through the NAT
-    of both, "relayed" through the node `through` (peer id). `relay` nodes pass on traffic for
-    others. `drained` nodes take no part in plans. Neither do `leaving` ones, which stop once others
-    serve in their place. `quarantined` lists the models that it keeps failing to run and leaves to
+    of both, "relayed" through the node `through` (peer id). `relay` nodes relay traffic for others.
+    `drained` nodes take no part in plans. Neither do `leaving` ones, which stop once others serve
+    in their place. `quarantined` lists the models that keep crashing on it, which plans assign to
     others. `slow` is how many times slower than usual plans assume it to be, 0 if it is normal.
-    `files` lists the models of which it has files, perhaps not all. `faults` says what it has
-    found damaged in its memory or on its disk within the last hour; `problem` includes that.
+    `files` lists the models of which it has files, perhaps not all. `faults` says what it has found
+    damaged in its memory or on its disk within the last hour; `problem` includes that.
     """
 
     id: str
@@ -103,8 +103,8 @@ class SpareView(msgspec.Struct, frozen=True, kw_only=True):
 
 class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """`metrics` and `kv` have one entry for each of `pipelines`. `retiring` pipelines serve until
-    others replace them. A model that is stopping takes no new requests. `warning` is what looks
-    wrong with the answers of a served model."""
+    others replace them. A model that is stopping takes no new requests. `warning` says what seems
+    wrong with a served model's output."""
 
     name: str
     state: ModelState
@@ -117,26 +117,26 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     retiring: list[list[PipelineStageView]] = []
     warning: str = ""
     draft: str = ""
-    """The model that guesses tokens for it; empty while there is none."""
+    """Its draft model for speculative decoding; empty while there is none."""
     context: int = 0
-    """Tokens that a prompt and its answer may have together."""
+    """The context length: max tokens of prompt and completion together."""
     source: str = ""
     """The directory or hub id that it was chosen by; empty if that was its name."""
     size: int = 0
     """Bytes of its weights."""
     capabilities: list[str] = []
-    """In Ollama's words."""
+    """As Ollama names them."""
 
-    def is_stuck(self, models: Iterable["ModelView"]) -> bool:
-        """Whether waiting alone will not have it served: it failed, or it lacks room that none of
-        all `models` is about to make."""
+    def is_blocked(self, models: Iterable["ModelView"]) -> bool:
+        """Whether waiting will not help: it failed, or it lacks memory and none of `models` is
+        about to free any."""
         others_end = any(each.state == "stopping" for each in models)
         return self.state == "failed" or (self.state == "waiting" and not others_end)
 
 
 class AddedView(msgspec.Struct, frozen=True, kw_only=True):
-    """A model that a person wants on this node. `progress` is from 0 to 1; `reason` says where it
-    comes from, or why it cannot."""
+    """A model that was added to this node with `pxd models add`. `progress` is from 0 to 1;
+    `reason` says where it comes from, or why it cannot."""
 
     name: str
     state: Literal["fetching", "here", "failed"]
@@ -176,7 +176,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Leaving(msgspec.Struct, frozen=True):
-    """The answer of a node that was told to leave. `within` is the most seconds that it waits."""
+    """The response to a request to leave. `within` is the max time it waits, in seconds."""
 
     within: float
 

@@ -11,17 +11,17 @@ _DEVICE_NOISE = re.compile(r"\((?:R|TM)\)| \d+-Core\b| Processor\b| CPU\b| @ [\d
 _BIDIRECTIONAL = {chr(code) for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
 
 
-def listed(items: Iterable[str], most: int = SHOWN) -> str:
+def listed(items: Iterable[str], limit: int = SHOWN) -> str:
     """Join items: "a", "a and b", "a, b and c", or "a, b, c and 7 more"."""
     names = list(items)
-    if len(names) > most:
-        names = [*names[: most - 1], f"{len(names) - most + 1} more"]
+    if len(names) > limit:
+        names = [*names[: limit - 1], f"{len(names) - limit + 1} more"]
     if len(names) < 2:
         return "".join(names)
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
-def told_apart(names: Mapping[str, str]) -> dict[str, str]:
+def unique_names(names: Mapping[str, str]) -> dict[str, str]:
     """The nodes' names by peer id. Equal names get the end of the node's id."""
     count = Counter(names.values())
     return {
@@ -40,7 +40,7 @@ def gib(size: float) -> str:
     return f"{size / GIB:.1f} GiB" if size < 100 * GIB else f"{size / GIB:.0f} GiB"
 
 
-def figure(value: float) -> str:
+def three_digits(value: float) -> str:
     """Round to three digits, without an exponent: 1310, not 1.31e+03."""
     return f"{float(f'{value:.3g}'):g}"
 
@@ -73,8 +73,8 @@ def clean(text: str) -> str:
     return "".join(c if c.isprintable() and c not in _BIDIRECTIONAL else "\ufffd" for c in text)
 
 
-def clean_answer(text: str) -> str:
-    """Like `clean`, but keep line breaks, tabs and joined emoji: for a model's answers."""
+def clean_output(text: str) -> str:
+    """Like `clean`, but keep line breaks, tabs and joined emoji: for a model's output."""
     return "".join(
         "\ufffd" if (ord(c) < 32 and c not in "\n\t") or 0x7F <= ord(c) < 0xA0 else c for c in text
     )
@@ -101,6 +101,6 @@ def short_time(seconds: float) -> str:
     return f"{ms:.0f} ms" if ms >= 100 else f"{ms:.1f} ms" if ms >= 1 else f"{ms:.2f} ms"
 
 
-def spelled(code: str) -> str:
-    """In groups, which are easier to read and to type."""
+def format_code(code: str) -> str:
+    """Split an invitation code into groups, which are easier to read and to type."""
     return "-".join(code[at : at + 3] for at in range(0, len(code), 3))

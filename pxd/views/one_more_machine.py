@@ -17,7 +17,7 @@ MAX_KINDS = 8
 Planner = Callable[[PlanInputs], ClusterPlan]
 
 
-class Candidate(msgspec.Struct, frozen=True):
+class WhatIfCandidate(msgspec.Struct, frozen=True):
     """The effect of one more machine."""
 
     machine: str
@@ -33,8 +33,8 @@ class Candidate(msgspec.Struct, frozen=True):
     pipelines: int
 
 
-class OneMore(msgspec.Struct, frozen=True):
-    candidates: list[Candidate]
+class WhatIfResult(msgspec.Struct, frozen=True):
+    candidates: list[WhatIfCandidate]
     """Best first."""
     skipped: str | None = None
     """Why there are no candidates."""
@@ -51,7 +51,7 @@ def one_more(
     plan: ClusterPlan,
     planner: Planner,
     wanted: Sequence[MachineSpec],
-) -> OneMore:
+) -> WhatIfResult:
     """Plan again with one more machine of each existing kind, and of each kind in `wanted`.
 
     A machine of an existing kind gets the links of the node it equals. Others have no measured
@@ -59,14 +59,14 @@ def one_more(
     `machines` names the kind of each node.
     """
     if len(inputs.offers) > MAX_NODES:
-        return OneMore([], f"only done for up to {MAX_NODES} nodes")
+        return WhatIfResult([], f"only done for up to {MAX_NODES} nodes")
     now = tokens_per_s(plan)
     candidates = []
     for label, like, larger in _larger(inputs, machines, wanted):
         then = planner(larger)
         shortage = then.shortage
         candidates.append(
-            Candidate(
+            WhatIfCandidate(
                 machine=label,
                 like=like,
                 fits=shortage is None,
@@ -77,7 +77,7 @@ def one_more(
             )
         )
     candidates.sort(key=lambda each: (-each.tokens_per_s, each.missing_gib or 0, each.machine))
-    return OneMore(candidates)
+    return WhatIfResult(candidates)
 
 
 def _larger(

@@ -8,21 +8,21 @@ from rich.text import Text
 from pxd.planning.model import Allocation
 from pxd.planning.result import PipelineEstimate, Spare
 from pxd.views.formats import GIB, clean, gib, layers, plural, rate, short_time
-from pxd.views.one_more_machine import Candidate, tokens_per_s
-from pxd.views.plan_report import Answer, capacity
+from pxd.views.one_more_machine import WhatIfCandidate, tokens_per_s
+from pxd.views.plan_report import PlanReport, capacity
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _INDENT = 2
 
 
 class PlanView:
-    """Draws the answer in the width it is given. No meaning depends on colour alone."""
+    """Draws the report in the width it is given. No meaning depends on colour alone."""
 
-    def __init__(self, answer: Answer) -> None:
-        self._answer = answer
-        self._question = answer.question
-        self._inputs = answer.question.inputs
-        self._plan = answer.plan
+    def __init__(self, report: PlanReport) -> None:
+        self._report = report
+        self._request = report.request
+        self._inputs = report.request.inputs
+        self._plan = report.plan
         self._memory = {offer.id: offer.memory for offer in self._inputs.offers}
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
@@ -30,11 +30,11 @@ class PlanView:
         model, shares = self._inputs.model, self._inputs.settings
         yield Text.assemble(
             ("pxd plan ", f"bold {BLUE}"),
-            (clean(self._question.model), "bold"),
+            (clean(self._request.model), "bold"),
             f"  {plural(model.layers, 'layer')}, {gib(model.total_bytes)} of weights",
         )
         yield Text(
-            f"strategy {self._answer.strategy}, weights {shares.weight_share:.0%} and KV "
+            f"strategy {self._report.strategy}, weights {shares.weight_share:.0%} and KV "
             f"{shares.kv_share:.0%} of memory, prompts of {self._inputs.workload.prompt} tokens",
             GREY,
         )
@@ -51,7 +51,7 @@ class PlanView:
             yield Text(f"✗ no pipeline: {clean(plan.shortage.reason)}", RED)
             yield Text()
             yield Padding.indent(self._holdings(width), _INDENT)
-        more = self._answer.one_more
+        more = self._report.one_more
         rows = [(self._added(each), self._change(each)) for each in more.candidates]
         yield from _section("one more machine", rows or [(more.skipped or "", "")])
 
@@ -60,14 +60,14 @@ class PlanView:
     ) -> RenderResult:
         stages, times = pipeline.stages, estimate.stages
         total = self._inputs.model.layers
-        machines = [clean(self._question.machines.get(stage.node, "")) for stage in stages]
+        machines = [clean(self._request.machines.get(stage.node, "")) for stage in stages]
         yield Text()
         peak = f"{rate(estimate.tokens_per_s)} tokens/s with {plural(estimate.requests, 'request')}"
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(f"{peak} at once")
         alone = f"{rate(1 / max(estimate.token_s, 1e-9))} tokens/s"
-        first = f"first word after {short_time(estimate.ttft_s)}"
+        first = f"first token after {short_time(estimate.ttft_s)}"
         yield Padding.indent(Text(f"one request alone: {alone}, {first}"), _INDENT)
-        places = [
+        bars = [
             bar(stage.start, stage.end, total, _bar_width(width)).append(
                 f" {layers(stage.start, stage.end)}"
             )
@@ -77,17 +77,19 @@ class PlanView:
             f"{(stage.weight_bytes + stage.kv_bytes) / GIB:.1f} of {gib(self._memory[stage.node])}"
             for stage in stages
         ]
-        marks = [""] * len(stages)
+        notes = [""] * len(stages)
         if len(stages) > 1:
-            marks[estimate.bottleneck] = "◀ bottleneck"
+            notes[estimate.bottleneck] = "◀ bottleneck"
         columns = [
-            Column("node", [self._name(stage.node) for stage in stages], least=12, style="bold"),
-            Column("layers", places),
+            Column(
+                "node", [self._name(stage.node) for stage in stages], min_width=12, style="bold"
+            ),
+            Column("layers", bars),
             Column("memory", taken, rank=2, right=True),
             Column("token", [short_time(each.decode_s) for each in times], right=True),
             Column("prompt", [short_time(each.prefill_s) for each in times], rank=4, right=True),
             Column("hop", [short_time(each.hop_s) for each in times], rank=3, right=True),
-            Column("", marks, rank=1, style=AMBER),
+            Column("", notes, rank=1, style=AMBER),
         ]
         if any(machines):
             columns.insert(1, Column("machine", machines, rank=5, style=GREY))
@@ -102,19 +104,19 @@ class PlanView:
             for count in held
         ]
         return table(
-            Column("node", [self._name(offer.id) for offer in offers], least=12, style="bold"),
+            Column("node", [self._name(offer.id) for offer in offers], min_width=12, style="bold"),
             Column("memory", [gib(offer.memory) for offer in offers], right=True),
             Column("holds at most", bars),
             width=width,
         )
 
     def _name(self, node: str) -> str:
-        return clean(self._question.names.get(node, node))
+        return clean(self._request.names.get(node, node))
 
-    def _added(self, candidate: Candidate) -> str:
+    def _added(self, candidate: WhatIfCandidate) -> str:
         return clean(candidate.machine) or f"another like {self._name(candidate.like or '')}"
 
-    def _change(self, candidate: Candidate) -> str:
+    def _change(self, candidate: WhatIfCandidate) -> str:
         """Say what one more machine would change."""
         if candidate.missing_gib is not None:
             return f"still {gib(candidate.missing_gib * GIB)} missing"

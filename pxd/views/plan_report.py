@@ -12,10 +12,10 @@ from pxd.planning.model import Allocation, NodeOffer
 from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.views.formats import GIB
-from pxd.views.one_more_machine import OneMore, one_more, tokens_per_s
+from pxd.views.one_more_machine import WhatIfResult, one_more, tokens_per_s
 
 
-class Question(msgspec.Struct, frozen=True):
+class PlanRequest(msgspec.Struct, frozen=True):
     model: str
     inputs: PlanInputs
     names: Mapping[str, str] = {}
@@ -26,24 +26,26 @@ class Question(msgspec.Struct, frozen=True):
     """The nodes that must form one pipeline in this order; empty for no such demand."""
 
 
-class Answer(msgspec.Struct, frozen=True):
-    question: Question
+class PlanReport(msgspec.Struct, frozen=True):
+    request: PlanRequest
     plan: ClusterPlan
-    one_more: OneMore
+    one_more: WhatIfResult
     strategy: str
     """`water_fill_only` if the cluster file gives the order of the nodes."""
 
 
-def answer_to(question: Question, strategy: Strategy, wanted: Sequence[MachineSpec]) -> Answer:
+def make_report(
+    request: PlanRequest, strategy: Strategy, wanted: Sequence[MachineSpec]
+) -> PlanReport:
     """Plan as asked, and again with one more machine."""
-    if question.order:
-        more = OneMore([], "not with water_fill_only, which names the nodes to use")
-        chosen = _in_order(question.inputs, question.order)
-        return Answer(question, chosen, more, "water_fill_only")
+    if request.order:
+        more = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
+        chosen = _in_order(request.inputs, request.order)
+        return PlanReport(request, chosen, more, "water_fill_only")
     planner = partial(plan_cluster, strategy=strategy)
-    found = planner(question.inputs)
-    more = one_more(question.inputs, question.machines, found, planner, wanted)
-    return Answer(question, found, more, strategy)
+    found = planner(request.inputs)
+    more = one_more(request.inputs, request.machines, found, planner, wanted)
+    return PlanReport(request, found, more, strategy)
 
 
 def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
@@ -60,17 +62,17 @@ def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
 
 
 def capacity(
-    offer: NodeOffer, inputs: PlanInputs, *, embedding: bool = False, head: bool = False
+    offer: NodeOffer, inputs: PlanInputs, *, embedding: bool = False, lm_head: bool = False
 ) -> int:
-    """How many layers a node can hold beside the embedding and the head, if it has them."""
+    """How many layers a node can hold beside the embedding and `lm_head`, if it has them."""
     weights = budget_of(offer, inputs.model, inputs.settings).weights
-    most = layer_capacity(weights, inputs.model, embedding=embedding, lm_head=head)
-    return most if offer.max_layers is None else min(most, offer.max_layers)
+    fitting = layer_capacity(weights, inputs.model, embedding=embedding, lm_head=lm_head)
+    return fitting if offer.max_layers is None else min(fitting, offer.max_layers)
 
 
-def for_programs(answer: Answer) -> dict[str, Any]:
-    """Convert the answer to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
-    inputs, plan = answer.question.inputs, answer.plan
+def to_json(report: PlanReport) -> dict[str, Any]:
+    """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
+    inputs, plan = report.request.inputs, report.plan
     used = {
         stage.node: stage.weight_bytes + stage.kv_bytes
         for pipeline in plan.pipelines
@@ -78,12 +80,12 @@ def for_programs(answer: Answer) -> dict[str, Any]:
     }
     return {
         "model": {
-            "name": answer.question.model,
+            "name": report.request.model,
             "layers": inputs.model.layers,
             "weight_gib": inputs.model.total_bytes / GIB,
         },
         "settings": {
-            "strategy": answer.strategy,
+            "strategy": report.strategy,
             "param_ratio": inputs.settings.weight_share,
             "kv_ratio": inputs.settings.kv_share,
             "prompt_tokens": inputs.workload.prompt,
@@ -103,16 +105,16 @@ def for_programs(answer: Answer) -> dict[str, Any]:
         "predicted": {
             "tokens_per_s": tokens_per_s(plan),
             "objective": plan.objective,
-            "pipelines": list(map(_figures, plan.pipelines, plan.estimates)),
+            "pipelines": list(map(_metrics, plan.pipelines, plan.estimates)),
         },
         "nodes": [_node(offer, inputs, used.get(offer.id, 0)) for offer in inputs.offers],
-        "one_more": answer.one_more,
+        "one_more": report.one_more,
         "missing_gib": plan.shortage and plan.shortage.missing_bytes / GIB,
         "reason": plan.shortage and plan.shortage.reason,
     }
 
 
-def _figures(pipeline: Allocation, estimate: PipelineEstimate) -> dict[str, Any]:
+def _metrics(pipeline: Allocation, estimate: PipelineEstimate) -> dict[str, Any]:
     """`tokens_per_s` is the rate with `requests` at once."""
     return {
         "ttft_ms": estimate.ttft_s * 1e3,
@@ -134,17 +136,17 @@ def _figures(pipeline: Allocation, estimate: PipelineEstimate) -> dict[str, Any]
 
 def _node(offer: NodeOffer, inputs: PlanInputs, used: int) -> dict[str, Any]:
     """`capacity` is in layers, given the ends of the model that the node holds."""
-    room = budget_of(offer, inputs.model, inputs.settings)
+    budget = budget_of(offer, inputs.model, inputs.settings)
     return {
         "id": offer.id,
         "memory_gib": offer.memory / GIB,
-        "weight_gib": room.weights / GIB,
-        "kv_gib": room.kv / GIB,
+        "weight_gib": budget.weights / GIB,
+        "kv_gib": budget.kv / GIB,
         "used_gib": used / GIB,
         "capacity": {
             "plain": capacity(offer, inputs),
             "embed": capacity(offer, inputs, embedding=True),
-            "lm_head": capacity(offer, inputs, head=True),
-            "embed+lm_head": capacity(offer, inputs, embedding=True, head=True),
+            "lm_head": capacity(offer, inputs, lm_head=True),
+            "embed+lm_head": capacity(offer, inputs, embedding=True, lm_head=True),
         },
     }

@@ -18,7 +18,7 @@ from pxd.serving.status_types import (
     PipelineMetrics,
     PipelineStageView,
 )
-from pxd.views.formats import GIB, clean, device, gib, layers, rate, seconds, told_apart
+from pxd.views.formats import GIB, clean, device, gib, layers, rate, seconds, unique_names
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _COLOURS = {
@@ -36,7 +36,7 @@ class Overview:
 
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
-        self._names = told_apart({node.id: node.name for node in status.nodes})
+        self._names = unique_names({node.id: node.name for node in status.nodes})
         self._totals = {model.name: model.layers for model in status.models}
         self._held = {
             (node.id, stage.model, stage.start, stage.end): stage
@@ -155,7 +155,7 @@ class Overview:
         return text
 
     def _speed(self, metrics: PipelineMetrics | None, chain: list[PipelineStageView]) -> str:
-        """Words such as "about 260 tokens/s; first word after 2 s for a long prompt"."""
+        """Words such as "about 260 tokens/s; first token after 2 s for a long prompt"."""
         if metrics is None or not (known := metrics.measured or metrics.predicted):
             return ""
         expected, alone = metrics.predicted, 1000 / max(known.token_ms, 1e-3)
@@ -165,9 +165,9 @@ class Overview:
         elif expected:
             words[0] = f"about {words[0]}"
         if expected and expected.ttft_ms is not None:
-            words.append(f"first word after {rate(expected.ttft_ms / 1000)} s for a long prompt")
+            words.append(f"first token after {rate(expected.ttft_ms / 1000)} s for a long prompt")
         if expected and expected.tokens_per_s and expected.tokens_per_s > 1.5 * alone:
-            words.append(f"up to {rate(expected.tokens_per_s)} tokens/s for many requests at once")
+            words.append(f"up to {rate(expected.tokens_per_s)} tokens/s with concurrent requests")
         if expected and expected.bottleneck is not None and len(chain) > 1:
             words.append(f"{self.name(expected.bottleneck)} is the slowest")
         return "; ".join(words)
@@ -184,12 +184,12 @@ class Overview:
             return Text("\n").join(lines) if lines else Text("-", GREY)
 
         return table(
-            Column("node", [self.name(node.id) for node in nodes], least=12, style="bold"),
+            Column("node", [self.name(node.id) for node in nodes], min_width=12, style="bold"),
             Column("state", [_state(node.state, _since(node)) for node in nodes]),
             Column("role", [self._roles(node) for node in nodes], rank=1, style=GREY),
-            Column("device", [device(node.device) for node in nodes], rank=3, least=12),
+            Column("device", [device(node.device) for node in nodes], rank=3, min_width=12),
             Column("memory", [gib(node.memory_gib * GIB) for node in nodes], rank=2, right=True),
-            Column("layers", [stages(node) for node in nodes], least=30),
+            Column("layers", [stages(node) for node in nodes], min_width=30),
             Column("requests", [_load(node) for node in nodes], rank=4),
             Column("rtt", [_rtt(node) for node in nodes], rank=5, right=True),
             Column("speed", [_compute(node) for node in nodes], rank=6),
@@ -206,7 +206,7 @@ class Overview:
         return ", ".join(role for role, has in roles.items() if has) or "-"
 
     def _stage(self, stage: StageReport, width: int, *, named: bool) -> Text:
-        """Draw the stage's place among all layers, and its state."""
+        """Draw the stage's position among all layers, and its state."""
         colour = _colour(stage.state)
         total = max(self._totals.get(stage.model, 0), stage.end)
         done = stage.progress if stage.state == "loading" else 1.0
@@ -262,7 +262,7 @@ def _troubles(stage: StageReport) -> list[str]:
         found.append(f"{where} {words}")
     if stage.out_of_memory:
         words = "ran out of memory in a step, and tried again with smaller steps"
-        remedy = "`pxd start --memory GIB` with a smaller value leaves more room"
+        remedy = "`pxd start --memory GIB` with a smaller value leaves more headroom"
         found.append(f"{where} {_times(stage.out_of_memory)} {words}: {remedy}")
     if stage.not_finite:
         found.append(f"{where} {_times(stage.not_finite)} computed NaN or infinity")

@@ -17,14 +17,14 @@ _GAP = 2
 class Column(msgspec.Struct):
     """A table column whose cells have one or more lines.
 
-    A column of `rank` 0 is always shown. The others are shown while there is room, smallest rank
-    first. If there is too little, columns are narrowed to `least`, the widest first.
+    A column of `rank` 0 is always shown. The others are shown while they fit, smallest rank first.
+    If space is short, columns are narrowed to `min_width`, the widest first.
     """
 
     header: str
     cells: Sequence[Text | str]
     rank: int = 0
-    least: int = 0
+    min_width: int = 0
     right: bool = False
     style: str = ""
 
@@ -37,17 +37,17 @@ class Column(msgspec.Struct):
 def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
     """Build a table from the columns that fit into `width`."""
     widths = {column.header: column.width for column in columns}
-    room = width - sum(widths[each.header] + _GAP for each in columns if not each.rank)
+    free = width - sum(widths[each.header] + _GAP for each in columns if not each.rank)
     for column in sorted(columns, key=lambda each: -each.width):
-        if not column.rank and column.least and room < 0:
-            narrowed = max(column.least, widths[column.header] + room)
-            room += widths[column.header] - narrowed
+        if not column.rank and column.min_width and free < 0:
+            narrowed = max(column.min_width, widths[column.header] + free)
+            free += widths[column.header] - narrowed
             widths[column.header] = min(widths[column.header], narrowed)
     for column in sorted((each for each in columns if each.rank), key=lambda each: each.rank):
-        if column.least and column.least <= room - _GAP < widths[column.header]:
-            widths[column.header] = room - _GAP
-        if widths[column.header] + _GAP <= room:
-            room -= widths[column.header] + _GAP
+        if column.min_width and column.min_width <= free - _GAP < widths[column.header]:
+            widths[column.header] = free - _GAP
+        if widths[column.header] + _GAP <= free:
+            free -= widths[column.header] + _GAP
         else:
             del widths[column.header]
     shown = [column for column in columns if column.header in widths]

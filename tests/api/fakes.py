@@ -15,7 +15,7 @@ from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
 from pxd.cluster.model_choice import ChoiceError, draft, stop, use
 from pxd.cluster.records import ModelChoice, StageReport
-from pxd.doctor.findings import Finding, Report, note, ok
+from pxd.doctor.findings import DoctorReport, Finding, note, ok
 from pxd.identity import InvitationStatus, Ticket
 from pxd.page.routes import page_routes
 from pxd.serving.cluster import ChangeSignal
@@ -224,7 +224,7 @@ def serving_status() -> ClusterStatus:
     )
 
 
-def report(*more: Finding) -> Report:
+def report(*more: Finding) -> DoctorReport:
     """A node in good order, but for `more`."""
     found = (
         ok("daemon", "the daemon has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
@@ -232,7 +232,7 @@ def report(*more: Finding) -> Report:
         *more,
     )
     healthy = all(finding.level != "problem" for finding in found)
-    return Report(
+    return DoctorReport(
         node="anna", version="0.1.0", daemon=True, healthy=healthy, seconds=1.25, findings=found
     )
 
@@ -391,7 +391,7 @@ class FakeDaemon:
     def metrics(self) -> bytes:
         return b""
 
-    async def doctor(self) -> Report:
+    async def doctor(self) -> DoctorReport:
         await trio.lowlevel.checkpoint()
         return self.examined
 

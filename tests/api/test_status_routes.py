@@ -10,7 +10,7 @@ from pxd.api.app import create_app
 from pxd.api.control_token import require_control
 from pxd.api.errors import ApiError
 from pxd.cluster.model_names import with_adapter
-from pxd.doctor.findings import Report
+from pxd.doctor.findings import DoctorReport
 from pxd.page.routes import page_routes
 from pxd.serving.status_types import ClusterStatus, ModelView
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
@@ -124,7 +124,7 @@ def test_ticket(server: LiveServer) -> None:
 
 def test_doctor(server: LiveServer) -> None:
     response = httpx.get(f"{server.url}/cluster/doctor", headers=CONTROL)
-    assert msgspec.json.decode(response.content, type=Report) == server.daemon.examined
+    assert msgspec.json.decode(response.content, type=DoctorReport) == server.daemon.examined
     assert response.headers["cache-control"] == "no-store"
 
 

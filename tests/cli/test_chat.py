@@ -24,7 +24,7 @@ from tests.api.fakes import DEADLINE_S, FakeAnswer, LiveServer
 from .tools import command, pxd
 
 
-def test_one_answer_and_nothing_else(server: LiveServer) -> None:
+def test_one_completion_and_nothing_else(server: LiveServer) -> None:
     result = pxd("chat", "--node", server.url, "What is", "2 + 3?")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "What is 2 + 3?\n", "")
     assert server.daemon.ingress.calls[0][1] == (Message("user", "What is 2 + 3?"),)
@@ -62,7 +62,7 @@ def test_not_ready_is_waited_for(server: LiveServer, monkeypatch: pytest.MonkeyP
 def test_not_ready_is_not_waited_for_forever(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chat_module, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(chat_module, "NOT_READY_TIMEOUT_S", 0.0)
     server.daemon.ingress.refusals += [NotReady("4 GiB are missing")] * 2
     result = pxd("chat", "--node", server.url, "hi")
     assert (result.exit_code, result.stdout) == (1, "")
@@ -83,7 +83,7 @@ def test_failures_in_plain_words(server: LiveServer) -> None:
     assert "no pxd daemon answers" in result.stderr
 
 
-def test_a_server_that_ends_amid_the_answer(server: LiveServer) -> None:
+def test_a_server_that_ends_mid_stream(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), trio.Event()])
     with closing(Conversation(Client(server.url)).ask("hi")) as pieces:
         assert next(pieces) == "so"
@@ -92,7 +92,7 @@ def test_a_server_that_ends_amid_the_answer(server: LiveServer) -> None:
             next(pieces)
 
 
-def test_thoughts_are_no_part_of_the_answer(server: LiveServer) -> None:
+def test_reasoning_is_not_part_of_the_completion(server: LiveServer) -> None:
     deltas = [
         Delta("", 1, reasoning="So "),
         Delta("Yes", 2, reasoning="be it."),
@@ -100,10 +100,10 @@ def test_thoughts_are_no_part_of_the_answer(server: LiveServer) -> None:
     ]
     server.daemon.ingress.scripts.append(list(deltas))
     talk = Conversation(Client(server.url))
-    thoughts: list[str] = []
-    talk.on_reasoning = thoughts.append
+    recent_reasoning: list[str] = []
+    talk.on_reasoning = recent_reasoning.append
     assert "".join(talk.ask("well?")) == "Yes"
-    assert "".join(thoughts) == "So be it."
+    assert "".join(recent_reasoning) == "So be it."
     assert list(talk.ask("and?")) == ["and?"]
     _, messages, _ = server.daemon.ingress.calls[-1]
     assert [message.content for message in messages] == ["well?", "Yes", "and?"]
@@ -128,7 +128,7 @@ def test_a_conversation_remembers(server: LiveServer) -> None:
     )
 
 
-def test_leaving_an_answer_cancels_it_and_remembers_its_beginning(server: LiveServer) -> None:
+def test_closing_a_stream_cancels_it_and_remembers_its_beginning(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), trio.Event()])
     talk = Conversation(Client(server.url))
     with closing(talk.ask("one")) as pieces:

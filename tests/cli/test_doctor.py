@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from pxd.cli import doctor, http_client
-from pxd.doctor.findings import Finding, Report, problem, warning
+from pxd.doctor.findings import DoctorReport, Finding, problem, warning
 from tests.api.fakes import LiveServer, report
 
 from .tools import ended_pid, pxd, run, write_daemon_file
@@ -27,7 +27,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Path, Finding, bool]]:
     """The examinations made without a daemon; they take no time here."""
     made: list[tuple[Path, Finding, bool]] = []
 
-    def fake(data_dir: Path, first: Finding, *, silent: bool = False) -> Report:
+    def fake(data_dir: Path, first: Finding, *, silent: bool = False) -> DoctorReport:
         made.append((data_dir, first, silent))
         return msgspec.structs.replace(report(), daemon=False, healthy=False, findings=(first,))
 
@@ -86,7 +86,7 @@ def test_json(server: LiveServer) -> None:
     assert result.exit_code == 1
     content = json.loads(result.stdout)
     assert content["healthy"] is False
-    assert msgspec.convert(content, Report) == server.daemon.examined
+    assert msgspec.convert(content, DoctorReport) == server.daemon.examined
 
 
 def test_what_others_say_steers_no_terminal(server: LiveServer) -> None:
@@ -108,7 +108,7 @@ def test_as_a_process_in_a_pipe(server: LiveServer) -> None:
 def test_no_daemon(alone: list[tuple[Path, Finding, bool]], default_instance: Path) -> None:
     result = pxd("doctor")
     assert result.exit_code == 1
-    assert "no daemon: only this machine was looked at" in result.stdout
+    assert "no daemon: only this machine was checked" in result.stdout
     [(directory, first, silent)] = alone
     assert (directory, silent) == (default_instance, False)
     assert first.level == "problem"

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pxd.cli.find_daemon import (
-    Found,
+    DaemonAddress,
     NoDaemon,
     NotRunning,
     as_url,
@@ -42,7 +42,7 @@ def test_the_order(tmp_path: Path, default_instance: Path, monkeypatch: pytest.M
     write_daemon_file(tmp_path / "other", "http://127.0.0.1:2")
     assert find_daemon(None, None).url == "http://127.0.0.1:1"
     monkeypatch.setenv("PXD_NODE", "http://127.0.0.1:3")
-    assert find_daemon(None, None) == Found("http://127.0.0.1:3")
+    assert find_daemon(None, None) == DaemonAddress("http://127.0.0.1:3")
     assert find_daemon(None, tmp_path / "other").url == "http://127.0.0.1:2"
     assert find_daemon("http://127.0.0.1:4", tmp_path / "other").url == "http://127.0.0.1:4"
 
@@ -78,7 +78,7 @@ def test_the_service_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with pytest.raises(NotRunning):
         find_daemon(None, None)
     with announced(service, "http://127.0.0.1:1", "secret"):
-        assert find_daemon(None, None) == Found("http://127.0.0.1:1")
+        assert find_daemon(None, None) == DaemonAddress("http://127.0.0.1:1")
         assert (tmp_path / "daemon.json").stat().st_mode & 0o777 == 0o644
         with pytest.raises(NoDaemon, match="sudo"):
             find_controlled(None, None)

@@ -88,19 +88,19 @@ def test_what_is_no_code_or_address(asked: list[object], arguments: list[str]) -
     assert not asked
 
 
-def test_who_has_the_key_but_no_connection_is_told(
+def test_who_has_the_key_but_no_connection_is_warned(
     server: LiveServer,
     default_instance: Path,
     asked: list[object],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(progress, "CONNECTS_S", 0.0)
-    monkeypatch.setattr(progress, "STUCK_S", 0.0)
+    monkeypatch.setattr(progress, "GIVE_UP_AFTER_S", 0.0)
     write_daemon_file(default_instance, server.url)
     leave_alone(server)
     result = pxd("join", "482190371")
     assert result.exit_code == 1
-    assert "no connection with a member yet. It goes on trying: a firewall" in result.stderr
+    assert "no connection with a member yet. It keeps trying: a firewall" in result.stderr
 
 
 def test_an_invitation_shows_the_code_and_how_it_ended(

@@ -19,7 +19,7 @@ from .tools import pxd, write_daemon_file
 
 @pytest.fixture(autouse=True)
 def instance(server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "STUCK_S", 0.0)
+    monkeypatch.setattr(progress, "GIVE_UP_AFTER_S", 0.0)
     write_daemon_file(default_instance, server.url)
 
 
@@ -45,7 +45,7 @@ def test_a_drain_waits_until_nothing_is_held(server: LiveServer) -> None:
     assert "`pxd resume ben` undoes that" in done.stdout
     assert "safe to stop it" in done.stdout
     assert server.daemon.drains.drained
-    assert "takes part again" in pxd("resume", "ben").stdout
+    assert "is back in service" in pxd("resume", "ben").stdout
     assert "was not drained" in pxd("resume", "ben").stdout
 
 
@@ -202,7 +202,7 @@ def test_what_takes_long_is_waited_for_and_explained(
     monkeypatch.setattr(progress, "QUIET_S", 0.0)
     monkeypatch.setattr(progress, "EVERY_S", 0.0)
 
-    with progress.meanwhile(Client(None), lambda status: status.inspecting, quiet=False):
+    with progress.while_waiting(Client(None), lambda status: status.inspecting, quiet=False):
         assert answered.wait(60)
     assert capsys.readouterr().err == "  other: taking its time\n"
 

@@ -48,19 +48,19 @@ def plan(tmp_path: Path) -> Plan:
             *("--param-ratio", str(weights), "--kv-ratio", str(kv), "--json", *options),
         )
         assert result.stderr == ""
-        answer: dict[str, Any] = json.loads(result.stdout)
-        assert result.exit_code == (1 if answer["reason"] else 0)
-        return answer
+        report: dict[str, Any] = json.loads(result.stdout)
+        assert result.exit_code == (1 if report["reason"] else 0)
+        return report
 
     return run_plan
 
 
-def ranges(answer: dict[str, Any]) -> Ranges:
-    return [[s["start"], s["end"]] for pipeline in answer["pipelines"] for s in pipeline]
+def ranges(report: dict[str, Any]) -> Ranges:
+    return [[s["start"], s["end"]] for pipeline in report["pipelines"] for s in pipeline]
 
 
-def counts(answer: dict[str, Any]) -> list[int]:
-    return sorted(end - start for start, end in ranges(answer))
+def counts(report: dict[str, Any]) -> list[int]:
+    return sorted(end - start for start, end in ranges(report))
 
 
 @pytest.mark.parametrize("gpu", VECTORS["capacities"])
@@ -81,21 +81,21 @@ def test_capacities_follow_the_ratio_of_weights_alone(plan: Plan) -> None:
 def test_water_filling(plan: Plan, case: dict[str, Any]) -> None:
     gpus = sorted(case["gpus"], key=lambda gpu: -VECTORS["gpus"][gpu]["memory_gb"])
     order = list("abcde"[: len(gpus)])
-    answer = plan(case["layers"], gpus, water_fill_only=order)
-    (pipeline,) = answer["pipelines"]
+    report = plan(case["layers"], gpus, water_fill_only=order)
+    (pipeline,) = report["pipelines"]
     assert [stage["node"] for stage in pipeline] == order
-    assert counts(answer) == sorted(case["counts"])
-    assert answer["leftovers"] == []
+    assert counts(report) == sorted(case["counts"])
+    assert report["leftovers"] == []
 
 
 @pytest.mark.parametrize(
     "case", VECTORS["allocators"], ids=lambda c: f"{c['layers']}-{c['strategy']}"
 )
 def test_allocators(plan: Plan, case: dict[str, Any]) -> None:
-    answer = plan(case["layers"], case["gpus"], "--strategy", case["strategy"])
-    assert sorted(ranges(answer)) == sorted(case["ranges"])
-    used = {stage["node"] for pipeline in answer["pipelines"] for stage in pipeline}
-    spare = {leftover["node"] for leftover in answer["leftovers"]}
+    report = plan(case["layers"], case["gpus"], "--strategy", case["strategy"])
+    assert sorted(ranges(report)) == sorted(case["ranges"])
+    used = {stage["node"] for pipeline in report["pipelines"] for stage in pipeline}
+    spare = {leftover["node"] for leftover in report["leftovers"]}
     assert used | spare == set("abcdefgh"[: len(case["gpus"])])
     assert not used & spare
 
@@ -104,33 +104,33 @@ def test_allocators(plan: Plan, case: dict[str, Any]) -> None:
     "case", VECTORS["with_leftovers"], ids=lambda c: f"{c['layers']}-{c['strategy']}"
 )
 def test_allocators_with_leftovers(plan: Plan, case: dict[str, Any]) -> None:
-    answer = plan(case["layers"], case["gpus"], "--strategy", case["strategy"])
+    report = plan(case["layers"], case["gpus"], "--strategy", case["strategy"])
     expected = case["expected"]
-    found = ranges(answer)
+    found = ranges(report)
     if "ranges" in expected:
         assert sorted(found) == sorted(expected["ranges"])
     if "sum_of_layers" in expected:
-        assert sum(counts(answer)) == expected["sum_of_layers"]
+        assert sum(counts(report)) == expected["sum_of_layers"]
         assert len(found) >= expected["min_assigned_nodes"]
     if "node_list_len" in expected:
-        named = [stage["node"] for pipeline in answer["pipelines"] for stage in pipeline]
-        named += [leftover["node"] for leftover in answer["leftovers"]]
+        named = [stage["node"] for pipeline in report["pipelines"] for stage in pipeline]
+        named += [leftover["node"] for leftover in report["leftovers"]]
         assert sorted(named) == list("abc"[: expected["node_list_len"]])
 
 
 @pytest.mark.parametrize("strategy", ["auto", "greedy", "dp"])
 def test_other_ratios_follow_from_the_same_definitions(plan: Plan, strategy: str) -> None:
     gpus = ["a100-80g", "rtx5090", "rtx5090", "rtx4090", "rtx4090"]
-    answer = plan(14, gpus, "--strategy", strategy, ratios=(0.65, 0.25))
-    nodes = {node["id"]: node["capacity"] for node in answer["nodes"]}
-    assert answer["pipelines"], "the large card alone holds as many layers now"
-    for pipeline in answer["pipelines"]:
+    report = plan(14, gpus, "--strategy", strategy, ratios=(0.65, 0.25))
+    nodes = {node["id"]: node["capacity"] for node in report["nodes"]}
+    assert report["pipelines"], "the large card alone holds as many layers now"
+    for pipeline in report["pipelines"]:
         assert [stage["start"] for stage in pipeline[1:]] == [s["end"] for s in pipeline[:-1]]
         assert (pipeline[0]["start"], pipeline[-1]["end"]) == (0, 14)
         for place, stage in enumerate(pipeline):
             ends = ["embed"] * (place == 0) + ["lm_head"] * (place == len(pipeline) - 1)
-            room = nodes[stage["node"]]["+".join(ends) or "plain"]
-            assert stage["end"] - stage["start"] <= room
+            budget = nodes[stage["node"]]["+".join(ends) or "plain"]
+            assert stage["end"] - stage["start"] <= budget
 
 
 def test_auto_predicts_at_least_as_much_as_the_classic_allocators(plan: Plan) -> None:
@@ -142,20 +142,20 @@ def test_auto_predicts_at_least_as_much_as_the_classic_allocators(plan: Plan) ->
     assert objectives["auto"] >= max(objectives.values())
 
 
-def test_the_shape_of_the_answer(plan: Plan) -> None:
-    answer = plan(7, ["rtx4090", "rtx5090", "rtx4090"], rtt_ms={"a": {"b": 3.0}})
-    assert answer["reason"] is None
-    assert answer["missing_gib"] is None
-    assert answer["settings"] == {
+def test_the_shape_of_the_report(plan: Plan) -> None:
+    report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], rtt_ms={"a": {"b": 3.0}})
+    assert report["reason"] is None
+    assert report["missing_gib"] is None
+    assert report["settings"] == {
         "strategy": "auto",
         "param_ratio": 0.5,
         "kv_ratio": 0.3,
         "prompt_tokens": 1024,
         "output_tokens": 256,
     }
-    (pipeline,) = answer["pipelines"]
+    (pipeline,) = report["pipelines"]
     assert all(stage.keys() == {"node", "start", "end"} for stage in pipeline)
-    predicted = answer["predicted"]
+    predicted = report["predicted"]
     (figures,) = predicted["pipelines"]
     assert predicted["tokens_per_s"] == figures["tokens_per_s"] > 0
     assert figures["ttft_ms"] > figures["token_ms"] > 0
@@ -166,7 +166,7 @@ def test_the_shape_of_the_answer(plan: Plan) -> None:
         stage["decode_ms"] > 0 and stage["prefill_ms"] > 0 and stage["hop_ms"] >= 0
         for stage in figures["stages"]
     )
-    by_id = {node["id"]: node for node in answer["nodes"]}
+    by_id = {node["id"]: node for node in report["nodes"]}
     assert by_id["a"]["memory_gib"] == 24
     assert by_id["a"]["weight_gib"] == 12
     assert by_id["a"]["kv_gib"] == pytest.approx(7.2)
@@ -177,20 +177,20 @@ def test_the_shape_of_the_answer(plan: Plan) -> None:
 
 def test_a_leftover_without_use_has_no_range(plan: Plan) -> None:
     """A stage of the large card holds more than the small one could."""
-    answer = plan(13, ["a100-80g", "a100-80g", "rtx4090"], "--strategy", "greedy")
-    (leftover,) = answer["leftovers"]
+    report = plan(13, ["a100-80g", "a100-80g", "rtx4090"], "--strategy", "greedy")
+    (leftover,) = report["leftovers"]
     assert leftover == {"node": "c", "start": None, "end": None}
 
 
 def test_what_is_missing_and_what_would_fill_the_gap(plan: Plan) -> None:
-    answer = plan(12, ["rtx4090", "rtx4090"], "--what-if", "A100 80GB", "--what-if", "t4")
-    assert answer["pipelines"] == []
-    assert answer["predicted"] == {"tokens_per_s": 0, "objective": 0, "pipelines": []}
-    assert {leftover["node"] for leftover in answer["leftovers"]} == {"a", "b"}
-    assert "GiB are missing" in answer["reason"]
+    report = plan(12, ["rtx4090", "rtx4090"], "--what-if", "A100 80GB", "--what-if", "t4")
+    assert report["pipelines"] == []
+    assert report["predicted"] == {"tokens_per_s": 0, "objective": 0, "pipelines": []}
+    assert {leftover["node"] for leftover in report["leftovers"]} == {"a", "b"}
+    assert "GiB are missing" in report["reason"]
     needed = (12 * 3211591680 + 2 * 1158266880) / 0.5 / 2**30
-    assert answer["missing_gib"] == pytest.approx(needed - 48)
-    by_machine = {each["machine"]: each for each in answer["one_more"]["candidates"]}
+    assert report["missing_gib"] == pytest.approx(needed - 48)
+    by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
     assert by_machine["a100-80"]["fits"]
     assert by_machine["a100-80"]["gain"] == by_machine["a100-80"]["tokens_per_s"] > 0
     assert not by_machine["t4"]["fits"]
@@ -199,8 +199,8 @@ def test_what_is_missing_and_what_would_fill_the_gap(plan: Plan) -> None:
 
 
 def test_one_more_of_each_kind(plan: Plan) -> None:
-    answer = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "h200")
-    candidates = answer["one_more"]["candidates"]
+    report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "h200")
+    candidates = report["one_more"]["candidates"]
     assert {each["machine"]: each["like"] for each in candidates} == {
         "cuda 24 GiB": "a",
         "cuda 32 GiB": "b",
@@ -208,7 +208,7 @@ def test_one_more_of_each_kind(plan: Plan) -> None:
     }
     rates = [each["tokens_per_s"] for each in candidates]
     assert rates == sorted(rates, reverse=True)
-    now = answer["predicted"]["tokens_per_s"]
+    now = report["predicted"]["tokens_per_s"]
     assert all(each["gain"] == pytest.approx(each["tokens_per_s"] - now) for each in candidates)
     assert candidates[0]["machine"] == "h200"
     assert candidates[0]["gain"] > 0
@@ -217,25 +217,25 @@ def test_one_more_of_each_kind(plan: Plan) -> None:
 def test_one_more_machine_is_as_near_as_the_one_it_equals(plan: Plan) -> None:
     """Two cards far from each other gain more from a third where the first is than from afar."""
     far = {"a": {"b": 400.0, "c": 0.5}, "b": {"c": 400.0}}
-    answer = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "rtx-5090", rtt_ms=far)
-    by_machine = {each["machine"]: each for each in answer["one_more"]["candidates"]}
+    report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "rtx-5090", rtt_ms=far)
+    by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
     assert by_machine["cuda 24 GiB"]["gain"] > 0
 
 
 def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8", "count": 65}]}')
-    answer = json.loads(pxd("plan", "--model", "demo", "--cluster", str(path), "--json").stdout)
-    assert len(answer["nodes"]) == 65
-    assert answer["one_more"]["candidates"] == []
-    assert "64 nodes" in answer["one_more"]["skipped"]
+    report = json.loads(pxd("plan", "--model", "demo", "--cluster", str(path), "--json").stdout)
+    assert len(report["nodes"]) == 65
+    assert report["one_more"]["candidates"] == []
+    assert "64 nodes" in report["one_more"]["skipped"]
 
 
 def test_an_order_that_cannot_hold_the_model(plan: Plan) -> None:
-    answer = plan(12, ["a100-80g", "rtx4090", "rtx4090"], water_fill_only=["b", "c"])
-    assert answer["pipelines"] == []
-    assert "GiB are missing" in answer["reason"]
-    assert answer["missing_gib"] > 0
+    report = plan(12, ["a100-80g", "rtx4090", "rtx4090"], water_fill_only=["b", "c"])
+    assert report["pipelines"] == []
+    assert "GiB are missing" in report["reason"]
+    assert report["missing_gib"] > 0
 
 
 def test_the_order_decides_where_capacity_is_tight(tmp_path: Path) -> None:
@@ -260,8 +260,8 @@ def test_the_order_decides_where_capacity_is_tight(tmp_path: Path) -> None:
         result = pxd(
             *("plan", "--model", str(tmp_path / "model.json"), "--cluster", str(path), "--json")
         )
-        answer = json.loads(result.stdout)
-        found[tuple(order)] = (result.exit_code, answer["reason"], answer["missing_gib"])
+        report = json.loads(result.stdout)
+        found[tuple(order)] = (result.exit_code, report["reason"], report["missing_gib"])
     assert found["large",] == (0, None, None)
     code, reason, missing = found["small", "large"]
     assert code == 1
@@ -282,8 +282,8 @@ def test_a_model_from_its_files(model: str, tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8"}]}')
     result = pxd("plan", "--model", names.get(model, model), "--cluster", str(path), "--json")
-    answer = json.loads(result.stdout)
-    assert answer["pipelines"] == [[{"node": "a", "start": 0, "end": answer["model"]["layers"]}]]
+    report = json.loads(result.stdout)
+    assert report["pipelines"] == [[{"node": "a", "start": 0, "end": report["model"]["layers"]}]]
 
 
 ANNA, BEN = "12D3KooWAnna", "12D3KooWBenn"
@@ -318,11 +318,11 @@ def server(live: Planning) -> Any:
 
 
 def test_the_live_cluster(server: LiveServer) -> None:
-    answer = json.loads(pxd("plan", "--node", server.url, "--json").stdout)
-    assert answer["model"]["name"] == "big"
-    assert {stage["node"] for stage in answer["pipelines"][0]} == {ANNA, BEN}
-    assert answer["nodes"][1]["capacity"]["plain"] == 2, "no more than --max-layers of the node"
-    assert answer["settings"]["param_ratio"] == PLAN_SETTINGS.weight_share
+    report = json.loads(pxd("plan", "--node", server.url, "--json").stdout)
+    assert report["model"]["name"] == "big"
+    assert {stage["node"] for stage in report["pipelines"][0]} == {ANNA, BEN}
+    assert report["nodes"][1]["capacity"]["plain"] == 2, "no more than --max-layers of the node"
+    assert report["settings"]["param_ratio"] == PLAN_SETTINGS.weight_share
 
 
 def test_the_live_cluster_in_a_pipe(server: LiveServer) -> None:
@@ -334,7 +334,7 @@ def test_the_live_cluster_in_a_pipe(server: LiveServer) -> None:
     assert "12D3KooW" not in result.stdout
 
 
-def test_nodes_of_one_name_are_told_apart(server: LiveServer, live: Planning) -> None:
+def test_nodes_of_one_name_get_unique_names(server: LiveServer, live: Planning) -> None:
     server.daemon.plans = msgspec.structs.replace(live, names={ANNA: "mac", BEN: "mac"})
     text = pxd("plan", "--node", server.url).stdout
     assert "mac~WAnna" in text
@@ -342,9 +342,9 @@ def test_nodes_of_one_name_are_told_apart(server: LiveServer, live: Planning) ->
 
 
 def test_another_model_on_the_live_cluster(server: LiveServer) -> None:
-    answer = json.loads(pxd("plan", "--node", server.url, "--model", "demo", "--json").stdout)
-    assert answer["model"]["name"] == "demo"
-    assert answer["pipelines"] == [[{"node": ANNA, "start": 0, "end": 8}]]
+    report = json.loads(pxd("plan", "--node", server.url, "--model", "demo", "--json").stdout)
+    assert report["model"]["name"] == "demo"
+    assert report["pipelines"] == [[{"node": ANNA, "start": 0, "end": 8}]]
 
 
 def test_a_daemon_without_a_plan(server: LiveServer) -> None:
@@ -384,4 +384,4 @@ def test_the_help_says_what_is_usual() -> None:
     assert f"by default {PLAN_SETTINGS.weight_share:g}" in text
     assert f"by default {PLAN_SETTINGS.kv_share:g}" in text
     assert "gigabytes a second" in text
-    assert "All of that memory counts" in text
+    assert "All of that memory is used" in text

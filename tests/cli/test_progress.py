@@ -7,14 +7,14 @@ from pxd.cluster.records import FETCH_SHARE, StageReport
 from pxd.serving.status_types import ClusterStatus, ModelView, NodeView
 
 
-def test_figures_alone_are_rarely_worth_a_line(
+def test_changed_numbers_alone_are_rarely_worth_a_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
     monkeypatch.setattr(progress.time, "monotonic", lambda: now)
     with progress.shown() as show:
         for percent in range(100):
-            now = percent * progress.FIGURES_EVERY_S / 50
+            now = percent * progress.NUMBERS_EVERY_S / 50
             show(f"ben loads demo, {percent}% done")
         show("ben is ready")
         show("ben is ready")
@@ -25,8 +25,8 @@ def test_figures_alone_are_rarely_worth_a_line(
     ]
 
 
-def test_a_download_tells_bytes_speed_and_time_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, pace = 0.0, progress.Pace()
+def test_a_download_shows_bytes_speed_and_time_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, download_rate = 0.0, progress.DownloadRate()
     monkeypatch.setattr(progress.time, "monotonic", lambda: now)
 
     def shown(share: float) -> str:
@@ -48,7 +48,7 @@ def test_a_download_tells_bytes_speed_and_time_left(monkeypatch: pytest.MonkeyPa
         status = ClusterStatus(
             self_id="x", leader=None, term=0, epoch=None, nodes=[node], models=[model]
         )
-        return progress.loading(status, pace)
+        return progress.loading(status, download_rate)
 
     assert shown(0.25) == "m: ben [0,2) has 1.0 GiB of 4.0 GiB"
     now = 10.0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli.options import Failed
+from pxd.cli.options import CommandError
 from pxd.cli.service_managers import Launchd, Systemd
 
 TICKET = "pxd1ticket"
@@ -97,7 +97,7 @@ def test_a_service_of_systemd(script: Script, tmp_path: Path) -> None:
     assert TICKET in environment.read_text()
 
     script("systemctl", "case $* in *restart*) exit 1 ;; esac")
-    with pytest.raises(Failed, match="pxd service logs"):
+    with pytest.raises(CommandError, match="pxd service logs"):
         manager.restart()
     manager.uninstall()
     assert not manager.definition.exists()
@@ -106,7 +106,7 @@ def test_a_service_of_systemd(script: Script, tmp_path: Path) -> None:
 def test_where_systemd_does_not_run_nothing_is_written(script: Script) -> None:
     script("systemctl", "echo 'Failed to connect to bus' >&2; exit 1")
     manager = Systemd()
-    with pytest.raises(Failed, match="Failed to connect to bus"):
+    with pytest.raises(CommandError, match="Failed to connect to bus"):
         manager.install(["/opt/pxd", "start"], TICKET)
     assert not manager.definition.exists()
 

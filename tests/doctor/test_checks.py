@@ -17,7 +17,7 @@ from pxd.doctor import (
     slow_links,
     versions_and_files,
 )
-from pxd.doctor.disk_and_memory import Machine
+from pxd.doctor.disk_and_memory import DiskAndMemory
 from pxd.doctor.facts import Peer
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import ClockOffset
@@ -49,7 +49,7 @@ def test_no_leader(uptime: float, level: str) -> None:
     [
         (peer("ben", state="suspect", since=12.0), "warning", "no answer from ben for 12 s"),
         (peer("ben", host=None), "warning", "no connection with ben"),
-        (peer("ben", host=None, state="dead"), "note", "gone without a goodbye"),
+        (peer("ben", host=None, state="dead"), "note", "left without notice"),
     ],
 )
 def test_nodes_in_trouble(other: Peer, level: str, words: str) -> None:
@@ -91,19 +91,19 @@ def refusal(reason: str, age: float = 5.0, **more: str) -> Refusal:
 
 
 def test_the_same_key() -> None:
-    assert "same cluster key as ben" in only(refused_peers.door(facts(BEN))).text
-    assert only(refused_peers.door(facts())).level == "ok"
+    assert "same cluster key as ben" in only(refused_peers.refusals(facts(BEN))).text
+    assert only(refused_peers.refusals(facts())).level == "ok"
     old = facts(BEN, refusals=(refusal("wrong-key", age=601),))
-    assert levels(refused_peers.door(old)) == {"cluster-key": "ok"}
+    assert levels(refused_peers.refusals(old)) == {"cluster-key": "ok"}
     inside = facts(BEN, refusals=(refusal("wrong-key", peer=BEN.id),))
-    assert levels(refused_peers.door(inside)) == {"cluster-key": "ok"}
+    assert levels(refused_peers.refusals(inside)) == {"cluster-key": "ok"}
     unreachable = facts(BEN, refusals=(refusal("no answer within 5 s"),))
-    assert levels(refused_peers.door(unreachable)) == {"cluster-key": "ok"}
+    assert levels(refused_peers.refusals(unreachable)) == {"cluster-key": "ok"}
 
 
 def test_another_key() -> None:
     twice = (refusal("wrong-key", 60, address="10.0.0.9:8471"), refusal("wrong-key", 3))
-    found = only(refused_peers.door(facts(BEN, refusals=twice)))
+    found = only(refused_peers.refusals(facts(BEN, refusals=twice)))
     assert found.level == "problem"
     assert "10.0.0.9 (~EEEEE) holds another key" in found.text
     assert "last 3 s ago" in found.text
@@ -113,7 +113,7 @@ def test_another_key() -> None:
 
 def test_another_key_and_alone() -> None:
     here = facts(refusals=(refusal("wrong-key"), refusal("wrong-key", address="x", peer="y")))
-    found = only(refused_peers.door(here))
+    found = only(refused_peers.refusals(here))
     assert "hold other keys" in found.text
     assert "`pxd invite` there" in found.remedy
     assert "pxd join CODE --data-dir /nowhere/pxd" in found.remedy.splitlines()
@@ -124,13 +124,15 @@ def test_another_key_and_alone() -> None:
     [
         ("old-key", "cluster-key", "problem"),
         ("version", "protocol", "problem"),
-        ("banned", "door", "warning"),
-        ("too-many-failures", "door", "warning"),
+        ("banned", "access", "warning"),
+        ("too-many-failures", "access", "warning"),
     ],
 )
-def test_other_refusals_are_told_as_the_network_did(reason: str, check: str, level: str) -> None:
+def test_other_refusals_are_reported_as_the_network_did(
+    reason: str, check: str, level: str
+) -> None:
     refused = refusal(reason, message="refused 10.0.0.9: it is odd; mend it with `this`; or that")
-    found = refused_peers.door(facts(BEN, refusals=(refused,)))
+    found = refused_peers.refusals(facts(BEN, refusals=(refused,)))
     assert levels(found)[check] == level
     assert found[-1].text == "refused 10.0.0.9: it is odd (5 s ago)"
     assert found[-1].remedy == "mend it with `this`; or that"
@@ -214,11 +216,11 @@ def test_the_majority_is_right() -> None:
     assert "this machine's clock is 40 s behind those of most others" in found.text
 
 
-def test_a_doubtful_offset_is_no_difference() -> None:
+def test_an_uncertain_offset_is_no_difference() -> None:
     assert only(clocks.clocks({"ben": ClockOffset(2.5, 1.0)})).level == "ok"
 
 
-def test_clocks_that_nobody_told() -> None:
+def test_clocks_that_nobody_reported() -> None:
     assert only(clocks.clocks({})).level == "note"
     assert only(clocks.clocks(None)).level == "note"
 
@@ -260,7 +262,7 @@ def test_the_worst_ways_come_first_and_not_all_are_listed() -> None:
     assert "4 more" in details[-1]
 
 
-def the_machine(**more: object) -> Machine:
+def the_machine(**more: object) -> DiskAndMemory:
     fields = {
         "data_dir": Path("/d"),
         "data_free": 50 * GIB,
@@ -271,7 +273,7 @@ def the_machine(**more: object) -> Machine:
         "swapped": 0,
         "own": 4 * GIB,
     }
-    return Machine(**(fields | more))  # type: ignore[arg-type]
+    return DiskAndMemory(**(fields | more))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -304,13 +306,13 @@ def test_memory_that_others_hold_says_what_to_offer() -> None:
     assert "--memory 23" in found.remedy
 
 
-def test_no_figures_in_time() -> None:
+def test_no_measurements_in_time() -> None:
     assert only(disk_and_memory.disk(None)).level == "note"
     assert disk_and_memory.memory(None, None) == []
 
 
 def test_this_machine(tmp_path: Path) -> None:
-    here = disk_and_memory.look(tmp_path / "not" / "made" / "yet")
+    here = disk_and_memory.measure(tmp_path / "not" / "made" / "yet")
     assert here.data_free
     assert 0 < here.own < here.total
 

@@ -10,10 +10,10 @@ import trio
 from pxd.cluster.member_list import Member
 from pxd.cluster.records import Device, NodeRecord, PeerLink
 from pxd.doctor import doctor, firewall, multicast_probe
-from pxd.doctor.doctor import Doctor, all_within, examine_alone, judge
-from pxd.doctor.findings import Finding, Report, problem
+from pxd.doctor.doctor import Doctor, all_within, examine_alone, run_check
+from pxd.doctor.findings import DoctorReport, Finding, problem
 from pxd.doctor.firewall import Firewall
-from pxd.doctor.multicast_probe import Loop
+from pxd.doctor.multicast_probe import MulticastResult
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.settings import Settings
@@ -82,8 +82,8 @@ def quiet_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nothing(*_: object) -> list[Firewall]:
         return []
 
-    async def fine(*_: object) -> list[Loop]:
-        return [Loop(ETH)]
+    async def fine(*_: object) -> list[MulticastResult]:
+        return [MulticastResult(ETH)]
 
     monkeypatch.setattr(firewall, "detect", nothing)
     monkeypatch.setattr(multicast_probe, "test_all", fine)
@@ -100,7 +100,7 @@ async def cluster(nodes: Nodes, directory: Path) -> list[Node]:
     return made
 
 
-def by_level(report: Report) -> dict[str, str]:
+def by_level(report: DoctorReport) -> dict[str, str]:
     return levels(list(report.findings))
 
 
@@ -178,8 +178,8 @@ async def test_blocked_multicast(
 ) -> None:
     anna, *_ = await cluster(nodes, tmp_path)
 
-    async def lost(*_: object) -> list[Loop]:
-        return [Loop(ETH, "it did not come back")]
+    async def lost(*_: object) -> list[MulticastResult]:
+        return [MulticastResult(ETH, "it did not come back")]
 
     monkeypatch.setattr(multicast_probe, "test_all", lost)
     report = await anna.doctor.examine()
@@ -212,7 +212,7 @@ async def test_what_the_network_knows_more_is_used(nodes: Nodes, tmp_path: Path)
     assert by_level(report)["other-clusters"] == "note"
 
 
-async def test_names_that_two_nodes_share_are_told_apart(nodes: Nodes, tmp_path: Path) -> None:
+async def test_names_that_two_nodes_share_are_made_unique(nodes: Nodes, tmp_path: Path) -> None:
     anna, ben, carl = await cluster(nodes, tmp_path)
     ben.name = carl.name = "twin"
     meet(anna, ben, carl)
@@ -244,19 +244,19 @@ def test_a_check_that_fails_says_so_in_its_place() -> None:
         return [figures[0]]
 
     full = problem("disk", "it is full", "free some")
-    assert judge(disk, [full]) == [full]
-    [found] = judge(disk, [])
+    assert run_check(disk, [full]) == [full]
+    [found] = run_check(disk, [])
     assert (found.check, found.level) == ("disk", "note")
 
 
-async def test_examinations_follow_each_other(
+async def test_diagnoses_run_one_at_a_time(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     anna = Node(await nodes.start(), "anna", tmp_path)
     meet(anna)
     running = most = 0
 
-    async def counted(*_: object) -> list[Loop]:
+    async def counted(*_: object) -> list[MulticastResult]:
         nonlocal running, most
         running += 1
         most = max(most, running)
@@ -275,8 +275,8 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     async def measured() -> tuple[Device | None, str]:
         return DEVICE, ""
 
-    async def answered(*_: object) -> list[Loop]:
-        return [Loop(ETH, "", ("10.0.0.2",))]
+    async def answered(*_: object) -> list[MulticastResult]:
+        return [MulticastResult(ETH, "", ("10.0.0.2",))]
 
     monkeypatch.setattr(doctor, "_measured", measured)
     monkeypatch.setattr(multicast_probe, "test_all", answered)

@@ -79,9 +79,11 @@ async def test_nothing_there_and_nothing_set(answers: Answers) -> None:
 
 async def test_not_being_root(answers: Answers, tmp_path: Path) -> None:
     answers |= {"ufw": REFUSED, "nft": REFUSED, "iptables": REFUSED}
-    assert [each.look for each in await firewall.detect(PORTS)] == ["sudo ufw status verbose"]
+    assert [each.list_command for each in await firewall.detect(PORTS)] == [
+        "sudo ufw status verbose"
+    ]
     (tmp_path / "ufw.conf").write_text("# the usual\nENABLED=no\n")
-    looks = [each.look for each in await firewall.detect(PORTS)]
+    looks = [each.list_command for each in await firewall.detect(PORTS)]
     assert looks == ["sudo nft list ruleset", "sudo iptables -S INPUT"]
 
 
@@ -99,7 +101,7 @@ async def test_macos(
     assert [port for each in found for port in each.ports(sure=True)] == sure
     assert [port for each in found for port in each.ports(sure=False)] == unsure
     answers["pfctl"] = 0, "Status: Enabled for 0 days"
-    assert (await firewall.detect(PORTS))[-1].look == "sudo pfctl -s rules"
+    assert (await firewall.detect(PORTS))[-1].list_command == "sudo pfctl -s rules"
 
 
 async def test_tools_are_asked_and_may_be_absent() -> None:
@@ -112,7 +114,7 @@ def blocking(name: str, *ports: Port, sure: bool = True) -> Firewall:
     return Firewall(name, dict.fromkeys(ports, rule))
 
 
-HIDDEN = Firewall("nftables", look="sudo nft list ruleset")
+HIDDEN = Firewall("nftables", list_command="sudo nft list ruleset")
 
 
 @pytest.mark.parametrize(
@@ -149,7 +151,7 @@ def test_firewalls_in_good_order() -> None:
     assert only(firewall.firewall([], None, 8471)).level == "ok"
 
 
-def test_what_cannot_be_told() -> None:
+def test_what_cannot_be_determined() -> None:
     assert only(firewall.firewall([HIDDEN], True, 8471)).level == "ok"
     found = only(firewall.firewall([HIDDEN], False, 8471))
     assert found.level == "note"

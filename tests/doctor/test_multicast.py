@@ -10,7 +10,7 @@ from pxd.doctor import multicast_probe
 from pxd.doctor.facts import interfaces
 from pxd.doctor.firewall import Firewall
 from pxd.doctor.multicast import loopback, multicast
-from pxd.doctor.multicast_probe import Loop
+from pxd.doctor.multicast_probe import MulticastResult
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.settings import Settings
 
@@ -26,7 +26,7 @@ from .patients import (
     status,
 )
 
-GOOD, BAD = Loop(ETH), Loop(ETH, "it did not come back")
+GOOD, BAD = MulticastResult(ETH), MulticastResult(ETH, "it did not come back")
 BEN = peer("ben", "10.0.0.2")
 
 
@@ -45,7 +45,7 @@ def test_a_neighbour_is_heard_or_answers() -> None:
     here = facts(BEN, discovered=discovered(heard("ben")))
     assert levels(multicast(here, [GOOD], [Firewall("ufw")])) == good
     assert levels(multicast(here, [GOOD], None)) == good
-    assert levels(multicast(facts(BEN), [Loop(ETH, "", ("10.0.0.2",))], [])) == good
+    assert levels(multicast(facts(BEN), [MulticastResult(ETH, "", ("10.0.0.2",))], [])) == good
 
 
 def test_without_a_firewall_here_silence_now_outweighs_what_was_heard_before() -> None:

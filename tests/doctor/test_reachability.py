@@ -6,17 +6,17 @@ import pytest
 from pxd.doctor.facts import Peer
 from pxd.doctor.firewall import Firewall
 from pxd.doctor.firewall_rules import Obstacle
-from pxd.doctor.reachability import Asked, choose, reach, reached
+from pxd.doctor.reachability import DialBackReport, choose, reach, reached
 from pxd.p2p.nat.dial_back import DialResult, Outcome
-from tests.doctor.patients import ETH, TUNNEL, address, facts, levels, only, peer
+from tests.doctor.fakes import ETH, TUNNEL, address, facts, levels, only, peer
 
 BEN, CARL = peer("ben", "10.0.0.2"), peer("carl", "10.0.0.3")
 HERE = peer("dora", "10.0.0.1", here=True)
 
 
-def tried(who: Peer, *results: tuple[str, Outcome, Outcome]) -> Asked:
+def tried(who: Peer, *results: tuple[str, Outcome, Outcome]) -> DialBackReport:
     dialled = (DialResult(address("me", host), listen, data) for host, listen, data in results)
-    return Asked(who, tuple(dialled))
+    return DialBackReport(who, tuple(dialled))
 
 
 def test_others_on_different_machines_are_asked_first() -> None:
@@ -58,8 +58,11 @@ def test_nobody_can_connect(outcome: Outcome, words: str) -> None:
     assert reached(asked) is False
 
 
-def test_who_gave_no_answer_is_told_beside_those_who_tried() -> None:
-    asked = [Asked(BEN, (), "no answer within 7 s"), tried(CARL, ("10.0.0.1", "timeout", "ok"))]
+def test_who_did_not_respond_is_listed_beside_those_who_tried() -> None:
+    asked = [
+        DialBackReport(BEN, (), "no answer within 7 s"),
+        tried(CARL, ("10.0.0.1", "timeout", "ok")),
+    ]
     found = only(reach(facts(BEN, CARL), asked, []))
     assert found.text.startswith("carl cannot connect")
     assert found.details[0] == "from ben: no answer within 7 s"
@@ -109,11 +112,11 @@ def test_nobody_to_ask() -> None:
 
 
 def test_nobody_would_try() -> None:
-    asked = [Asked(BEN, (), "too-often: ask again in 5 s"), Asked(CARL, ())]
+    asked = [DialBackReport(BEN, (), "too-often: ask again in 5 s"), DialBackReport(CARL, ())]
     found = only(reach(facts(BEN, CARL), asked, []))
     assert found.level == "note"
     assert found.details[0] == "from ben: too-often: ask again in 5 s"
 
 
-def test_answers_that_came_too_late() -> None:
+def test_responses_that_came_too_late() -> None:
     assert only(reach(facts(BEN), None, None)).level == "note"

@@ -21,7 +21,7 @@ from pxd.api.errors import ApiError
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.cli import http_client
 from pxd.cli.find_daemon import NoDaemon, NotRunning, read_daemon_file
-from pxd.cli.http_client import Client, StreamFailed, Unreachable
+from pxd.cli.http_client import Client, DaemonUnreachable, StreamFailed
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_of
 from pxd.cluster.bans import BanTable
 from pxd.cluster.membership import Membership
@@ -30,7 +30,7 @@ from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.cluster.signing import Signer, evidence, is_proven, seal, unseal
-from pxd.doctor.findings import Report
+from pxd.doctor.findings import DoctorReport
 from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
 from pxd.executors.step_checks import check_hidden
@@ -294,11 +294,11 @@ def _commands() -> Iterator[Target]:
             (ApiError,),
             [msgspec.json.encode(example(kind))],
         )
-    for answered in (ClusterStatus, Report):
+    for answered in (ClusterStatus, DoctorReport):
         yield Target(
             f"answer {answered.__name__}",
             lambda data, kind=answered: http_client._parse(data, kind, URL),
-            (Unreachable,),
+            (DaemonUnreachable,),
             [msgspec.json.encode(example(answered))],
         )
     error = {"error": {"message": "m", "code": "c"}}

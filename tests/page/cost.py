@@ -18,7 +18,7 @@ OPEN = (0, 1, 20)
 SETTLED_MS = 5_000
 
 
-def spent(daemon: Daemon) -> float:
+def breakdown(daemon: Daemon) -> float:
     """Seconds that a node's processes have computed."""
     processes = [psutil.Process(daemon.process.pid), *daemon.children()]
     return sum(sum(process.cpu_times()[:2]) for process in processes)
@@ -44,10 +44,10 @@ def main(seconds: float) -> None:
                 pages[-1].goto(f"{anna.url}#cluster")
             clock.wait_for_timeout(SETTLED_MS)
             asked.clear()
-            before, began = spent(anna), time.monotonic()
+            before, began = breakdown(anna), time.monotonic()
             clock.wait_for_timeout(seconds * 1000)
             took = time.monotonic() - began
-            share, rate = (spent(anna) - before) / took, len(asked) / took
+            share, rate = (breakdown(anna) - before) / took, len(asked) / took
             print(f"{count:2} pages: {share:.2%} of a core, {rate:.1f} requests/s", flush=True)
         browser.close()
 

@@ -56,7 +56,7 @@ def page() -> Iterator[Page]:
     assert hosts <= {"127.0.0.1"}
 
 
-def test_an_answer_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_path: Path) -> None:
+def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_path: Path) -> None:
     options = ("--model", "demo", "--max-layers", "4")
     ready = lambda status: len(own_stages(status)) >= 2  # noqa: E731
     with cluster(tmp_path, ("anna", "ben", "carl"), *options, ready=ready) as daemons:
@@ -82,7 +82,7 @@ def test_an_answer_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
         expect(answer.locator(".text")).to_contain_text("20")
         expect(answer.locator(".foot")).to_contain_text("moved to other machines")
         page.get_by_role("link", name="Cluster", exact=True).press("Enter")
-        expect(page.locator("#news")).to_contain_text(
+        expect(page.locator("#events")).to_contain_text(
             re.compile(f"{lost.name} (does not answer|is gone)")
         )
         token = json.loads((anna.data_dir / "daemon.json").read_text())["token"]
@@ -101,8 +101,8 @@ def test_an_answer_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
         dora = Daemon(tmp_path, "dora", *options, join=line.removeprefix("pxd start --join "))
         try:
             page.get_by_role("link", name="API keys").press("Enter")
-            page.get_by_label("For whom").fill("laura")
-            page.get_by_label("Only for the model").fill("copy")
+            page.get_by_label("Name", exact=True).fill("laura")
+            page.get_by_label("Allowed model").fill("copy")
             page.keyboard.press("Enter")
             expect(page.locator("#keys output code")).to_contain_text("pxd-")
             key = page.locator("#keys output code").inner_text()
@@ -112,11 +112,11 @@ def test_an_answer_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
             page.get_by_role("button", name="Revoke").press("Enter")
             wait_for(lambda: ask_demo(other, key) == 200, "the key is no longer known there")
 
-            expect(page.locator("#news")).to_contain_text("dora is here")
-            expect(page.locator("#news")).to_contain_text("copy answers")
+            expect(page.locator("#events")).to_contain_text("dora is here")
+            expect(page.locator("#events")).to_contain_text("copy is serving")
             page.get_by_role("link", name="Chat", exact=True).press("Enter")
             page.locator("#model").select_option("copy")
-            page.get_by_role("button", name="Answer again").press("Enter")
+            page.get_by_role("button", name="Regenerate").press("Enter")
             expect(page.locator(".versions")).to_contain_text("2 of 2")
             expect(page.locator(".assistant .text")).to_contain_text("1")
             page.keyboard.press("Escape")  # The rest would take seconds.
@@ -138,16 +138,16 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
     with live_server() as server:
         choices, keys = server.daemon.served_models, server.daemon.api_keys
         page.goto(f"{server.url}#keys")
-        expect(page.get_by_role("button", name="Make a key")).to_be_hidden()
+        expect(page.get_by_role("button", name="Create a key")).to_be_hidden()
         page.goto(sign_in_link(server.url, TOKEN))
         assert "signed-in" not in page.url
-        page.get_by_role("button", name="Examine this machine").press("Enter")
+        page.get_by_role("button", name="Run diagnostics").press("Enter")
         expect(page.locator("#findings")).to_contain_text("a cable helps most")
         check_for_all(page)
 
         page.get_by_role("link", name="Models", exact=True).press("Enter")
         page.get_by_role("button", name="Stop demo").press("Enter")
-        expect(page.locator("#toast")).to_contain_text("demo ends")
+        expect(page.locator("#toast")).to_contain_text("demo stops")
         assert choices.choice.names == ()
         page.get_by_role("button", name="What fits these machines?").press("Enter")
         page.get_by_role("button", name="Use qwen3:8b").press("Enter")
@@ -156,17 +156,17 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_label("From Hugging Face").fill("nonsense")
         page.keyboard.press("Enter")
         expect(page.locator("#toast")).to_contain_text("no such model")
-        page.get_by_label("Model", exact=True).last.fill("big")
-        page.get_by_label("Size of a weight").select_option("8 bits")
-        page.get_by_role("button", name="Make a copy").press("Enter")
+        page.get_by_label("ModelCard", exact=True).last.fill("big")
+        page.get_by_label("Bits per weight").select_option("8 bits")
+        page.get_by_role("button", name="Quantise").press("Enter")
         expect(page.locator("#toast")).to_contain_text("is being made")
         assert server.daemon.added.names == ["big-8bit"]
         check_for_all(page)
 
         page.get_by_role("link", name="API keys").press("Enter")
-        page.get_by_label("For whom").fill(EVIL[:64])
-        page.get_by_label("Works for").select_option("a week")
-        page.get_by_label("Only for the model").fill("demo")
+        page.get_by_label("Name", exact=True).fill(EVIL[:64])
+        page.get_by_label("Expires").select_option("in a week")
+        page.get_by_label("Allowed model").fill("demo")
         page.keyboard.press("Enter")
         expect(page.locator("#keys output code")).to_contain_text("pxd-")
         found = keys.find(page.locator("#keys output code").inner_text())
@@ -206,7 +206,7 @@ def test_keyboard_versions_and_memory(page: Page) -> None:
         page.keyboard.type(f"one {EVIL}")
         page.keyboard.press("Enter")
         expect(page.locator(".assistant .text")).to_have_text(f"one {EVIL}")
-        page.get_by_role("button", name="Answer again").press("Enter")
+        page.get_by_role("button", name="Regenerate").press("Enter")
         expect(page.locator(".versions")).to_contain_text("2 of 2")
         page.get_by_role("button", name="Edit").press("Enter")
         page.get_by_label("Edit your message").fill("two")
@@ -235,9 +235,9 @@ def test_names_of_nodes_do_not_run(page: Page) -> None:
         page.goto(f"{server.url}#cluster")
         daemon.cluster.nodes[0] = msgspec.structs.replace(daemon.cluster.nodes[0], name=EVIL)
         expect(page.locator(".machines")).to_contain_text("<img src=x")
-        expect(page.locator("#news")).to_contain_text("You opened this page")
+        expect(page.locator("#events")).to_contain_text("You opened this page")
         daemon.cluster = msgspec.structs.replace(daemon.cluster, hints=[])
         expect(page.locator(".problems")).to_be_hidden()
-        expect(page.locator("#news")).to_contain_text("You opened this page")
+        expect(page.locator("#events")).to_contain_text("You opened this page")
         expect(page).to_have_title(re.compile("^pxd"))
         page.close()

@@ -55,7 +55,7 @@ EVIL = '<img src=x onerror="alert(1)"><svg/onload=alert(1)><script>alert(1)</scr
         r"$x < 3 & \unknown{<b>}$",
     ],
 )
-def test_nothing_in_an_answer_can_act(text: str) -> None:
+def test_nothing_in_a_completion_can_execute(text: str) -> None:
     for tag, attributes in Elements(html(text)).found:
         assert tag in TAGS
         assert set(attributes) <= ATTRIBUTES
@@ -73,7 +73,7 @@ def test_what_people_expect() -> None:
     assert '<span class="k">return</span>' in shown
 
 
-def test_a_growing_answer_is_rendered_in_parts() -> None:
+def test_a_growing_completion_is_rendered_in_parts() -> None:
     """What is done need not be sent again, and the parts together are the whole."""
     text = (
         "# 🙂 Title\r\n\r\nSome *text*\n\n- one\n- two\n\n```js\nlet a\n\nlet b\n```\n\nThe end\n"

@@ -5,12 +5,12 @@ import html
 import pytest
 
 from pxd.page.markdown import render
-from pxd.page.markdown_process import Renderer
+from pxd.page.markdown_process import MarkdownRenderer
 
 
 @pytest.mark.slow
 def test_expensive_texts_fall_back() -> None:
-    renderer = Renderer()
+    renderer = MarkdownRenderer()
     exponential = '```scala\n"' + "\\" * 80
     assert renderer.render(exponential) == render(exponential, colours=False)
     expanding = f"[a]: http://{'x' * 2000}\n\n<b>" + "[a] " * 2500

@@ -34,7 +34,7 @@ def client() -> Iterator[httpx.Client]:
 def test_only_browsers_get_the_page(client: httpx.Client) -> None:
     page = client.get("/", headers=BROWSER)
     assert page.headers["content-type"] == "text/html; charset=utf-8"
-    assert "All is well: demo answers" in page.text
+    assert "Healthy: demo is serving" in page.text
     for accept in ("*/*", "application/json"):
         assert client.get("/", headers={"accept": accept}).json() == {"status": "ok"}
     head = client.head("/", headers=BROWSER)
@@ -87,7 +87,7 @@ def test_pages_that_show_the_same_cost_nothing_more(monkeypatch: pytest.MonkeyPa
         assert "anna is gone" in client.get("/page/cluster").text
 
 
-def test_a_drawing_that_fails_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rendering_that_fails_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     daemon = FakeDaemon()
     of_fake = daemon.status_with_forecasts
 

@@ -13,9 +13,9 @@ from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import Allocation, ModelCost, NodeOffer, Shortage, StageAllocation
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
 from pxd.views.formats import GIB, rate, short_time
-from pxd.views.one_more_machine import Candidate, OneMore
+from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
-from pxd.views.plan_report import Answer, Question
+from pxd.views.plan_report import PlanReport, PlanRequest
 
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}
 MACHINES = {"a": "rtx-4090", "b": "2x rtx-3090"}
@@ -34,7 +34,7 @@ def stage(node: str, start: int, end: int, used: float) -> StageAllocation:
     return StageAllocation(node, start, end, int(used * GIB), 0)
 
 
-def fitting() -> Answer:
+def fitting() -> PlanReport:
     estimate = PipelineEstimate(
         ttft_s=1.2345,
         token_s=0.03321,
@@ -48,23 +48,23 @@ def fitting() -> Answer:
         estimates=(estimate,),
         spares=(Spare("c", 0, 10),),
     )
-    more = OneMore(
+    more = WhatIfResult(
         [
-            Candidate("h100", None, True, 691.2, 345.6, None, 2),
-            Candidate("", "c", True, 345.6, 0.0, None, 1),
+            WhatIfCandidate("h100", None, True, 691.2, 345.6, None, 2),
+            WhatIfCandidate("", "c", True, 345.6, 0.0, None, 1),
         ]
     )
     inputs = PlanInputs(model=MODEL, offers=OFFERS, settings=PLAN_SETTINGS)
-    return Answer(Question("big", inputs, NAMES, MACHINES), plan, more, "auto")
+    return PlanReport(PlanRequest("big", inputs, NAMES, MACHINES), plan, more, "auto")
 
 
-def short() -> Answer:
+def short() -> PlanReport:
     missing = int(20.5 * GIB)
     shortage = Shortage(missing, 20, "20.5 GiB are missing")
-    more = OneMore(
+    more = WhatIfResult(
         [
-            Candidate("h100", None, True, 500.0, 500.0, None, 2),
-            Candidate("t4", None, False, 0, 0, 4.5, 0),
+            WhatIfCandidate("h100", None, True, 500.0, 500.0, None, 2),
+            WhatIfCandidate("t4", None, False, 0, 0, 4.5, 0),
         ]
     )
     spares = tuple(Spare(name, 0, 0) for name in "abc")
@@ -72,11 +72,11 @@ def short() -> Answer:
     return msgspec.structs.replace(fitting(), plan=plan, one_more=more)
 
 
-def draw(answer: Answer, width: int = 10_000) -> str:
+def draw(report: PlanReport, width: int = 10_000) -> str:
     """As in a pipe, unless a width is given."""
     output = io.StringIO()
     console = Console(file=output, width=width, force_terminal=True, color_system=None)
-    console.print(PlanView(answer))
+    console.print(PlanView(report))
     return "".join(f"{line.rstrip()}\n" for line in output.getvalue().splitlines())
 
 
@@ -88,7 +88,7 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
         "1 pipeline, 346 tokens/s at most",
         "",
         "pipeline 1  346 tokens/s with 32 requests at once",
-        "  one request alone: 30 tokens/s, first word after 1.23 s",
+        "  one request alone: 30 tokens/s, first token after 1.23 s",
         "  node  layers                       memory    token      hop",
         "  anna  ━━─────── [0,10)   14.2 of 24.0 GiB  12.3 ms  0.51 ms",
         "  ben   ──━━━━━━━ [10,40)  38.9 of 48.0 GiB  20.1 ms  0.52 ms  ◀ bottleneck",
@@ -131,10 +131,10 @@ def test_a_shortage() -> None:
     st.sampled_from([fitting(), short()]),
 )
 def test_names_of_strangers_steer_no_terminal(
-    width: int, names: dict[str, str], machines: dict[str, str], answer: Answer
+    width: int, names: dict[str, str], machines: dict[str, str], report: PlanReport
 ) -> None:
-    question = msgspec.structs.replace(answer.question, names=names, machines=machines)
-    drawn = draw(msgspec.structs.replace(answer, question=question), width)
+    request = msgspec.structs.replace(report.request, names=names, machines=machines)
+    drawn = draw(msgspec.structs.replace(report, request=request), width)
     assert all(cell_len(line) <= width for line in drawn.splitlines())
     assert all(c.isprintable() or c == "\n" for c in drawn)
 

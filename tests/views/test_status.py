@@ -19,7 +19,7 @@ from pxd.serving.status_types import (
     SpareView,
     SpeedMetrics,
 )
-from pxd.views.formats import GIB, clean, clean_answer, device, figure, gib, seconds
+from pxd.views.formats import GIB, clean, clean_output, device, gib, seconds, three_digits
 from pxd.views.status import Overview
 from pxd.views.tables import bar
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
@@ -88,8 +88,8 @@ def measured_status() -> ClusterStatus:
 def test_how_fast_a_pipeline_is() -> None:
     shown = draw(measured_status())
     assert (
-        "77 tokens/s (expected: 81); first word after 0.4 s for a long prompt; "
-        "up to 650 tokens/s for many requests at once; ben is the slowest; KV cache 4% in use"
+        "77 tokens/s (expected: 81); first token after 0.4 s for a long prompt; "
+        "up to 650 tokens/s with concurrent requests; ben is the slowest; KV cache 4% in use"
     ) in shown
     assert "spare: carl [3,8)" in shown
     assert "[3,8) spare, ready" in shown
@@ -102,7 +102,7 @@ def test_what_is_expected_of_a_pipeline_that_has_served_nobody() -> None:
     status = msgspec.structs.replace(
         status, models=[msgspec.structs.replace(model, metrics=metrics)]
     )
-    assert "about 81 tokens/s; first word after 0.4 s" in draw(status)
+    assert "about 81 tokens/s; first token after 0.4 s" in draw(status)
 
 
 def test_a_cluster_at_work() -> None:
@@ -221,13 +221,13 @@ def test_names_cannot_steer_a_terminal(text: str) -> None:
 
 
 @given(st.text())
-def test_answers_cannot_steer_a_terminal(text: str) -> None:
-    assert all(c in "\n\t" or unicodedata.category(c) != "Cc" for c in clean_answer(text))
+def test_output_cannot_control_a_terminal(text: str) -> None:
+    assert all(c in "\n\t" or unicodedata.category(c) != "Cc" for c in clean_output(text))
 
 
-def test_answers_keep_what_people_read() -> None:
-    assert clean_answer("a\n\tb 👩‍💻 日本 é") == "a\n\tb 👩‍💻 日本 é"
-    assert clean_answer("\x1b[2J\r\x9b") == "\ufffd[2J\ufffd\ufffd"
+def test_output_keeps_what_people_read() -> None:
+    assert clean_output("a\n\tb 👩‍💻 日本 é") == "a\n\tb 👩‍💻 日本 é"
+    assert clean_output("\x1b[2J\r\x9b") == "\ufffd[2J\ufffd\ufffd"
 
 
 def test_words() -> None:
@@ -236,5 +236,5 @@ def test_words() -> None:
         *("2 min", "2 h", "2 days"),
     ]
     assert [gib(size * GIB) for size in (0.5, 15.53, 480)] == ["512 MiB", "15.5 GiB", "480 GiB"]
-    assert [figure(value) for value in (1310.4, 0.1234, 12)] == ["1310", "0.123", "12"]
+    assert [three_digits(value) for value in (1310.4, 0.1234, 12)] == ["1310", "0.123", "12"]
     assert device("cpu: Intel(R) Xeon(R) CPU E5-2680 @ 2.50GHz") == "cpu: Intel Xeon E5-2680"

@@ -1,7 +1,7 @@
 // Does what buttons and forms say, so that a new one needs only HTML:
 //
-// <form data-post="models/use" data-done="It comes"> sends its fields to /cluster/models/use, says so, and
-//   shows in its <output name="key" form=""> what the answer has under that name. Without form="", Firefox and
+// <form data-post="models/use" data-done="Loading"> sends its fields to /cluster/models/use, says so, and
+//   shows that field of the response in its <output name="key" form="">. Without form="", Firefox and
 //   Safari replace what is in it by plain text when the form is emptied.
 // <button data-load="/page/doctor" aria-controls="found"> puts that part of the page at #found. Pressed again, it
 //   takes it away.
@@ -13,15 +13,15 @@ const KINDS = { number: Number, list: value => [value] }
 
 const shown = new WeakMap()
 
-async function load(url, place) {
-  place.innerHTML = await (await request(url)).text()
-  shown.set(place, url)
+async function load(url, target) {
+  target.innerHTML = await (await request(url)).text()
+  shown.set(target, url)
 }
 
-async function show(url, place) {
-  if (shown.get(place) !== url) return load(url, place)
-  place.replaceChildren()
-  shown.delete(place)
+async function show(url, target) {
+  if (shown.get(target) !== url) return load(url, target)
+  target.replaceChildren()
+  shown.delete(target)
 }
 
 // Keep a button from being pressed twice, and say what went wrong.
@@ -39,11 +39,11 @@ async function busy(button, act) {
 
 async function send(form) {
   const fields = [...form.elements].filter(each => each.name && each.value)
-  const told = await (await request(`/cluster/${form.dataset.post}`, Object.fromEntries(
+  const result = await (await request(`/cluster/${form.dataset.post}`, Object.fromEntries(
     fields.map(({ name, value, dataset }) => [name, (KINDS[dataset.kind] ?? String)(value)])))).json()
   const output = find('output', form)
   if (output) {
-    find('code', output).textContent = told[output.name]
+    find('code', output).textContent = result[output.name]
     output.hidden = false
   }
   form.reset()

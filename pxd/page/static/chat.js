@@ -1,6 +1,6 @@
-// The chat: conversations, questions and answers.
+// The chat: conversations, prompts and replies.
 
-import { ask, writer } from './answer.js'
+import { ask, writer } from './completion.js'
 import { copy, find, make, toast } from './dom.js'
 import { add, asMarkdown, begin, chats, choose, forget, keep, latest, path, versions } from './store.js'
 
@@ -8,11 +8,11 @@ const prompt = find('#prompt'), send = find('#send'), scroll = find('#scroll'), 
 const settings = find('#settings'), models = find('#model')
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
-const running = new Map() // Turns that are being answered, and how to stop each.
+const running = new Map() // Turns that are being generated, and how to stop each.
 const views = new WeakMap() // What shows each turn, so that nothing is drawn twice.
 
 let chat = begin()
-let follows = true // Whether the end of the answer stays in sight.
+let autoScroll = true // Whether the end of the reply stays in view.
 
 export function openChats() {
   open(latest()[0] ?? begin())
@@ -65,12 +65,12 @@ export function openChats() {
     running.get(current())?.abort()
     forget(gone)
     open(latest()[0] ?? begin(gone))
-    toast('Conversation deleted.', make('button', { type: 'button', onclick: () => { keep(gone); open(gone); toast('It is back.') } }, 'Undo'))
+    toast('Conversation deleted.', make('button', { type: 'button', onclick: () => { keep(gone); open(gone); toast('Restored.') } }, 'Undo'))
   })
   scroll.addEventListener('scroll', () => {
-    follows = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 60
+    autoScroll = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 60
   })
-  turns.addEventListener('grown', () => { if (follows) scroll.scrollTop = scroll.scrollHeight })
+  turns.addEventListener('grown', () => { if (autoScroll) scroll.scrollTop = scroll.scrollHeight })
   document.addEventListener('cluster', offerModels)
   offerModels()
 }
@@ -80,13 +80,13 @@ const current = () => path(chat).map(number => chat.turns[number]).find(turn => 
 function open(next) {
   chat = next
   for (const field of settings.elements) field.value = chat.settings[field.name] ?? ''
-  follows = true
+  autoScroll = true
   offerModels()
   show()
 }
 
 function offerModels() {
-  const served = JSON.parse(find('#pulse').dataset.served)
+  const served = JSON.parse(find('#badge').dataset.served)
   const names = chat.model && !served.includes(chat.model) ? [...served, chat.model] : served
   if (names.join('\n') !== [...models.options].slice(0, -1).map(option => option.value).join('\n'))
     models.replaceChildren(...names.map(name =>
@@ -98,7 +98,7 @@ function offerModels() {
 
 function greet() {
   find('[data-model]').textContent = models.value.split('/').pop() || 'your machines'
-  const on = document.querySelector(`[data-key="model ${CSS.escape(models.value)}"]`)?.dataset.fact
+  const on = document.querySelector(`[data-key="model ${CSS.escape(models.value)}"]`)?.dataset.summary
   find('#where').textContent = on ? `${on}. What you write stays on these machines.` : ''
   find('#none').hidden = Boolean(models.value)
   const ideas = { demo: ['What is 17 + 25?', 'What is 90 - 34?'], '': [] }[models.value] ?? IDEAS
@@ -109,8 +109,8 @@ function greet() {
 
 function show() {
   const articles = path(chat).map(number => view(number).article)
-  articles.forEach((article, place) => {
-    const before = turns.children[place]
+  articles.forEach((article, index) => {
+    const before = turns.children[index]
     if (before !== article) before ? before.replaceWith(article) : turns.append(article)
   })
   while (turns.children.length > articles.length) turns.lastChild.remove()
@@ -118,7 +118,7 @@ function show() {
   find('#save').hidden = find('#delete').hidden = chat.last < 0
   list()
   showBusy()
-  if (follows) scroll.scrollTop = scroll.scrollHeight
+  if (autoScroll) scroll.scrollTop = scroll.scrollHeight
 }
 
 function showBusy() {
@@ -140,7 +140,7 @@ const button = (words, onclick, label = words) => make('button', { type: 'button
 // One turn of the conversation, with what can be done with it.
 function view(number) {
   const turn = chat.turns[number]
-  const all = versions(chat, number), place = all.indexOf(number)
+  const all = versions(chat, number), index = all.indexOf(number)
   const known = views.get(turn)
   if (known?.versions === all.length) return known
   const text = make('div', { className: 'text' })
@@ -148,36 +148,36 @@ function view(number) {
   const turnTo = other => () => { choose(chat, all[other]); keep(chat); show() }
   const tools = make('div', { className: 'tools' },
     button('Copy', async event => { await copy(turn.text); event.target.textContent = 'Copied' }))
-  const article = make('article', { className: turn.role }, make('h2', { className: 'unseen' }, turn.role === 'user' ? 'You' : 'Answer'))
+  const article = make('article', { className: turn.role }, make('h2', { className: 'sr-only' }, turn.role === 'user' ? 'You' : 'Assistant'))
   if (turn.role === 'user') {
     text.textContent = turn.text
     tools.append(button('Edit', () => edit(number, text)))
     article.append(text, tools)
   } else {
-    const thought = make('div', { className: 'plain' })
+    const reasoningText = make('div', { className: 'plain' })
     const summary = make('summary')
-    const thoughts = make('details', { className: 'thoughts' }, summary, thought)
+    const reasoning = make('details', { className: 'reasoning' }, summary, reasoningText)
     const foot = make('p', { className: 'foot' })
     const write = writer(text)
-    tools.append(button('Again', () => answer(turn.parent), 'Answer again'))
+    tools.append(button('Regenerate', () => generate(turn.parent)))
     grow = () => {
       const busy = running.has(turn)
       article.ariaBusy = busy
-      thoughts.hidden = !turn.thought
-      thought.textContent = turn.thought
-      summary.textContent = busy && !turn.text ? 'Thinking …' : 'Thoughts'
+      reasoning.hidden = !turn.reasoning
+      reasoningText.textContent = turn.reasoning
+      summary.textContent = busy && !turn.text ? 'Thinking …' : 'Reasoning'
       foot.replaceChildren(...remarks(turn))
       tools.hidden = busy
       write(turn.text)
     }
-    article.append(thoughts, text, make('div', { className: 'end' }, foot, tools))
+    article.append(reasoning, text, make('div', { className: 'end' }, foot, tools))
     grow()
   }
   if (all.length > 1) tools.prepend(
     make('span', { className: 'versions' },
-      Object.assign(button('‹', turnTo(place - 1), 'Previous version'), { disabled: place === 0 }),
-      `${place + 1} of ${all.length}`,
-      Object.assign(button('›', turnTo(place + 1), 'Next version'), { disabled: place === all.length - 1 })))
+      Object.assign(button('‹', turnTo(index - 1), 'Previous version'), { disabled: index === 0 }),
+      `${index + 1} of ${all.length}`,
+      Object.assign(button('›', turnTo(index + 1), 'Next version'), { disabled: index === all.length - 1 })))
   const made = { article, grow, versions: all.length }
   views.set(turn, made)
   return made
@@ -187,70 +187,70 @@ function remarks(turn) {
   const found = []
   if (turn.error) found.push(make('strong', {}, turn.error))
   if (turn.end === 'stopped') found.push('stopped')
-  if (turn.end === 'length') found.push('cut off: it reached the longest length')
-  if (turn.moved) found.push(make('span', { className: 'moved', title: 'The cluster changed during this answer. It went on from the same word.' }, '↷ moved to other machines and went on'))
+  if (turn.end === 'length') found.push('cut off at the length limit')
+  if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this reply. Generation resumed where it had stopped.' }, '↷ moved to other machines and resumed'))
   if (turn.model && turn.end) found.push(turn.model.split('/').pop())
   if (turn.speed) found.push(`${turn.speed >= 10 ? turn.speed.toFixed(0) : turn.speed.toFixed(1)} tokens/s`)
   if (turn.tokens) found.push(`${turn.tokens} tokens`)
-  if (turn.first) found.push(`first after ${turn.first.toFixed(1)} s`)
+  if (turn.first) found.push(`first token after ${turn.first.toFixed(1)} s`)
   return found.flatMap((each, number) => number ? [' · ', each] : [each])
 }
 
-function edit(number, place) {
+function edit(number, target) {
   const field = make('textarea', { value: chat.turns[number].text, rows: 3, ariaLabel: 'Edit your message' })
   const form = make('form', { className: 'edit' }, field,
-    make('button', { type: 'submit' }, 'Send'), button('Cancel', () => form.replaceWith(place)))
+    make('button', { type: 'submit' }, 'Send'), button('Cancel', () => form.replaceWith(target)))
   form.addEventListener('submit', event => {
     event.preventDefault()
-    form.replaceWith(place)
+    form.replaceWith(target)
     if (field.value.trim()) say(field.value.trim(), chat.turns[number].parent)
   })
-  field.addEventListener('keydown', event => event.key === 'Escape' && form.replaceWith(place))
-  place.replaceWith(form)
+  field.addEventListener('keydown', event => event.key === 'Escape' && form.replaceWith(target))
+  target.replaceWith(form)
   field.focus()
 }
 
 function say(text, parent) {
   chat.title ||= text.replace(/\s+/g, ' ').slice(0, 80)
-  answer(add(chat, parent, { role: 'user', text }))
+  generate(add(chat, parent, { role: 'user', text }))
 }
 
-// Have the question `parent` answered. The answer goes on if another conversation is opened.
-async function answer(parent) {
+// Generate a reply to the turn `parent`. It continues if another conversation is opened.
+async function generate(parent) {
   const own = chat
   running.get(current())?.abort()
-  const said = path(own, parent).map(number => own.turns[number])
+  const history = path(own, parent).map(number => own.turns[number])
   const { system, ...sampling } = own.settings
   const chosen = Object.entries(sampling).filter(([, value]) => value !== '').map(([name, value]) => [name, Number(value)])
   const body = {
     messages: [
       ...(system?.trim() ? [{ role: 'system', content: system }] : []),
-      ...said.map(turn => ({ role: turn.role, content: turn.text })),
+      ...history.map(turn => ({ role: turn.role, content: turn.text })),
     ],
     prompt_cache_key: own.id,
     ...(models.value ? { model: models.value } : {}),
     ...Object.fromEntries(chosen),
   }
-  const turn = own.turns[add(own, parent, { role: 'assistant', text: '', thought: '', model: models.value })]
+  const turn = own.turns[add(own, parent, { role: 'assistant', text: '', reasoning: '', model: models.value })]
   const stop = new AbortController()
   running.set(turn, stop)
-  follows = true
+  autoScroll = true
   keep(own)
   show()
-  const leave = () => keep(own) // Whoever closes the page finds here what had come.
+  const leave = () => keep(own) // Save the partial reply if the page is closed.
   addEventListener('pagehide', leave)
   const began = performance.now()
   let first = 0, last = 0
   try {
     for await (const event of ask(body, stop.signal)) {
       const choice = event.choices?.[0]
-      if (event.moved) turn.moved = true
+      if (event.recovered) turn.recovered = true
       if (event.usage) turn.tokens = event.usage.completion_tokens
       if (choice?.delta.content || choice?.delta.reasoning_content) {
         last = performance.now()
         first ||= last
         turn.text += choice.delta.content ?? ''
-        turn.thought += choice.delta.reasoning_content ?? ''
+        turn.reasoning += choice.delta.reasoning_content ?? ''
       }
       if (choice?.finish_reason) turn.end = choice.finish_reason
       views.get(turn)?.grow()

@@ -1,13 +1,13 @@
-// Keeps the picture of the cluster up to date. The server draws it: see ../templates/overview.html.
+// Keeps the dashboard up to date. The server renders it: see ../templates/overview.html.
 
 import { find, make, patch } from './dom.js'
 import { request } from './node.js'
 
 const EVERY_MS = 2000
-const MOST_NEWS = 50
-const SLOWER = 20 // Nobody could follow a token at its real speed.
+const MAX_EVENTS = 50
+const SLOWER = 20 // At its real speed the animation would be too fast to see.
 const LOST = 'This node does not answer'
-const facts = new Map()
+const summaries = new Map()
 
 export async function watchCluster() {
   settle(true)
@@ -18,37 +18,37 @@ export async function watchCluster() {
     try {
       const response = await request('/page/cluster', null, AbortSignal.timeout(15000))
       const fresh = new DOMParser().parseFromString(await response.text(), 'text/html')
-      for (const id of ['#pulse', '#cluster', '#models']) patch(find(id), find(id, fresh))
+      for (const id of ['#badge', '#cluster', '#models']) patch(find(id), find(id, fresh))
       document.body.classList.remove('lost')
       settle()
     } catch (error) {
       document.body.classList.add('lost')
-      for (const verdict of document.querySelectorAll('#pulse strong, #cluster h1')) verdict.lastChild.data = LOST
-      tell('connection', LOST)
+      for (const headline of document.querySelectorAll('#badge strong, #cluster h1')) headline.lastChild.data = LOST
+      report('connection', LOST)
     }
   }
 }
 
-// Do what HTML cannot say where styles in it are forbidden, and tell what is new.
+// Set the styles that the Content-Security-Policy forbids inline, and log what has changed.
 function settle(first = false) {
   for (const part of document.querySelectorAll('[data-size]')) part.style.flexGrow = part.dataset.size
-  for (const lane of document.querySelectorAll('[data-ms]')) lane.style.setProperty('--pace', `${Math.max(500, SLOWER * lane.dataset.ms)}ms`)
-  if (facts.get('connection')) tell('connection', '')
-  for (const { dataset } of document.querySelectorAll('[data-fact]'))
-    first ? facts.set(dataset.key, dataset.fact) : tell(dataset.key, dataset.fact)
+  for (const row of document.querySelectorAll('[data-ms]')) row.style.setProperty('--pace', `${Math.max(500, SLOWER * row.dataset.ms)}ms`)
+  if (summaries.get('connection')) report('connection', '')
+  for (const { dataset } of document.querySelectorAll('[data-summary]'))
+    first ? summaries.set(dataset.key, dataset.summary) : report(dataset.key, dataset.summary)
   if (first) note('You opened this page')
   document.dispatchEvent(new Event('cluster'))
 }
 
-function tell(key, fact) {
-  if (facts.get(key) === fact) return
-  facts.set(key, fact)
-  note(fact || 'This node answers again')
+function report(key, summary) {
+  if (summaries.get(key) === summary) return
+  summaries.set(key, summary)
+  note(summary || 'This node answers again')
 }
 
 function note(words) {
   const time = new Date().toLocaleTimeString([], { hour: '2-digit', minute: '2-digit', second: '2-digit' })
-  const news = find('#news')
-  news.prepend(make('p', {}, make('time', {}, time), ' ', words))
-  if (news.children.length > MOST_NEWS) news.lastChild.remove()
+  const events = find('#events')
+  events.prepend(make('p', {}, make('time', {}, time), ' ', words))
+  if (events.children.length > MAX_EVENTS) events.lastChild.remove()
 }

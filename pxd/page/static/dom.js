@@ -32,20 +32,20 @@ export function patch(old, fresh) {
 
 let fades
 export function toast(words, action = null) {
-  const place = find('#toast')
-  place.replaceChildren(words, ...(action ? [' ', action] : []))
+  const target = find('#toast')
+  target.replaceChildren(words, ...(action ? [' ', action] : []))
   clearTimeout(fades)
-  fades = setTimeout(() => place.replaceChildren(), action ? 60000 : 8000)
+  fades = setTimeout(() => target.replaceChildren(), action ? 60000 : 8000)
 }
 
 // Browsers have a clipboard for pages from this machine or with TLS; others need the old way.
 export async function copy(text) {
   if (navigator.clipboard) return navigator.clipboard.writeText(text)
-  const place = make('textarea', { value: text })
+  const target = make('textarea', { value: text })
   const focused = document.activeElement
-  document.body.append(place)
-  place.select()
+  document.body.append(target)
+  target.select()
   document.execCommand('copy')
-  place.remove()
+  target.remove()
   focused?.focus()
 }

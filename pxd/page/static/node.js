@@ -1,9 +1,9 @@
 // Sends requests to this node, and knows whether this browser is signed in: see ../../api/sign_in.py.
 
-const KEY = 'pxd.signed-in', MARK = '#signed-in='
+const KEY = 'pxd.signed-in', PREFIX = '#signed-in='
 
-if (location.hash.startsWith(MARK)) {
-  localStorage.setItem(KEY, location.hash.slice(MARK.length))
+if (location.hash.startsWith(PREFIX)) {
+  localStorage.setItem(KEY, location.hash.slice(PREFIX.length))
   history.replaceState(null, '', '#cluster')
 }
 
@@ -16,15 +16,15 @@ export function signOut() {
 
 document.body.classList.toggle('signed', isSignedIn())
 
-// Send a GET without a `body`, else a POST. An answer that is an error throws.
+// Send a GET without a `body`, else a POST. Throws for an error response.
 export async function request(url, body, signal) {
   const headers = {}
   if (isSignedIn()) headers['X-Pxd-Page'] = localStorage.getItem(KEY)
   if (body) headers['Content-Type'] = 'application/json'
   const response = await fetch(url, { method: body ? 'POST' : 'GET', headers, body: body && JSON.stringify(body), signal })
   if (response.ok) return response
-  const told = await response.json().catch(() => null)
+  const result = await response.json().catch(() => null)
   // The node has started again, or nobody used the page for a day.
   if (response.status === 403 && !url.startsWith('/v1/')) signOut()
-  throw new Error(told?.error?.message ?? `The node answered ${response.status}`)
+  throw new Error(result?.error?.message ?? `The node answered ${response.status}`)
 }

@@ -1,6 +1,6 @@
 // Keeps conversations in this browser, and nowhere else.
 //
-// A conversation is a tree, since a question can be edited and an answer made anew. `turns` lists all
+// A conversation is a tree, since a prompt can be edited and a reply regenerated. `turns` lists all
 // of it; each turn has the number of its `parent`, or -1. `last` is the turn at the end of what is shown.
 
 import { toast } from './dom.js'
@@ -11,6 +11,11 @@ export const chats = new Map()
 function read(key) {
   try {
     const chat = JSON.parse(localStorage.getItem(key))
+    for (const turn of chat.turns) {
+      // Their names in earlier releases.
+      turn.reasoning ??= turn.thought
+      turn.recovered ??= turn.moved
+    }
     chats.set(chat.id, chat)
   } catch {
     console.warn('a conversation cannot be read', key)
@@ -30,7 +35,7 @@ export function keep(chat) {
   try {
     localStorage.setItem(PREFIX + chat.id, JSON.stringify(chat))
   } catch {
-    toast('This browser has no room for more conversations: delete some, or this one is lost when you leave.')
+    toast('Browser storage is full: delete some conversations, or this one is lost when you leave.')
   }
 }
 
@@ -68,6 +73,6 @@ export function add(chat, parent, turn) {
 
 export function asMarkdown(chat) {
   const said = path(chat).map(number => chat.turns[number])
-    .map(turn => `## ${turn.role === 'user' ? 'You' : turn.model || 'Answer'}\n\n${turn.text}\n`)
+    .map(turn => `## ${turn.role === 'user' ? 'You' : turn.model || 'Assistant'}\n\n${turn.text}\n`)
   return [`# ${chat.title}\n`, ...said].join('\n')
 }

@@ -56,7 +56,9 @@ def hints(
             "`pxd join CODE --at HOST`"
         )
     if expects_peers and uptime >= SETTLING_S:
-        found.append("no connection with another node of the cluster; `pxd doctor` looks for why")
+        found.append(
+            "no connection with another node of the cluster; `pxd doctor` can find out why"
+        )
     return found
 
 

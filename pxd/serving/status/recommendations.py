@@ -1,4 +1,4 @@
-"""Proposes well-known models for the machines of the cluster, the best first."""
+"""Recommends well-known models for the machines of the cluster, the best first."""
 
 import math
 
@@ -11,10 +11,10 @@ from pxd.serving.readiness import Members
 from pxd.serving.status_types import Recommendation
 
 READABLE = 8.0
-"""Tokens per second. Slower models come after all that are as fast as people read, by speed."""
+"""Tokens per second. Models slower than reading speed come last, ordered by speed."""
 
 
-def propose(members: Members) -> list[Recommendation]:
+def recommend(members: Members) -> list[Recommendation]:
     """Takes a moment: run it in a thread."""
     return sorted((_recommendation(known, members) for known in catalogue()), key=_order)
 
@@ -29,7 +29,7 @@ def _recommendation(known: Known, members: Members) -> Recommendation:
     cost = cost_from_config(known.config)
     inputs = inputs_of(known.repository, cost, members)
     plan = plan_cluster(inputs)
-    # Some executors hold quantised weights as plain numbers.
+    # Some executors dequantise weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
     fastest = min((estimate.token_s for estimate in plan.estimates), default=0.0)
     return Recommendation(

@@ -86,7 +86,7 @@ def _troubles(record: NodeRecord) -> list[str]:
     ]
     if record.slow and not any(report.slow for report in record.stages):
         found.append(
-            f"it was {record.slow:g} times slower than usual; plans count on that for a while"
+            f"it was {record.slow:g} times slower than usual; plans assume that for a while"
         )
     return found
 
@@ -124,10 +124,10 @@ def with_forecasts(views: list[ModelView], plan: Plan | None, members: Members) 
 
 
 def model_views(
-    plan: Plan | None, members: Members, thinkers: Container[str] = ()
+    plan: Plan | None, members: Members, reasoning_models: Container[str] = ()
 ) -> list[ModelView]:
-    """Show the models of a plan, without the speed of their pipelines. `thinkers` are the models
-    that think before they answer."""
+    """Show the models of a plan, without the speed of their pipelines. `reasoning_models` get the
+    capability "thinking"."""
     views = []
     for model in plan.models if plan else ():
         state, reason = _model_state(model, members)
@@ -140,7 +140,11 @@ def model_views(
                 context=context_of(model, members),
                 source=model.source,
                 size=_size(model),
-                capabilities=["completion", "tools", *["thinking"] * (model.name in thinkers)],
+                capabilities=[
+                    "completion",
+                    "tools",
+                    *["thinking"] * (model.name in reasoning_models),
+                ],
                 pipelines=[_stage_views(pipeline, members) for pipeline in model.pipelines],
                 kv=[_kv_view(pipeline, members) for pipeline in model.pipelines],
                 spares=[

@@ -24,7 +24,7 @@ def hinted(
     )
 
 
-def test_a_node_that_is_alone_is_told_why() -> None:
+def test_a_node_that_is_alone_says_why() -> None:
     foreign = DiscoveryStatus(
         "", (), (DiscoveredNode("x", ("/ip4/10.0.0.9/tcp/8471/p2p/x",), 3.0),)
     )

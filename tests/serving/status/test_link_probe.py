@@ -8,10 +8,10 @@ from trio.testing import MockClock
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import MAX_LINKS, NodeRecord, PeerLink
 from pxd.p2p.network import PeerUnreachable
-from pxd.serving.status.link_probe import FAILED_FOR_S, LOOK_EVERY_S, MEASURED_FOR_S, LinkProber
+from pxd.serving.status.link_probe import FAILED_FOR_S, MEASURED_FOR_S, PROBE_EVERY_S, LinkProber
 from tests.serving.views import Member, view
 
-LONGEST_S = LOOK_EVERY_S[1]
+LONGEST_S = PROBE_EVERY_S[1]
 
 
 class Seen(Member):
@@ -29,8 +29,8 @@ class Surroundings:
         self.members = members
         self.view = view("a", members)
         self.sharing = False
-        self.survey = LinkProber(self, self.view, self)  # type: ignore[arg-type]
-        self.survey.meter = self  # type: ignore[assignment]
+        self.prober = LinkProber(self, self.view, self)  # type: ignore[arg-type]
+        self.prober.meter = self  # type: ignore[assignment]
 
     def serve(self, *_: object) -> None: ...
 
@@ -47,7 +47,7 @@ class Surroundings:
         """Whom it measured within that time."""
         self.measured = []
         with trio.move_on_after(seconds):
-            await self.survey.run()
+            await self.prober.run()
         return self.measured
 
     @property
@@ -116,10 +116,10 @@ async def test_partners_come_first_then_the_nearest(clock: MockClock) -> None:
 async def test_equals_do_not_take_turns(clock: MockClock) -> None:
     around = Surroundings({f"n{i:02}": "eth" for i in range(40)})
     await around.go(LONGEST_S)
-    told = around.links
+    published = around.links
     around.members["n39"].rtt = 0.009
     await around.go(LONGEST_S)
-    assert [link.peer for link in around.links] == [link.peer for link in told]
+    assert [link.peer for link in around.links] == [link.peer for link in published]
     around.members["n39"].rtt = 0.006
     await around.go(LONGEST_S)
     assert around.links[-1].peer == "n39"
@@ -128,10 +128,10 @@ async def test_equals_do_not_take_turns(clock: MockClock) -> None:
 async def test_the_cluster_hears_only_of_what_moves_clearly(clock: MockClock) -> None:
     around = Surroundings({"b": "eth"})
     await around.go(3 * LONGEST_S)
-    told = around.links
+    published = around.links
     around.members["b"].rtt = 0.012
     await around.go(2 * LONGEST_S)
-    assert around.links is told
+    assert around.links is published
     around.members["b"].rtt = 0.02
     await around.go(2 * LONGEST_S)
     assert around.links == (PeerLink("b", 0.02, 1.0),)

@@ -1,7 +1,7 @@
 """Which models are proposed for which machines."""
 
 from pxd.cluster.records import Device, NodeRecord
-from pxd.serving.status.recommendations import READABLE, propose
+from pxd.serving.status.recommendations import READABLE, recommend
 from tests.serving.views import Member
 
 GIB = 1 << 30
@@ -13,18 +13,18 @@ def machine(name: str, gib: int, bandwidth: float) -> Member:
 
 
 def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
-    one = propose({"a": machine("a", 16, 270.0)})
+    one = recommend({"a": machine("a", 16, 270.0)})
     fitting = [each for each in one if not each.missing]
     assert fitting == one[: len(fitting)], "then come those that do not fit"
     assert 3 < len(fitting) < len(one)
     assert all(each.size < 16 * GIB and each.tokens_per_s > READABLE for each in fitting)
     assert all(each.missing >= each.memory - 16 * GIB for each in one if each.missing)
-    two = propose({"a": machine("a", 16, 270.0), "b": machine("b", 16, 270.0)})
+    two = recommend({"a": machine("a", 16, 270.0), "b": machine("b", 16, 270.0)})
     assert two[0].name not in {each.name for each in fitting}, "two machines hold more"
 
 
 def test_what_is_slower_than_people_read_comes_after_what_is_not() -> None:
-    found = [each for each in propose({"a": machine("a", 64, 40.0)}) if not each.missing]
+    found = [each for each in recommend({"a": machine("a", 64, 40.0)}) if not each.missing]
     speeds = [each.tokens_per_s for each in found]
     slow = [speed for speed in speeds if speed < READABLE]
     assert 0 < len(slow) < len(speeds)
@@ -32,4 +32,4 @@ def test_what_is_slower_than_people_read_comes_after_what_is_not() -> None:
 
 
 def test_without_machines_nothing_fits() -> None:
-    assert all(each.missing for each in propose({}))
+    assert all(each.missing for each in recommend({}))

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from pxd.cli import answer_view
-from pxd.cli.answer_view import AnswerView, blocks
+from pxd.cli import completion_view
+from pxd.cli.completion_view import CompletionView, blocks
 
 CODE = "".join(f"print({number})\n" for number in range(40))
 ANSWER = f"""# Title
@@ -32,8 +32,8 @@ The end & <nothing> [bold]more[/bold].
 
 def seen(pieces: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The lines that stay, on a terminal of 12 lines: each as it is printed for good."""
-    monkeypatch.setattr(answer_view, "EVERY_S", 1e-9)
-    view = AnswerView()
+    monkeypatch.setattr(completion_view, "EVERY_S", 1e-9)
+    view = CompletionView()
     output = io.StringIO()
     view._console = Console(file=output, width=60, height=12, color_system=None)
     for piece in pieces:
@@ -43,7 +43,7 @@ def seen(pieces: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("size", [1, 7, 50])
-def test_every_line_stays_once_however_the_answer_arrives(
+def test_every_line_stays_once_however_the_completion_arrives(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pieces = [ANSWER[at : at + size] for at in range(0, len(ANSWER), size)]
@@ -63,7 +63,7 @@ def test_more_lines_change_the_last_block_only(text: str, more: str) -> None:
 
 
 def test_code_that_takes_for_ever_to_colour_is_shown_plain(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answer_view, "RENDER_S", 0.2)
+    monkeypatch.setattr(completion_view, "RENDER_S", 0.2)
     lines = seen(['```scala\n"', "\\" * 80, "\n```\n\nThe end"], monkeypatch)
     assert "".join(lines).count("\\") == 80
     assert lines[-1] == "The end"

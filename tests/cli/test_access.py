@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pxd.cli.access import parse_duration
-from pxd.cli.options import BadUse
+from pxd.cli.options import UsageError
 from tests.api.fakes import PEERS, LiveServer
 
 from .tools import pxd, write_daemon_file
@@ -56,7 +56,7 @@ def test_lengths_of_time(text: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("text", ["", "h", "-1h", "1w", "nan", "1e9", "9" * 400])
 def test_what_is_no_length_of_time(text: str) -> None:
-    with pytest.raises(BadUse, match="is not a length of time"):
+    with pytest.raises(UsageError, match="is not a length of time"):
         parse_duration(text)
     assert pxd("cluster-key", "rotate", f"--grace={text}").exit_code == 2
 

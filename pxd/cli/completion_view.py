@@ -1,4 +1,4 @@
-"""Shows an answer on a terminal while it arrives: Markdown rendered, thoughts dimmed and folded."""
+"""Shows a streamed completion on a terminal: Markdown rendered, reasoning dimmed and folded."""
 
 import signal
 import time
@@ -22,7 +22,7 @@ from pxd.views.formats import seconds
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY
 
 EVERY_S = 0.1
-REASONING_LINES = 400
+REASONING_CHARS = 400
 RENDER_S = 2.0
 """Processor time for one block. Some of Pygments' lexers take exponential time."""
 
@@ -112,17 +112,17 @@ def _time_limit(seconds: float) -> Iterator[None]:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
-class AnswerView:
-    """While it is entered, the end of the answer is redrawn. What leaves the screen stays as it is,
-    so that a person can scroll back to it."""
+class CompletionView:
+    """While it is entered, the end of the completion is redrawn. What leaves the screen stays as it
+    is, so that a person can scroll back to it."""
 
     def __init__(self) -> None:
         self._console = Console(highlight=False, theme=THEME)
         self._spinner = Spinner("dots", style=BLUE)
-        self._words = self._thoughts = self._text = ""
-        self._thinks_since = self._drawn = 0.0
+        self._words = self._reasoning = self._text = ""
+        self._reasoning_since = self._drawn = 0.0
         self._printed = 0
-        """Lines of `_text` that are printed for good."""
+        """Lines of `_text` that are printed permanently."""
         self._first = True
         self._is_plain = False
         """Whether Markdown has taken too long, so that the rest is shown as it is."""
@@ -149,9 +149,9 @@ class AnswerView:
     def wait(self, reason: str) -> None:
         self._words = f"waiting: {reason}"
 
-    def think(self, reasoning: str) -> None:
-        self._thinks_since = self._thinks_since or time.monotonic()
-        self._thoughts = (self._thoughts + reasoning)[-REASONING_LINES:]
+    def add_reasoning(self, reasoning: str) -> None:
+        self._reasoning_since = self._reasoning_since or time.monotonic()
+        self._reasoning = (self._reasoning + reasoning)[-REASONING_CHARS:]
 
     def add(self, piece: str) -> None:
         self._fold_reasoning()
@@ -161,7 +161,7 @@ class AnswerView:
         self._keep_finished(self._text.rpartition("\n")[0])
         lines = self._lines()
         # The last lines may change, for example while a table grows.
-        if (over := len(lines) - self._room) > self._printed:
+        if (over := len(lines) - self._max_lines) > self._printed:
             self._end = lines[over:]
             self._print(lines[self._printed : over])
             self._printed = over
@@ -169,7 +169,8 @@ class AnswerView:
         self._drawn = time.monotonic()
 
     def _keep_finished(self, text: str) -> None:
-        """Print all blocks of `text`, with which the answer begins, for good, except the last."""
+        """Print all blocks of `text`, with which the completion begins, permanently, except the
+        last."""
         for block in blocks(text)[:-1]:
             lines, self._text = self._lines(block), self._text[len(block) + 1 :]
             self._end = []
@@ -177,7 +178,7 @@ class AnswerView:
             self._printed, self._first = 0, False
 
     @property
-    def _room(self) -> int:
+    def _max_lines(self) -> int:
         return max(1, self._console.height - 2)
 
     def _lines(self, text: str | None = None) -> list[list[Segment]]:
@@ -201,14 +202,14 @@ class AnswerView:
             self._console.print(SegmentLines(lines, new_lines=True), end="")
 
     def _fold_reasoning(self) -> None:
-        if self._thinks_since:
-            words = f"thought for {seconds(time.monotonic() - self._thinks_since)}"
-            self._thinks_since, self._thoughts = 0.0, ""
+        if self._reasoning_since:
+            words = f"reasoned for {seconds(time.monotonic() - self._reasoning_since)}"
+            self._reasoning_since, self._reasoning = 0.0, ""
             self._console.print(words, style=f"{GREY} italic")
 
     def _changing(self) -> RenderableType:
         if self._text:
             return SegmentLines(self._end, new_lines=True)
-        self._spinner.update(text=Text("thinking" if self._thoughts else self._words, GREY))
-        thoughts = Text(" ".join(self._thoughts.split()), f"{GREY} italic")
-        return Group(self._spinner, thoughts) if self._thoughts else self._spinner
+        self._spinner.update(text=Text("thinking" if self._reasoning else self._words, GREY))
+        recent_reasoning = Text(" ".join(self._reasoning.split()), f"{GREY} italic")
+        return Group(self._spinner, recent_reasoning) if self._reasoning else self._spinner

@@ -1,6 +1,7 @@
 """Turns the cluster's status into the labels and bars that the web page's templates show.
 
-One look has to answer "is it well, and what limits it?", with one node or with fifty.
+It must show at a glance whether the cluster is healthy and what limits it, with one node or with
+fifty.
 """
 
 from collections.abc import Sequence
@@ -24,19 +25,19 @@ from pxd.views.formats import GIB, clean, device, gib, listed, plural, rate, sec
 from pxd.views.status import Overview
 
 HUES = 8
-"""Up to so many machines have colours of their own, which the style sheet has. Among more, only
-what is out of order stands out."""
+"""Up to this many machines get their own colour from the style sheet. With more, only problems
+stand out."""
 MAX_DETAILS = 3
-"""Of so many pipelines, each has figures of its own."""
+"""Up to this many pipelines, each shows its own metrics."""
 FULL = 0.9
-"""From here on, room for conversations is what limits a model."""
-_SAID = {"suspect": "does not answer", "dead": "is gone", "left": "has left"}
-_LOOKS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
-"""What a machine with such a device looks like. All others are drawn as a processor."""
+"""The KV cache usage from which it counts as the bottleneck."""
+_TROUBLES = {"suspect": "does not answer", "dead": "is gone", "left": "has left"}
+_ICONS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
+"""The icon for each kind of device. All others get the CPU icon."""
 _ORDER = {"suspect": 0, "dead": 0, "alive": 1, "left": 2}
 
 
-class Part(msgspec.Struct, frozen=True):
+class Segment(msgspec.Struct, frozen=True):
     """A piece of a bar, `size` layers long. Without a name nobody holds these layers."""
 
     size: int
@@ -48,90 +49,90 @@ class Part(msgspec.Struct, frozen=True):
     slowest: bool = False
 
 
-class Lane(msgspec.Struct, frozen=True):
+class PipelineRow(msgspec.Struct, frozen=True):
     """One pipeline of a model: all its layers, from the first to the last."""
 
-    parts: list[Part]
+    parts: list[Segment]
     speed: str
     details: str
     token_ms: float
     """How long a token takes through all parts; 0 if not known."""
-    takes: str
-    """The same in words."""
-    spent: list[Part]
+    token_time: str
+    """The same, formatted."""
+    breakdown: list[Segment]
     """Where this time goes, in microseconds; empty if not known."""
     kind: str = ""
-    runs: bool = False
-    """Whether it is computing answers."""
+    is_running: bool = False
+    """Whether it has running requests."""
 
 
-class Model(msgspec.Struct, frozen=True):
+class ModelCard(msgspec.Struct, frozen=True):
     name: str
     state: str
     speed: str
-    """Tokens per second for one answer; empty if not known."""
+    """Tokens per second for a single request; empty if not known."""
     is_measured: bool
-    """Whether it has been that fast, not only should be."""
-    lanes: list[Lane]
+    """Whether `speed` was measured rather than predicted."""
+    rows: list[PipelineRow]
     notes: list[str]
-    fact: str
+    summary: str
 
 
-class Shelved(msgspec.Struct, frozen=True):
+class ModelListItem(msgspec.Struct, frozen=True):
     """A model that can be served, or is."""
 
     name: str
     is_served: bool
     state: str
-    """Empty if it is only here."""
+    """Empty if it is only downloaded."""
     facts: str
     reason: str
     percent: int | None
-    """How much of it is here, or loaded, while it comes."""
+    """The progress of its download or load."""
     is_kept: bool
     """Whether this node has files of it that are no longer needed."""
 
 
-class Machine(msgspec.Struct, frozen=True):
+class MachineCard(msgspec.Struct, frozen=True):
     id: str
     name: str
     state: str
-    said: str
+    trouble: str
     hue: int
-    looks: str
+    icon: str
     device: str
     memory: str
     roles: list[str]
     is_drained: bool
     """Whether somebody took it out of service."""
-    bars: list[tuple[str, list[Part]]]
+    bars: list[tuple[str, list[Segment]]]
     """For each stage, its model and where it lies in it."""
-    fact: str
+    summary: str
 
 
-class Picture(msgspec.Struct, frozen=True):
-    """`mood` is `well`, `busy` (something is under way) or `ill`."""
+class Dashboard(msgspec.Struct, frozen=True):
+    """`health` is `ok`, `busy` (a change is in progress) or `error`."""
 
-    mood: str
-    verdict: str
+    health: str
+    headline: str
     limit: str
     count: str
     """How many machines there are, and how many of them are alive."""
-    machines: list[Machine]
-    models: list[Model]
+    machines: list[MachineCard]
+    models: list[ModelCard]
     problems: list[tuple[str, str]]
-    shelf: list[Shelved]
+    model_list: list[ModelListItem]
     inspecting: str
     """The model that this node is examining."""
     me: str
     served: list[str]
 
 
-def draw(status: ClusterStatus) -> Picture:
-    return _Drawing(status).picture()
+def build_dashboard(status: ClusterStatus) -> Dashboard:
+    return _Builder(status).dashboard()
 
 
-class _Drawing:
+class _Builder:
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
         self._overview = Overview(status)
@@ -147,48 +148,47 @@ class _Drawing:
             for stage in node.stages
         }
 
-    def picture(self) -> Picture:
+    def dashboard(self) -> Dashboard:
         status = self._status
         models = [self._model(model) for model in status.models]
         nodes = sorted(status.nodes, key=lambda node: _ORDER[node.state])
-        mood, verdict = self._verdict()
+        health, headline = self._headline()
         alive = sum(node.state == "alive" for node in status.nodes)
         total = plural(len(status.nodes), "machine")
-        return Picture(
-            mood=mood,
-            verdict=verdict,
+        return Dashboard(
+            health=health,
+            headline=headline,
             limit=self._limit(),
             count=f"{alive} of {total}" if alive < len(status.nodes) else total,
             machines=[self._machine(node) for node in nodes],
             models=models,
             problems=self._overview.problems(),
-            shelf=self._shelf(),
+            model_list=self._model_list(),
             inspecting=clean(status.inspecting),
             me=self._name(status.self_id),
             served=[clean(model.name) for model in status.models if model.state != "stopping"],
         )
 
-    def _verdict(self) -> tuple[str, str]:
+    def _headline(self) -> tuple[str, str]:
         status = self._status
-        serving = [model for model in status.models if model.state == "serving"]
+        serving = [_short(model.name) for model in status.models if model.state == "serving"]
         failed = [_short(model.name) for model in status.models if model.state == "failed"]
         lost = [self._name(node.id) for node in status.nodes if node.state in ("dead", "suspect")]
         coming = [
             _short(model.name) for model in status.models if model.state in ("loading", "waiting")
         ]
-        answers = listed(_short(model.name) for model in serving)
-        answers += " answers" if len(serving) == 1 else " answer"
+        summary = f"{listed(serving)} {_be(serving)} serving"
         if failed:
-            return "ill", f"{listed(failed)} cannot be served"
+            return "error", f"{listed(failed)} cannot be served"
         if lost and serving:
-            return "busy", f"{answers}, without {listed(lost)}"
+            return "busy", f"{summary}, without {listed(lost)}"
         if lost:
-            return "ill", f"{listed(lost)} {_be(lost)} missing"
+            return "error", f"{listed(lost)} {_be(lost)} missing"
         if coming:
             return "busy", f"{listed(coming)} {_be(coming)} being loaded"
         if not serving:
             return "busy", "No model is served" if status.epoch else "The cluster is being formed"
-        return "well", f"All is well: {answers}"
+        return "ok", f"Healthy: {summary}"
 
     def _limit(self) -> str:
         """What would have to change first for more speed."""
@@ -198,7 +198,7 @@ class _Drawing:
         for model in self._status.models:
             for kv in model.kv:
                 if kv.total and 1 - kv.free / kv.total >= FULL:
-                    return f"{_short(model.name)} has hardly any memory left for conversations"
+                    return f"The KV cache of {_short(model.name)} is nearly full"
         for model in self._status.models:
             if model.state == "loading" and (loaded := self._loaded(model.name)) is not None:
                 return f"{loaded}% of {_short(model.name)} is loaded"
@@ -217,47 +217,47 @@ class _Drawing:
             return "This machine works alone: another one would share the layers"
         return ""
 
-    def _model(self, model: ModelView) -> Model:
-        lanes = [
-            self._lane(model, chain, metrics, kv)
+    def _model(self, model: ModelView) -> ModelCard:
+        rows = [
+            self._row(model, chain, metrics, kv)
             for chain, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv)
             if chain
         ]
-        lanes += [self._lane(model, chain, None, None, "retiring") for chain in model.retiring]
+        rows += [self._row(model, chain, None, None, "retiring") for chain in model.retiring]
         nodes = dict.fromkeys(stage.node for chain in model.pipelines for stage in chain)
         name = clean(model.name)
         on = f" on {listed(map(self._name, nodes))}" if nodes else ""
-        words = {"serving": "answers", "loading": "is being loaded", "failed": "has failed"}
-        speeds = [lane.speed for lane in lanes if lane.speed]
+        words = {"serving": "is serving", "loading": "is being loaded", "failed": "has failed"}
+        speeds = [row.speed for row in rows if row.speed]
         notes = [clean(note) for note in (self._reason(model), model.warning) if note]
         if spares := [self._name(each.node) for each in model.spares]:
-            notes.append(f"In reserve, should a machine fail: {listed(dict.fromkeys(spares))}")
+            notes.append(f"Spare, in case a machine fails: {listed(dict.fromkeys(spares))}")
         if len(model.pipelines) > MAX_DETAILS:
             peaks = [each.predicted.tokens_per_s or 0 for each in model.metrics if each.predicted]
             together = f", together up to {rate(sum(peaks))} tokens/s" if any(peaks) else ""
-            notes.append(f"{len(model.pipelines)} copies answer side by side{together}")
-        return Model(
+            notes.append(f"{len(model.pipelines)} replicas serve in parallel{together}")
+        return ModelCard(
             name=name,
             state=model.state,
             speed=max(speeds, key=float, default=""),
             is_measured=any(metrics.measured for metrics in model.metrics),
-            lanes=lanes,
+            rows=rows,
             notes=notes,
-            fact=f"{_short(name)} {words.get(model.state, f'is {model.state}')}{on}",
+            summary=f"{_short(name)} {words.get(model.state, f'is {model.state}')}{on}",
         )
 
-    def _lane(
+    def _row(
         self,
         model: ModelView,
         chain: Sequence[PipelineStageView],
         metrics: PipelineMetrics | None,
         kv: KvView | None,
         kind: str = "",
-    ) -> Lane:
+    ) -> PipelineRow:
         predicted = metrics.predicted if metrics else None
         known = (metrics.measured or predicted) if metrics else None
         parts = [
-            Part(
+            Segment(
                 size=stage.end - stage.start,
                 name=self._name(stage.node),
                 layers=_range(stage.start, stage.end),
@@ -275,32 +275,34 @@ class _Drawing:
         if len(model.pipelines) > MAX_DETAILS:
             predicted = kv = None
         if predicted and predicted.ttft_ms is not None:
-            words.append(f"first word of a long prompt after {seconds(predicted.ttft_ms / 1000)}")
+            words.append(f"first token of a long prompt after {seconds(predicted.ttft_ms / 1000)}")
         if predicted and predicted.tokens_per_s:
-            words.append(f"up to {rate(predicted.tokens_per_s)} tokens/s for many at once")
+            words.append(f"up to {rate(predicted.tokens_per_s)} tokens/s with concurrent requests")
         if kv and kv.total and kv.free < kv.total:
-            words.append(
-                f"{max(1 - kv.free / kv.total, 0.01):.0%} of the room for conversations in use"
-            )
+            words.append(f"{max(1 - kv.free / kv.total, 0.01):.0%} of the KV cache in use")
         speed = rate(1000 / max(known.token_ms, 1e-3)) if known else ""
-        runs = any(
+        is_running = any(
             node.id == chain[0].node and node.state == "alive" and node.running > 0
             for node in self._status.nodes
         )
         token_ms = known.token_ms if known else 0.0
         measured = metrics.measured if metrics else None
         few = len(model.pipelines) <= MAX_DETAILS
-        spent = self._spent(model.name, chain, measured, predicted) if measured and few else []
-        takes = short_time(token_ms / 1000)
-        return Lane(parts, speed, " · ".join(words), token_ms, takes, spent, kind, runs)
+        breakdown = (
+            self._breakdown(model.name, chain, measured, predicted) if measured and few else []
+        )
+        token_time = short_time(token_ms / 1000)
+        return PipelineRow(
+            parts, speed, " · ".join(words), token_ms, token_time, breakdown, kind, is_running
+        )
 
-    def _spent(
+    def _breakdown(
         self,
         model: str,
         chain: Sequence[PipelineStageView],
         measured: SpeedMetrics,
         predicted: SpeedMetrics | None,
-    ) -> list[Part]:
+    ) -> list[Segment]:
         """Where the time of a token goes: to the machines' computing, the network, and waiting."""
         reports = [
             self._reports.get((stage.node, model, stage.start, stage.end)) for stage in chain
@@ -319,24 +321,26 @@ class _Drawing:
             ("waiting", rest - network, 0, "waiting"),
         ]
         return [
-            Part(
+            Segment(
                 size=round(ms * 1000), name=name, words=short_time(ms / 1000), hue=hue, state=state
             )
             for name, ms, hue, state in found
             if ms >= measured.token_ms / 100
         ]
 
-    def _shelf(self) -> list[Shelved]:
+    def _model_list(self) -> list[ModelListItem]:
         status = self._status
         served = {model.name: model for model in status.models}
         added = {each.name: each for each in status.added}
         files = {name: None for node in status.nodes for name in sorted(node.files)}
         return [
-            self._shelved(name, served.get(name), added.get(name))
+            self._list_item(name, served.get(name), added.get(name))
             for name in dict.fromkeys([*served, *added, *files])
         ]
 
-    def _shelved(self, name: str, model: ModelView | None, added: AddedView | None) -> Shelved:
+    def _list_item(
+        self, name: str, model: ModelView | None, added: AddedView | None
+    ) -> ModelListItem:
         nodes = self._status.nodes
         holders = [node for node in nodes if name in node.files]
         facts = [f"files on {listed(self._name(node.id) for node in holders)}"] if holders else []
@@ -353,7 +357,7 @@ class _Drawing:
             able = [clean(each) for each in model.capabilities if each != "completion"]
             facts = [*size, *context, *able, *facts]
         is_kept = any(node.id == self._status.self_id for node in holders) or added is not None
-        return Shelved(
+        return ModelListItem(
             name=name,
             is_served=model is not None,
             state=state,
@@ -377,36 +381,36 @@ class _Drawing:
         loaded = sum(stage.progress * (stage.end - stage.start) for stage in stages)
         return round(loaded / layers * 100) if layers else None
 
-    def _machine(self, node: NodeView) -> Machine:
+    def _machine(self, node: NodeView) -> MachineCard:
         name, others = self._name(node.id), len(self._status.nodes) > 1
         roles = {
             "this node": others and node.id == self._status.self_id,
             "leader": others and node.id == self._status.leader,
             "relay": node.relay,
-            "paused": node.drained,
+            "drained": node.drained,
             "leaving": node.leaving,
             f"{node.running} running": node.running and node.state == "alive",
             f"{node.waiting} waiting": node.waiting and node.state == "alive",
         }
-        said = _SAID.get(node.state, "")
-        return Machine(
+        trouble = _TROUBLES.get(node.state, "")
+        return MachineCard(
             id=node.id,
             name=name,
             state=node.state,
-            said=f"{said}, for {seconds(node.since)}" if said else "",
+            trouble=f"{trouble}, for {seconds(node.since)}" if trouble else "",
             hue=self._hues[node.id],
-            looks=_LOOKS.get(node.device.partition(":")[0], "cpu"),
+            icon=_ICONS.get(node.device.partition(":")[0], "cpu"),
             device=device(node.device.partition(": ")[2] or node.device),
             memory=gib(node.memory_gib * GIB),
             roles=[role for role, has in roles.items() if has],
             is_drained=node.drained,
-            bars=[(clean(stage.model), self._place(node, stage)) for stage in node.stages],
-            fact=f"{name} {said or ('is leaving' if node.leaving else 'is here')}",
+            bars=[(clean(stage.model), self._position_bar(node, stage)) for stage in node.stages],
+            summary=f"{name} {trouble or ('is leaving' if node.leaving else 'is here')}",
         )
 
-    def _place(self, node: NodeView, stage: StageReport) -> list[Part]:
+    def _position_bar(self, node: NodeView, stage: StageReport) -> list[Segment]:
         total = max(self._layers.get(stage.model, 0), stage.end)
-        held = Part(
+        held = Segment(
             size=stage.end - stage.start,
             name=self._name(node.id),
             layers=_range(stage.start, stage.end),
@@ -415,7 +419,9 @@ class _Drawing:
             words=_words(stage, stage.state),
         )
         return [
-            part for part in (Part(stage.start), held, Part(total - stage.end)) if part.size > 0
+            part
+            for part in (Segment(stage.start), held, Segment(total - stage.end))
+            if part.size > 0
         ]
 
 

@@ -1,11 +1,11 @@
-"""One look says whether the cluster is well, and what limits it."""
+"""The dashboard says whether the cluster is healthy, and what limits it."""
 
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from pxd.page.picture import HUES, draw
+from pxd.page.dashboard import HUES, build_dashboard
 from pxd.serving.status_types import AddedView, KvView, PipelineMetrics, SpeedMetrics
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
@@ -28,21 +28,21 @@ SLOW_BEN = SpeedMetrics(
 
 
 @pytest.mark.parametrize(
-    ("status", "mood", "verdict"),
+    ("status", "health", "headline"),
     [
-        (serving_status(), "well", "All is well: demo answers"),
-        (model(name="somebody/demo"), "well", "All is well: demo answers"),
-        (changed("ben", state="dead"), "busy", "demo answers, without ben"),
-        (changed("ben", state="left"), "well", "All is well: demo answers"),
+        (serving_status(), "ok", "Healthy: demo is serving"),
+        (model(name="somebody/demo"), "ok", "Healthy: demo is serving"),
+        (changed("ben", state="dead"), "busy", "demo is serving, without ben"),
+        (changed("ben", state="left"), "ok", "Healthy: demo is serving"),
         (model(state="loading"), "busy", "demo is being loaded"),
-        (model(state="failed", reason="no room"), "ill", "demo cannot be served"),
-        (replace(changed("ben", state="dead"), models=[]), "ill", "ben is missing"),
+        (model(state="failed", reason="no room"), "error", "demo cannot be served"),
+        (replace(changed("ben", state="dead"), models=[]), "error", "ben is missing"),
         (replace(serving_status(), models=[]), "busy", "No model is served"),
     ],
 )
-def test_whether_it_is_well(status, mood: str, verdict: str) -> None:
-    picture = draw(status)
-    assert (picture.mood, picture.verdict) == (mood, verdict)
+def test_health(status, health: str, headline: str) -> None:
+    dashboard = build_dashboard(status)
+    assert (dashboard.health, dashboard.headline) == (health, headline)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_whether_it_is_well(status, mood: str, verdict: str) -> None:
         (changed("ben", waiting=3), "3 requests in the queue: every pipeline is full"),
         (
             model(kv=[KvView(total=100, free=5, cached=0, block_tokens=64)]),
-            "demo has hardly any memory left for conversations",
+            "The KV cache of demo is nearly full",
         ),
         (model(metrics=[PipelineMetrics(predicted=SLOW_BEN)]), "ben limits the speed of demo"),
         (
@@ -61,18 +61,18 @@ def test_whether_it_is_well(status, mood: str, verdict: str) -> None:
     ],
 )
 def test_what_limits_it(status, limit: str) -> None:
-    assert draw(status).limit == limit
+    assert build_dashboard(status).limit == limit
 
 
 def test_a_model_lies_across_its_machines() -> None:
-    [demo] = draw(model(metrics=[PipelineMetrics(predicted=SLOW_BEN)])).models
-    [lane] = demo.lanes
-    assert [(part.name, part.size, part.layers) for part in lane.parts] == [
+    [demo] = build_dashboard(model(metrics=[PipelineMetrics(predicted=SLOW_BEN)])).models
+    [row] = demo.rows
+    assert [(part.name, part.size, part.layers) for part in row.parts] == [
         ("anna", 3, "1–3"),  # noqa: RUF001
         ("ben", 3, "4–6"),  # noqa: RUF001
         ("carl", 2, "7–8"),  # noqa: RUF001
     ]
-    assert [part.name for part in lane.parts if part.slowest] == ["ben"]
+    assert [part.name for part in row.parts if part.slowest] == ["ben"]
     assert (demo.speed, demo.is_measured) == ("20", False)
 
 
@@ -81,8 +81,8 @@ def test_what_a_part_of_a_model_does() -> None:
     parts = pipeline(("anna", 0, 3), state="loading") + pipeline(("ben", 3, 8), state="dead")
     half = stage(0, 3, state="loading", progress=0.5, reason="fetching from carl")
     status = model(state="loading", reason="anna is loading, 50% done", pipelines=[parts])
-    [demo] = draw(replace(status, nodes=[node("anna", half)])).models
-    shown = [(part.state, part.words) for part in demo.lanes[0].parts]
+    [demo] = build_dashboard(replace(status, nodes=[node("anna", half)])).models
+    shown = [(part.state, part.words) for part in demo.rows[0].parts]
     assert shown == [("loading", "loading 50%"), ("failed", "gone")]
     assert demo.notes == ["fetching from carl"]
 
@@ -98,11 +98,11 @@ def test_where_the_time_of_a_token_goes() -> None:
             )
         ],
     )
-    [demo] = draw(replace(status, nodes=[node(*each) for each in stages.items()])).models
-    spent = [(part.name, part.size) for part in demo.lanes[0].spent]
-    assert spent == [("anna", 10_000), ("ben", 20_000), ("network", 4_000), ("waiting", 6_000)]
-    [unmeasured] = draw(status).models
-    assert unmeasured.lanes[0].spent == []
+    [demo] = build_dashboard(replace(status, nodes=[node(*each) for each in stages.items()])).models
+    breakdown = [(part.name, part.size) for part in demo.rows[0].breakdown]
+    assert breakdown == [("anna", 10_000), ("ben", 20_000), ("network", 4_000), ("waiting", 6_000)]
+    [unmeasured] = build_dashboard(status).models
+    assert unmeasured.rows[0].breakdown == []
 
 
 def test_models_that_come_that_are_here_and_that_can_go() -> None:
@@ -115,11 +115,11 @@ def test_models_that_come_that_are_here_and_that_can_go() -> None:
         ],
         added=[AddedView(name="copy", state="fetching", progress=0.25)],
     )
-    shelf = {
+    model_list = {
         each.name: (each.is_served, each.state, each.percent, each.is_kept)
-        for each in draw(status).shelf
+        for each in build_dashboard(status).model_list
     }
-    assert shelf == {
+    assert model_list == {
         "demo": (True, "loading", 62, False),
         "copy": (False, "fetching", 25, True),
         "small": (False, "", None, True),
@@ -130,8 +130,8 @@ def test_models_that_come_that_are_here_and_that_can_go() -> None:
 def test_among_many_machines_those_in_trouble_come_first() -> None:
     many = [replace(node("dora", stage(0, 8)), id=f"peer{n}", name=f"n{n:02}") for n in range(50)]
     many[30] = replace(many[30], state="dead")
-    picture = draw(replace(serving_status(), nodes=many))
-    assert picture.machines[0].name == "n30"
-    assert picture.count == "49 of 50 machines"
-    assert {machine.hue for machine in picture.machines} == {0}
-    assert len({each.hue for each in draw(serving_status()).machines}) == 3 <= HUES
+    dashboard = build_dashboard(replace(serving_status(), nodes=many))
+    assert dashboard.machines[0].name == "n30"
+    assert dashboard.count == "49 of 50 machines"
+    assert {machine.hue for machine in dashboard.machines} == {0}
+    assert len({each.hue for each in build_dashboard(serving_status()).machines}) == 3 <= HUES

@@ -1,9 +1,9 @@
-// Asks the API for an answer, and shows it as it grows.
+// Requests a chat completion, and shows it as it streams.
 
 import { make } from './dom.js'
 import { request } from './node.js'
 
-// Yields the events of a stream. `{ moved: true }` means that the cluster changed, and the answer went on.
+// Yields the events of a stream. `{ recovered: true }` means that the cluster changed, and generation resumed.
 export async function* ask(body, signal) {
   const response = await request('/v1/chat/completions',
     { ...body, stream: true, stream_options: { include_usage: true } }, signal)
@@ -11,12 +11,12 @@ export async function* ask(body, signal) {
   let rest = ''
   for (;;) {
     const { done, value } = await reader.read()
-    if (done) throw new Error('The connection to this node broke off')
+    if (done) throw new Error('The connection to this node was lost')
     const lines = (rest + value).split('\n')
     rest = lines.pop()
     for (const line of lines) {
       if (line === 'data: [DONE]') return
-      if (line.startsWith(': recovered')) yield { moved: true }
+      if (line.startsWith(': recovered')) yield { recovered: true }
       if (!line.startsWith('data: ')) continue
       const event = JSON.parse(line.slice(6))
       if (event.error) throw new Error(event.error.message)
@@ -25,15 +25,15 @@ export async function* ask(body, signal) {
   }
 }
 
-// Returns a function that shows a text at `place`, again and again while it grows. The server makes HTML
+// Returns a function that shows a text at `target`, updated while it grows. The server makes HTML
 // of the Markdown. What it calls done is not sent again.
-export function writer(place) {
+export function writer(target) {
   const done = make('div'), rest = make('div')
-  place.replaceChildren(done, rest)
-  let text = '', shown = '', begin = 0, drawing = false
+  target.replaceChildren(done, rest)
+  let text = '', shown = '', begin = 0, rendering = false
 
-  async function draw() {
-    drawing = true
+  async function render() {
+    rendering = true
     while (shown !== text) {
       const started = performance.now()
       const now = text
@@ -48,17 +48,17 @@ export function writer(place) {
         rest.className = 'plain'
       }
       shown = now
-      place.dispatchEvent(new Event('grown', { bubbles: true }))
-      // Showing the answer must not slow down the machine that computes it.
+      target.dispatchEvent(new Event('grown', { bubbles: true }))
+      // Rendering must not slow down the machine that computes it.
       if (shown !== text) await new Promise(go => setTimeout(go, Math.min(500, 80 + 4 * (performance.now() - started))))
     }
-    drawing = false
+    rendering = false
   }
 
   return more => {
     text = more
     // The node's renderer may have to start first.
     if (!shown) Object.assign(rest, { textContent: text, className: 'plain' })
-    if (!drawing) draw()
+    if (!rendering) render()
   }
 }
