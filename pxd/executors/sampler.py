@@ -25,8 +25,8 @@ from pxd.executors.step_errors import NotFinite
 from pxd.executors.structured_output import GrammarMasks
 from pxd.wire import MIN_LOGPROB, Logprobs, NewRequest
 
-MAX_TIES = 64
-"""How many more candidates than `top_k` are looked at, to find ties for the last place."""
+TIE_MARGIN = 64
+"""How many extra candidates a top-k takes. Ties for the last place are common in bfloat16."""
 CPU_BATCH_LOGITS = 1 << 18
 """How many logits a CPU processes at once, so that intermediate results stay in its cache."""
 
@@ -150,10 +150,8 @@ class Sampler:
     def _gumbel_max(self, scores: Array, rows: Sequence[_Row]) -> NDArray[Any]:
         """Sample token ids ``(rows, 1)`` from `scores`, float32 ``(rows, vocab)``."""
         ops, params = self._ops, [row.state.params for row in rows]
-        if top_k := max(row.state.top_k for row in rows):
-            scores, tokens = ops.topk(scores, min(top_k + MAX_TIES, self._vocab_size))
-            kth = ops.gather(scores, self._column([row.state.top_k - 1 for row in rows], np.int32))
-            scores = ops.where(scores < kth, -math.inf, scores)
+        if top_k := rows[0].state.top_k:
+            scores, tokens = self._top_k(scores, [row.state.top_k for row in rows])
         else:
             tokens = ops.arange(self._vocab_size).reshape(1, -1)
         scores = (scores - ops.max(scores)) / self._column([each.temperature for each in params])
@@ -182,6 +180,18 @@ class Sampler:
                 return sampled
             noisy = ops.where(outside & ~likelier, -math.inf, noisy)
 
+    def _top_k(self, scores: Array, top_k: Sequence[int]) -> tuple[Array, Array]:
+        """Narrow `scores` ``(rows, vocab)`` to candidates ``(rows, n)``, and return their scores
+        and token ids. Candidates beyond a row's `top_k` and its ties get -inf."""
+        ops, width = self._ops, max(top_k) + TIE_MARGIN
+        while True:
+            values, tokens = ops.topk(scores, min(width, self._vocab_size))
+            kth = ops.gather(values, self._column([k - 1 for k in top_k], np.int32))
+            [more_ties] = ops.to_numpy((values[:, -1:] == kth) & (kth > -math.inf))
+            if width >= self._vocab_size or not more_ties.any():
+                return ops.where(values < kth, -math.inf, values), tokens
+            width *= 8
+
     def _add_logprobs(
         self, logits: Array, states: Sequence[SamplingState], results: list[SampleResult]
     ) -> None:
@@ -198,7 +208,7 @@ class Sampler:
         scores = scores - ops.log(ops.sum(ops.exp(scores)))
         # The first stage refuses a prompt token beyond the vocabulary, but perhaps a step later.
         chosen = self._column([token % self._vocab_size for _, token, _ in asked], np.int32)
-        width = min(max(top for _, _, top in asked) + MAX_TIES, self._vocab_size)
+        width = min(max(top for _, _, top in asked) + TIE_MARGIN, self._vocab_size)
         own, values, tokens = ops.to_numpy(ops.gather(scores, chosen), *ops.topk(scores, width))
         for number, (row, token, top) in enumerate(asked):
             order = np.lexsort((tokens[number], -values[number]))[:top]
