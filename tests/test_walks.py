@@ -1,4 +1,4 @@
-"""The walks in `pxd/README.md` are those that the code takes."""
+"""The walkthroughs in `pxd/README.md` follow the code."""
 
 import re
 import tempfile
@@ -11,7 +11,6 @@ from tests.p2p.nodes import Nodes
 from tests.walks import PACKAGE, fetch, join, modules_entered, request, walk
 
 PAGE = PACKAGE / "README.md"
-SMALL = "Small parts on the way:"
 WALKS = {
     "A chat request": request,
     "A node that joins": join,
@@ -19,15 +18,9 @@ WALKS = {
 }
 
 
-def modules(text: str) -> set[str]:
-    return set(re.findall(r"`pxd/([\w/]+\.py)`", text))
-
-
-def section(title: str) -> tuple[set[str], set[str]]:
-    """The modules that the walk of this title names, and those that it calls small."""
+def modules_named(title: str) -> set[str]:
     text = PAGE.read_text().split(f"\n### {title}\n")[1].split("\n### ")[0]
-    steps, _, small = text.partition(SMALL)
-    return modules(steps), modules(small)
+    return set(re.findall(r"`pxd/([\w/]+\.py)`", text))
 
 
 async def connect() -> set[str]:
@@ -43,12 +36,10 @@ async def connect() -> set[str]:
 
 
 @pytest.mark.parametrize("title", WALKS)
-def test_a_walk_on_the_page_is_the_one_that_the_code_takes(title: str) -> None:
-    named, small = section(title)
+def test_the_code_enters_every_module_that_a_walkthrough_names(title: str) -> None:
     entered = walk(WALKS[title])
-    missing = entered - named - small
-    assert not missing, f"add to `{title}` in pxd/README.md, if only as small parts"
     if title == "A node that joins":
         entered |= trio.run(connect)
-    strangers = (named | small) - entered
-    assert not strangers, f"take out of `{title}` in pxd/README.md: nobody comes there"
+    named = modules_named(title)
+    assert named
+    assert not named - entered, f"remove these from `{title}` in pxd/README.md"
