@@ -1,7 +1,7 @@
 """Turns an answer's token ids into text, with a table made from the model's tokenizer.
 
 The daemon uses only this table: full tokenizers are untrusted and run in
-`pxd.chat.tokenizer_worker`.
+`pxd.chat.chat_worker`.
 """
 
 import codecs

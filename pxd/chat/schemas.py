@@ -1,6 +1,6 @@
 """Rewrites JSON schemas for llguidance, and validates answers where a grammar is not enough.
 
-Both may take any time, so they run in `pxd.chat.tokenizer_worker`.
+Both may take any time, so they run in `pxd.chat.chat_worker`.
 """
 
 import json

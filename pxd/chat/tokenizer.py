@@ -76,7 +76,7 @@ class ChatTokenizer:
     """A model's tokenizer and chat template; `render` replaces the tokenizer's own template.
 
     Both are untrusted and may take any time and memory, so the daemon runs them in
-    `pxd.chat.tokenizer_worker`.
+    `pxd.chat.chat_worker`.
     """
 
     def __init__(

@@ -15,7 +15,7 @@ from typing import Literal
 import psutil
 import trio
 
-from pxd.chat.tokenizer_worker import LIMITS, Job, JobResult, reply_decoder
+from pxd.chat.chat_worker import LIMITS, Job, JobResult, reply_decoder
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.wire import WireError, encode, read_frame
 

@@ -18,20 +18,7 @@ from typing import Any
 import psutil
 import trio
 
-from pxd.chat.conversation import Constraint, Message, Tool
-from pxd.chat.detokenizer import Vocabulary
-from pxd.chat.grammars import TOO_COMPLEX, GrammarRefused, ToolConstraint
-from pxd.chat.probes import ProbePrompts
-from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
-from pxd.chat.tokenizer_pool import (
-    POLL_S,
-    TIMEOUT_S,
-    Kind,
-    LimitExceeded,
-    TokenizerPool,
-    WorkerEnded,
-)
-from pxd.chat.tokenizer_worker import (
+from pxd.chat.chat_worker import (
     CHAT_S,
     LIMITS,
     Command,
@@ -50,6 +37,19 @@ from pxd.chat.tokenizer_worker import (
     Validate,
     WriteGrammar,
     reply_decoder,
+)
+from pxd.chat.conversation import Constraint, Message, Tool
+from pxd.chat.detokenizer import Vocabulary
+from pxd.chat.grammars import TOO_COMPLEX, GrammarRefused, ToolConstraint
+from pxd.chat.probes import ProbePrompts
+from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenizer_pool import (
+    POLL_S,
+    TIMEOUT_S,
+    Kind,
+    LimitExceeded,
+    TokenizerPool,
+    WorkerEnded,
 )
 from pxd.models.errors import ModelError
 from pxd.process.child_process import ChildProcess, worker_environment
@@ -268,7 +268,7 @@ class TokenizerProcess:
     @asynccontextmanager
     async def _process(self) -> AsyncIterator[ChildProcess]:
         # -P keeps the daemon's working directory out of the module search path.
-        command = [sys.executable, "-P", "-m", "pxd.chat.tokenizer_worker"]
+        command = [sys.executable, "-P", "-m", "pxd.chat.chat_worker"]
         try:
             child = await ChildProcess.start(command, "tokenizer", worker_environment())
         except OSError as error:

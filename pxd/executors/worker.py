@@ -111,8 +111,8 @@ def _try_chat(path: Path) -> None:
 
     This runs in the worker because both are untrusted and may take any time.
     """
+    from pxd.chat.chat_worker import CHAT_S, LOAD_S
     from pxd.chat.tokenizer import ChatTokenizer, has_code
-    from pxd.chat.tokenizer_worker import CHAT_S, LOAD_S
     from pxd.models.errors import ModelError
 
     try:

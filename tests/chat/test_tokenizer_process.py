@@ -126,7 +126,7 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
 
 def tokenizers() -> list[psutil.Process]:
     children = psutil.Process().children()
-    return [child for child in children if "pxd.chat.tokenizer_worker" in child.cmdline()]
+    return [child for child in children if "pxd.chat.chat_worker" in child.cmdline()]
 
 
 async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Path) -> None:

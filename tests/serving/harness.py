@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.chat.chat_worker import CompiledGrammar
 from pxd.chat.grammars import ToolConstraint, write_grammar
 from pxd.chat.reasoning import ReasoningParser
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
-from pxd.chat.tokenizer_worker import CompiledGrammar
 from pxd.chat.tool_formats import PLAIN
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord

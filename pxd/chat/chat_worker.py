@@ -1,4 +1,4 @@
-"""Runs a model's tokenizer and chat template: the process `python -m pxd.chat.tokenizer_worker FD`.
+"""Runs a model's tokenizer and chat template: the process `python -m pxd.chat.chat_worker FD`.
 
 It loads the tokenizer, and is a fork server from then on, for exactly as long as the daemon holds
 the other end of the socket FD. Each of its workers answers each job with one reply, in order.
@@ -30,7 +30,7 @@ from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
 from pxd.wire import Limits
 
-log = logging.getLogger("pxd.chat.tokenizer_worker")
+log = logging.getLogger("pxd.chat.chat_worker")
 
 LIMITS = Limits(header=128 << 20, body=0)
 """A request of 16 MiB can grow to a few times that size here, and large vocabularies take several
