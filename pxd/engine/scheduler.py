@@ -21,7 +21,7 @@ import msgspec
 from pxd.engine import fair_share
 from pxd.engine.batch import PlannedStep, work_at, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
-from pxd.engine.draft import Draft
+from pxd.engine.draft_model import Draft
 from pxd.engine.kv_offload import OffloadManager, Part
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import EngineRequest, Generated, Sequence

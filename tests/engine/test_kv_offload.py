@@ -7,7 +7,7 @@ import pytest
 import pxd.engine.scheduler
 from pxd.engine.blocks import BLOCK_TOKENS
 from tests.engine.pipeline import answer, request
-from tests.engine.tier_stages import Tiered
+from tests.engine.offload_stages import Tiered
 
 
 @pytest.fixture(params=[1, 2, 3])

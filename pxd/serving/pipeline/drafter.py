@@ -8,7 +8,7 @@ import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import StageReport
-from pxd.engine.draft import Draft, Pace
+from pxd.engine.draft_model import Draft, Pace
 from pxd.serving.pipeline.stage import StageHost
 from pxd.serving.pipeline.timings import LonePasses, RunningMedian
 from pxd.wire import Nack, Sampled, ToHead

@@ -7,7 +7,7 @@ import pytest
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.engine.draft import Draft, Pace, best_count
+from pxd.engine.draft_model import Draft, Pace, best_count
 from pxd.engine.requests import Sequence
 from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
 from pxd.executors.block_tables import BlockTables
