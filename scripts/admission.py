@@ -18,7 +18,8 @@ from dataclasses import dataclass
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Admission, Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import SampledToken, SamplingParams
 
 STEP_S, DECODE_S, PREFILL_S = 20e-3, 0.5e-3, 1.5e-3
@@ -88,9 +89,9 @@ def run(work: Workload, admission: Admission, count: int) -> Result:
     todo = arrivals(work, count, random.Random(work.name))
     came = {request.number: when for when, request, _ in todo}
     ends = {request.number: len(request.tokens) + n for _, request, n in todo}
-    config = ContinuousConfig(kv_tokens=work.kv_tokens, admission=admission, prefill_chunk=512)
-    scheduler = Scheduler(Continuous(config))
-    scheduler.policy.budget = 256  # type: ignore[attr-defined]
+    config = SchedulerConfig(kv_tokens=work.kv_tokens, admission=admission, prefill_chunk=512)
+    scheduler = Scheduler(config)
+    scheduler.kv_cache.budget = 256  # type: ignore[attr-defined]
     heapq.heapify(todo)
     now, tokens, first = 0.0, 0, {}
     opened: dict[int, int] = {}
@@ -98,7 +99,7 @@ def run(work: Workload, admission: Admission, count: int) -> Result:
     while todo or scheduler.requests:
         while todo and todo[0][0] <= now:
             scheduler.add(heapq.heappop(todo)[1])
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         if step is None:
             now = todo[0][0]
             continue

@@ -19,21 +19,21 @@ from pxd.wire import (
     scored_tokens,
 )
 
-MAX_OPENING_COST = 1 << 17
-"""Once a step's openings take this many bytes, no more are added. The largest opening on top of
+MAX_NEW_REQUEST_BYTES = 1 << 17
+"""Once a step's new requests take this many bytes, no more are added. The largest one on top of
 them still fits in the header."""
 
 DOUBLING_CONTEXT = 4096
-"""Behind so many others, a position takes about twice as long to compute as the first one."""
+"""At this context length, a token takes about twice as long to compute as the first one."""
 
 
 def work_at(position: int) -> float:
-    """How long a position takes to compute, if the first one of a prompt takes 1."""
+    """How long the token at `position` takes to compute, if the first one of a prompt takes 1."""
     return 1 + position / DOUBLING_CONTEXT
 
 
 def work_of(rows: Iterable[Row]) -> float:
-    """How long rows take to compute, if the first position of a prompt takes 1."""
+    """How long rows take to compute, if the first token of a prompt takes 1."""
     return sum(row.count * work_at(row.position) for row in rows)
 
 
@@ -49,61 +49,51 @@ class PlannedStep:
     releases: list[int] = field(default_factory=list)
     store: BlockCopy | None = None
     load: BlockCopy | None = None
-    opening_cost: int = 0  # in bytes
-    scored: int = 0  # draws of requests whose next tokens are given
-    vectors: int = 0
+    new_request_bytes: int = 0
+    num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
+    num_vectors: int = 0
 
     def accepts(self, sequence: Sequence) -> bool:
-        """Whether there is room in headers for the sequence's opening, if it still needs one, and
-        for its vector, if it gets one."""
-        if isinstance(sequence.request.task, Embed) and self.vectors >= MAX_VECTORS:
+        """Whether the headers can hold the sequence's `NewRequest` and embedding, if it has any."""
+        if self.num_vectors >= MAX_VECTORS and isinstance(sequence.request.task, Embed):
             return False
-        return sequence.opened or self.opening_cost < MAX_OPENING_COST
+        return sequence.announced or self.new_request_bytes < MAX_NEW_REQUEST_BYTES
 
     @property
     def is_empty(self) -> bool:
         return not self.rows and self.store is None and self.load is None
 
-    def open(self, sequence: Sequence) -> None:
-        """Announce a sequence and its new blocks to the stages."""
-        if not sequence.opened:
-            sequence.opened = True
-            sampling = sequence.request.sampling
-            history = sequence.history()
+    def announce(self, sequence: Sequence) -> None:
+        """Send the stages what they do not know yet: the request, and its new blocks."""
+        number, request = sequence.number, sequence.request
+        if not sequence.announced:
+            sequence.announced = True
+            cached, history = sequence.num_sent, sequence.history()
             new_request = NewRequest(
-                sequence.number,
-                sampling,
-                sequence.sent,
-                sequence.hits,
-                history,
-                task=sequence.request.task,
+                number, request.sampling, cached, sequence.hits, history, task=request.task
             )
             self.new_requests.append(new_request)
-            self.opening_cost += _opening_cost(new_request)
-        if sequence.granted < len(sequence.blocks):
-            blocks = tuple(sequence.blocks[sequence.granted :])
-            self.new_blocks.append(NewBlocks(sequence.number, blocks))
-            sequence.granted = len(sequence.blocks)
+            self.new_request_bytes += _max_bytes(new_request)
+        if sequence.num_announced_blocks < len(sequence.blocks):
+            blocks = tuple(sequence.blocks[sequence.num_announced_blocks :])
+            self.new_blocks.append(NewBlocks(number, blocks))
+            sequence.num_announced_blocks = len(sequence.blocks)
 
-    def take(
-        self, sequence: Sequence, count: int, *, sample: bool, draft_tokens: Items[int] = ()
-    ) -> None:
-        """Run the next `count` positions of a sequence; with `sample`, draw the token after them.
+    def add_row(self, sequence: Sequence, count: int, draft_tokens: Items[int] = ()) -> None:
+        """Run the next `count` tokens of an announced sequence, and then `draft_tokens`.
 
-        `draft_tokens` at the next tokens run too, and the token after each guess is drawn as well.
+        A decode samples after its token and after each draft token; a prefill chunk does not.
         """
-        self.open(sequence)
-        num_samples = 1 + len(draft_tokens) if sample else 0
-        self.scored += num_samples if sequence.given else 0
-        self.vectors += num_samples if isinstance(sequence.request.task, Embed) else 0
-        self.rows.append(
-            Row(sequence.number, sequence.sent, count + len(draft_tokens), num_samples)
-        )
-        self.tokens += sequence.tokens[sequence.sent : sequence.sent + count]
+        start, total = sequence.num_sent, count + len(draft_tokens)
+        num_samples = 1 + len(draft_tokens) if sequence.can_decode else 0
+        self.num_scored += num_samples if sequence.unscored else 0
+        self.num_vectors += num_samples if isinstance(sequence.request.task, Embed) else 0
+        self.rows.append(Row(sequence.number, start, total, num_samples))
+        self.tokens += sequence.tokens[start : start + count]
         self.tokens += draft_tokens
-        sequence.sent += count + len(draft_tokens)
+        sequence.num_sent += total
         sequence.draft_tokens = list(draft_tokens)
-        sequence.awaiting = sample
+        sequence.awaiting_token = num_samples > 0
 
     def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
         """The step in the form that stages receive."""
@@ -122,8 +112,8 @@ class PlannedStep:
         return step, array("i", self.tokens).tobytes()
 
 
-def _opening_cost(new_request: NewRequest) -> int:
-    """An opening's max bytes beyond its fixed part."""
+def _max_bytes(new_request: NewRequest) -> int:
+    """The max encoded size of a `NewRequest` beyond its fixed part."""
     sampling, history = new_request.sampling, new_request.history or History()
     lists = (
         new_request.hits,

@@ -1,7 +1,7 @@
-"""Allocates logical KV blocks, counts their users, and finds blocks with a cached prefix.
+"""Allocates logical KV blocks, counts their references, and finds blocks with a cached prefix.
 
 The pipeline's head allocates blocks by number, and every stage uses these numbers in its own
-storage. Unheld blocks with a hash stay findable until they are reused, least recently used first.
+storage. Free blocks with a hash stay cached until they are evicted, least recently used first.
 Modelled on vLLM's block pool and prefix cache.
 """
 
@@ -18,7 +18,7 @@ class BlockHashes:
     """Hashes the full blocks of a growing token sequence. `root` names the model and revision.
 
     Each hash covers the hash before it, so it identifies all tokens up to the end of its block.
-    SHA-256, because a collision would answer with another user's context. Sequences with different
+    SHA-256, because a collision would leak another user's context. Sequences with different
     `salt` have no hash in common, as with vLLM's `cache_salt`.
     """
 
@@ -35,9 +35,9 @@ class BlockHashes:
         """Hash the first `count` blocks; `tokens` must begin with those of earlier calls."""
         size = self._block_tokens
         while len(self._hashes) < count:
-            place = len(self._hashes)
+            index = len(self._hashes)
             parent = self._hashes[-1] if self._hashes else self._root
-            part = array("i", tokens[place * size : (place + 1) * size]).tobytes()
+            part = array("i", tokens[index * size : (index + 1) * size]).tobytes()
             self._hashes.append(hashlib.sha256(parent + part).digest())
         return self._hashes[:count]
 
@@ -50,20 +50,20 @@ def blocks_for(tokens: int) -> int:
 
 
 class BlockPool:
-    """Counts the holders of blocks 0 to `capacity` - 1. Copies in progress are holders too."""
+    """Counts references to blocks 0 to `capacity` - 1, from requests and from copies in flight."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self._holders: dict[int, int] = {}
+        self._ref_counts: dict[int, int] = {}
         self._blank = list(range(capacity - 1, -1, -1))
-        # Not held but findable, in the order in which they will be reused.
+        # Free but cached, in the order of eviction.
         self._idle: OrderedDict[int, None] = OrderedDict()
         self._by_hash: dict[BlockHash, int] = {}
         self._hash_of: dict[int, BlockHash] = {}
 
     @property
     def free(self) -> int:
-        """The number of blocks that nobody holds."""
+        """The number of blocks without references."""
         return len(self._blank) + len(self._idle)
 
     @property
@@ -80,11 +80,11 @@ class BlockPool:
         """The number of blocks that `find` may return, held or not."""
         return len(self._by_hash)
 
-    def holders(self, block: int) -> int:
-        return self._holders.get(block, 0)
+    def ref_count(self, block: int) -> int:
+        return self._ref_counts.get(block, 0)
 
     def allocate(self, count: int) -> list[int]:
-        """Take `count` blocks, at most `free`, for one holder; their old content is forgotten."""
+        """Take `count` blocks, at most `free`, with one reference each; evicts if need be."""
         if count > self.free:
             raise ValueError(f"{count} blocks wanted, but only {self.free} are free")
         blocks = []
@@ -94,46 +94,46 @@ class BlockPool:
             else:
                 block, _ = self._idle.popitem(last=False)
                 del self._by_hash[self._hash_of.pop(block)]
-            self._holders[block] = 1
+            self._ref_counts[block] = 1
             blocks.append(block)
         return blocks
 
-    def block_of(self, name: BlockHash) -> int | None:
-        return self._by_hash.get(name)
+    def block_of(self, block_hash: BlockHash) -> int | None:
+        return self._by_hash.get(block_hash)
 
-    def next_out(self, count: int) -> list[tuple[int, BlockHash]]:
-        """The blocks with a hash among the next `count` to be reused."""
+    def next_evicted(self, count: int) -> list[tuple[int, BlockHash]]:
+        """The cached blocks that allocating `count` blocks would evict."""
         idle = islice(self._idle, max(0, count - len(self._blank)))
         return [(block, self._hash_of[block]) for block in idle]
 
     def find(self, hashes: Iterable[BlockHash]) -> list[int]:
         """The blocks of the longest known prefix of `hashes`."""
         found = []
-        for name in hashes:
-            block = self._by_hash.get(name)
+        for block_hash in hashes:
+            block = self._by_hash.get(block_hash)
             if block is None:
                 break
             found.append(block)
         return found
 
     def hold(self, block: int) -> None:
-        """Add a holder to a block that is held or findable."""
-        if block in self._holders:
-            self._holders[block] += 1
+        """Add a reference to a block that is held or cached."""
+        if block in self._ref_counts:
+            self._ref_counts[block] += 1
         else:
             del self._idle[block]
-            self._holders[block] = 1
+            self._ref_counts[block] = 1
 
     def drop(self, blocks: Sequence[int], *, soon: bool = False) -> None:
-        """Remove one holder from each block. `blocks` are in the order of their positions.
+        """Remove one reference from each block. `blocks` are in the order of their positions.
 
-        The end of a prefix is reused first, because it cannot be found without the beginning. With
-        `soon`, these blocks are reused before all others, in the given order.
+        The end of a prefix is evicted first, because it cannot be found without the beginning. With
+        `soon`, these blocks are evicted before all others, in the given order.
         """
         for block in reversed(blocks):
-            self._holders[block] -= 1
-            if not self._holders[block]:
-                del self._holders[block]
+            self._ref_counts[block] -= 1
+            if not self._ref_counts[block]:
+                del self._ref_counts[block]
                 if block in self._hash_of:
                     self._idle[block] = None
                     if soon:
@@ -141,25 +141,25 @@ class BlockPool:
                 else:
                     self._blank.append(block)
 
-    def register(self, block: int, name: BlockHash) -> None:
-        """Make a held block findable, once every stage has filled it. The first of equals stays."""
-        if block not in self._holders:
+    def register(self, block: int, block_hash: BlockHash) -> None:
+        """Cache a held block, once every stage has filled it. The first of equals stays."""
+        if block not in self._ref_counts:
             raise ValueError(f"nobody holds block {block}")
-        if name not in self._by_hash and block not in self._hash_of:
-            self._by_hash[name] = block
-            self._hash_of[block] = name
+        if block_hash not in self._by_hash and block not in self._hash_of:
+            self._by_hash[block_hash] = block
+            self._hash_of[block] = block_hash
 
-    def restore(self, names: Mapping[int, BlockHash]) -> None:
-        """Make blocks of a new pool findable, because they have kept their content. The first ones
-        are reused first."""
-        for block, name in names.items():
-            if name not in self._by_hash:
-                self._by_hash[name], self._hash_of[block] = block, name
+    def restore(self, hashes: Mapping[int, BlockHash]) -> None:
+        """Cache blocks in a new pool, because they have kept their content. The first ones
+        are evicted first."""
+        for block, block_hash in hashes.items():
+            if block_hash not in self._by_hash:
+                self._by_hash[block_hash], self._hash_of[block] = block, block_hash
                 self._idle[block] = None
         self._blank = [block for block in self._blank if block not in self._idle]
 
     def forget(self, block: int) -> None:
         """Forget the content of a held block, which can no longer be relied on."""
-        name = self._hash_of.pop(block, None)
-        if name is not None:
-            del self._by_hash[name]
+        block_hash = self._hash_of.pop(block, None)
+        if block_hash is not None:
+            del self._by_hash[block_hash]

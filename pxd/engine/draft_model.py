@@ -1,7 +1,7 @@
 """Proposes tokens with a draft model for the target model to verify (speculative decoding).
 
-The draft draws like the model, with the same random numbers. It goes on while a pass is under way:
-if all guesses of the pass come true, those for the next one are there already.
+The draft model samples like the target model, with the same noise. It runs ahead while a step is in
+flight: if all draft tokens of that step are accepted, those for the next one are already there.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,239 +14,243 @@ from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockPool, blocks_for
 from pxd.wire import MAX_DRAFT_TOKENS, NewBlocks, NewRequest, Row, SampledToken
 
-FIRST_RATE = 0.7
-"""How many guesses come true, as long as nothing is known."""
-MEMORY, LONG_MEMORY = 8, 20
-"""Over so many guesses the rate of a request is a mean, and the one with which new ones begin."""
+INITIAL_RATE = 0.7
+"""The acceptance rate until one is measured."""
+RATE_WINDOW, GLOBAL_RATE_WINDOW = 8, 20
+"""Acceptance rates are moving averages over so many draft tokens: that of a request, and the global
+one with which new requests start."""
 
-GAIN = 1.05
-"""Guesses must be expected to make a request so many times faster: measurements are never exact."""
+MIN_SPEEDUP = 1.05
+"""Speculation must be expected to gain this much, because timings are never exact."""
 
-MORE = 4
-"""How many more guesses are made ready for the next pass than this one has."""
+LOOKAHEAD = 4
+"""How many extra tokens are drafted ahead for the next step."""
 
-MAX_REST = 64
-"""The most passes without a trial, where the draft does not pay."""
+MAX_BACKOFF = 64
+"""The max steps between two trials while the draft model does not pay."""
 
-NEAR = 32
-"""A request waits for a draft that lacks at most this many of its tokens."""
-CHUNK = 256
-"""The most tokens that the draft reads in one step, since others may wait for it."""
+MAX_LAG = 32
+"""A request waits for the draft model only if that is at most so many tokens behind."""
+PREFILL_CHUNK = 256
+"""The max tokens in a step of the draft model, since other requests may be waiting for it."""
 
 
-class Pace(msgspec.Struct, frozen=True):
-    """How many seconds a pass takes without guesses, how many each guess adds, and how many the
-    draft takes for a token."""
+class StepCosts(msgspec.Struct, frozen=True):
+    """Seconds for a `plain` decode step, to `verify` one more draft token, and to `draft` one."""
 
     plain: float
-    guess: float
+    verify: float
     draft: float
 
 
-def best_count(rate: float, pace: Pace, most: int, ready: int) -> int:
-    """How many guesses give the most tokens per second if each comes true with probability `rate`.
+def best_count(rate: float, costs: StepCosts, max_tokens: int, ready: int) -> int:
+    """How many draft tokens give the most tokens per second at this acceptance `rate`.
 
-    The first `ready` ones are there; a pass has to wait for more.
+    The first `ready` ones are already drafted; a step has to wait for more.
     """
-    best, found = GAIN / pace.plain, 0
+    best, found = MIN_SPEEDUP / costs.plain, 0
     tokens = chance = 1.0
-    for count in range(1, most + 1):
+    for count in range(1, max_tokens + 1):
         chance *= rate
         tokens += chance
-        seconds = pace.plain + count * pace.guess + max(count - ready, 0) * pace.draft
+        seconds = costs.plain + count * costs.verify + max(count - ready, 0) * costs.draft
         if tokens / seconds > best:
             best, found = tokens / seconds, count
     return found
 
 
 @dataclass(slots=True, eq=False)
-class _Text:
-    """A request's tokens, and those that the draft expects to follow."""
+class _DraftState:
+    """A request's tokens, followed by its draft tokens."""
 
-    rate: float
-    compared: int = 2  # the guesses that count for the rate, the first rate included
+    rate: float  # the acceptance rate
+    compared: int = 2  # the draft tokens that count for the rate, the initial rate included
     tokens: list[int] = field(default_factory=list)
-    known: int = 0  # how many of them are the request's
-    fed: int = 0  # how many of them the draft has computed, or is computing
-    done: int = 0  # how many it has computed
-    wanted: int = 0  # up to which length it is to go on
-    waits: bool = False  # the request waits until it is that long
-    awaiting: bool = False  # the step under way draws the next token
-    rest: int = 0  # passes until the next trial, where it does not pay
-    rested: int = 0  # how many there were before the last trial
+    num_known: int = 0  # how many of them are the request's
+    num_sent: int = 0  # how many of them are in flight or computed
+    num_computed: int = 0  # how many are computed
+    wanted: int = 0  # the length to draft up to
+    waits: bool = False  # the request waits until that length is reached
+    awaiting_token: bool = False  # the step in flight samples the next token
+    backoff: int = 0  # steps until the next trial, while drafting does not pay
+    last_backoff: int = 0  # how many there were before the last trial
     blocks: list[int] = field(default_factory=list)
-    granted: int = 0  # how many of them the draft's executor knows
+    num_announced_blocks: int = 0  # how many of them the draft model's executor knows
     given_up: bool = False
 
-    def follow(self, tokens: Sequence[int]) -> list[bool]:
-        """Take over the request's new tokens; returns which of them the draft had expected."""
-        came_true = []
-        for place in range(self.known, len(tokens)):
-            if place < len(self.tokens):
-                came_true.append(self.tokens[place] == tokens[place])
-                if came_true[-1]:
+    def sync(self, tokens: Sequence[int]) -> list[bool]:
+        """Adopt the request's new tokens; returns which of them had been drafted correctly."""
+        accepted = []
+        for index in range(self.num_known, len(tokens)):
+            if index < len(self.tokens):
+                accepted.append(self.tokens[index] == tokens[index])
+                if accepted[-1]:
                     continue
-            del self.tokens[place:]
-            self.tokens += tokens[place:]
-            self.fed, self.done = min(self.fed, place), min(self.done, place)
-            self.awaiting = False
+            del self.tokens[index:]
+            self.tokens += tokens[index:]
+            self.num_sent, self.num_computed = (
+                min(self.num_sent, index),
+                min(self.num_computed, index),
+            )
+            self.awaiting_token = False
             break
-        self.known = len(tokens)
-        return came_true
+        self.num_known = len(tokens)
+        return accepted
 
 
-class Draft:
-    """Decides what the draft computes, step by step, and how many of its guesses a pass takes.
+class DraftModel:
+    """Schedules the draft model's steps, and decides how many draft tokens to verify at once.
 
-    `pace` may change at any time; without it, nothing is guessed. While the draft is `late`, nobody
-    waits for it.
+    `costs` may change at any time; without them, nothing is proposed. While the draft model is
+    `late`, no request waits for it.
     """
 
     def __init__(self, kv_tokens: int) -> None:
-        self.pace: Pace | None = None
+        self.costs: StepCosts | None = None
         self.late = False
         self._pool = BlockPool(kv_tokens // BLOCK_TOKENS)
-        self._texts: dict[int, _Text] = {}
+        self._states: dict[int, _DraftState] = {}
         self._requests: dict[int, requests.Sequence] = {}
-        self._rate = FIRST_RATE
+        self._rate = INITIAL_RATE
         self._releases: list[int] = []
-        self._under_way: int | None = None
+        self._in_flight: int | None = None
         self._next_step = 0
 
     @property
     def busy(self) -> bool:
-        """Whether a step is under way."""
-        return self._under_way is not None
+        """Whether a step is in flight."""
+        return self._in_flight is not None
 
-    def rate_of(self, request: int) -> float:
-        """How many of the draft's guesses came true lately."""
-        return self._texts[request].rate if request in self._texts else 0.0
+    def acceptance_rate(self, request: int) -> float:
+        return self._states[request].rate if request in self._states else 0.0
 
-    def guess(self, request: requests.Sequence, most: int) -> list[int] | None:
-        """Guess up to `most` of the request's next tokens; None if it pays to wait for more."""
-        if self.pace is None:
+    def propose(self, request: requests.Sequence, max_tokens: int) -> list[int] | None:
+        """Propose up to `max_tokens` draft tokens; None if it pays to wait for more."""
+        if self.costs is None:
             return []
-        text = self._texts.get(request.number)
-        if text is None:
-            text = self._texts[request.number] = _Text(self._rate)
+        state = self._states.get(request.number)
+        if state is None:
+            state = self._states[request.number] = _DraftState(self._rate)
             self._requests[request.number] = request
-        text.waits = False
-        came_true = text.follow(request.tokens)
-        for right in came_true:
-            text.compared = min(text.compared + 1, MEMORY)
-            text.rate += (right - text.rate) / text.compared
-            self._rate += (right - self._rate) / LONG_MEMORY
-        if text.given_up or not self._has_room(request.number, text):
+        state.waits = False
+        accepted = state.sync(request.tokens)
+        for matches in accepted:
+            state.compared = min(state.compared + 1, RATE_WINDOW)
+            state.rate += (matches - state.rate) / state.compared
+            self._rate += (matches - self._rate) / GLOBAL_RATE_WINDOW
+        if state.given_up or not self._allocate(request.number, state):
             return []
-        if came_true and all(came_true):
-            text.rest = 0
-        draft_tokens = text.tokens[text.known :]
+        if accepted and all(accepted):
+            state.backoff = 0
+        draft_tokens = state.tokens[state.num_known :]
         end = next(
             (i for i, token in enumerate(draft_tokens) if token in request.request.eos), None
         )
-        most = min(most, MAX_DRAFT_TOKENS if end is None else end)
-        count = best_count(text.rate, self.pace, most, len(draft_tokens))
+        max_tokens = min(max_tokens, MAX_DRAFT_TOKENS if end is None else end)
+        count = best_count(state.rate, self.costs, max_tokens, len(draft_tokens))
         if count == 0 and end is None:
-            self._try_now_and_then(text)
+            self._probe(state)
             return []
-        text.rest = text.rested = 0
-        near = text.known - text.done <= NEAR
+        state.backoff = state.last_backoff = 0
+        near = state.num_known - state.num_computed <= MAX_LAG
         if count > len(draft_tokens) and near and not self.late:
-            text.wanted, text.waits = text.known + count, True
+            state.wanted, state.waits = state.num_known + count, True
             return None
         draft_tokens = draft_tokens[:count]
-        # The next pass may have room for more than this one.
-        later = best_count(text.rate, self.pace, MAX_DRAFT_TOKENS, 0) + MORE
-        text.wanted = text.known + len(draft_tokens) + 1 + min(later, MAX_DRAFT_TOKENS)
+        # The next step may fit more than this one.
+        later = best_count(state.rate, self.costs, MAX_DRAFT_TOKENS, 0) + LOOKAHEAD
+        state.wanted = state.num_known + len(draft_tokens) + 1 + min(later, MAX_DRAFT_TOKENS)
         return draft_tokens
 
-    def _try_now_and_then(self, text: _Text) -> None:
-        """Compare what the draft expects with what comes, without telling the model. That costs the
-        request no time, but others some computing."""
-        text.wanted = 0
-        if text.rest:
-            text.rest -= 1
+    def _probe(self, state: _DraftState) -> None:
+        """Now and then, draft tokens only to compare them with the output. That costs the request
+        no time, but others some compute."""
+        state.wanted = 0
+        if state.backoff:
+            state.backoff -= 1
         else:
-            text.wanted = text.known + 2
-            text.rest = text.rested = min(2 * text.rested + 1, MAX_REST)
+            state.wanted = state.num_known + 2
+            state.backoff = state.last_backoff = min(2 * state.last_backoff + 1, MAX_BACKOFF)
 
-    def _has_room(self, number: int, text: _Text) -> bool:
-        """Get blocks for all that the draft may compute until the next pass; else give up."""
-        missing = blocks_for(text.known + 2 * MAX_DRAFT_TOKENS + 1) - len(text.blocks)
+    def _allocate(self, number: int, state: _DraftState) -> bool:
+        """Get blocks for all that may be drafted until the next step; else give up."""
+        missing = blocks_for(state.num_known + 2 * MAX_DRAFT_TOKENS + 1) - len(state.blocks)
         if missing > self._pool.free:
-            self._give_up(number, text)
+            self._give_up(number, state)
             return False
         if missing > 0:
-            text.blocks += self._pool.allocate(missing)
+            state.blocks += self._pool.allocate(missing)
         return True
 
-    def _give_up(self, number: int, text: _Text) -> None:
-        text.given_up, text.awaiting = True, False
-        self._pool.drop(text.blocks)
-        if text.granted:
+    def _give_up(self, number: int, state: _DraftState) -> None:
+        state.given_up, state.awaiting_token = True, False
+        self._pool.drop(state.blocks)
+        if state.num_announced_blocks:
             self._releases.append(number)
-        text.blocks, text.granted = [], 0
+        state.blocks, state.num_announced_blocks = [], 0
 
     def release(self, number: int) -> None:
         """Forget a request, if it is known."""
-        text = self._texts.pop(number, None)
-        if text is not None:
+        state = self._states.pop(number, None)
+        if state is not None:
             del self._requests[number]
-            self._give_up(number, text)
+            self._give_up(number, state)
 
-    def next_step(self) -> PlannedStep | None:
-        """The next step for the draft; None if there is nothing to do or one is under way."""
+    def schedule(self) -> PlannedStep | None:
+        """The draft model's next step; None if there is nothing to do or one is in flight."""
         if self.busy:
             return None
-        open_ends = [
-            (not text.waits, len(text.tokens) - text.known, number)
-            for number, text in self._texts.items()
-            if len(text.tokens) < text.wanted and not text.given_up and not self._ended(number)
+        candidates = [
+            (not state.waits, len(state.tokens) - state.num_known, number)
+            for number, state in self._states.items()
+            if len(state.tokens) < state.wanted and not state.given_up and not self._ended(number)
         ]
-        return self._step(min(open_ends)[-1]) if open_ends else None
+        return self._step(min(candidates)[-1]) if candidates else None
 
     def _ended(self, number: int) -> bool:
-        """Whether the draft expects the answer to be over."""
-        text = self._texts[number]
+        """Whether the last draft token is an EOS token."""
+        state = self._states[number]
         ends = self._requests[number].request.eos
-        return len(text.tokens) > text.known and text.tokens[-1] in ends
+        return len(state.tokens) > state.num_known and state.tokens[-1] in ends
 
     def _step(self, number: int) -> PlannedStep:
-        text, step = self._texts[number], PlannedStep(self._next_step, releases=self._releases)
-        if not text.granted:
+        state, step = self._states[number], PlannedStep(self._next_step, releases=self._releases)
+        if not state.num_announced_blocks:
             sampling = self._requests[number].request.sampling
             sampling = msgspec.structs.replace(sampling, logprobs=None)
             step.new_requests.append(NewRequest(number, sampling, drafts=True))
-        if text.granted < len(text.blocks):
-            step.new_blocks.append(NewBlocks(number, tuple(text.blocks[text.granted :])))
-            text.granted = len(text.blocks)
-        count = min(len(text.tokens) - text.fed, CHUNK)
-        text.awaiting = text.fed + count == len(text.tokens)
-        step.rows.append(Row(number, text.fed, count, int(text.awaiting)))
-        step.tokens += text.tokens[text.fed : text.fed + count]
-        text.fed += count
-        self._under_way, self._releases = number, []
+        if state.num_announced_blocks < len(state.blocks):
+            step.new_blocks.append(
+                NewBlocks(number, tuple(state.blocks[state.num_announced_blocks :]))
+            )
+            state.num_announced_blocks = len(state.blocks)
+        count = min(len(state.tokens) - state.num_sent, PREFILL_CHUNK)
+        state.awaiting_token = state.num_sent + count == len(state.tokens)
+        step.rows.append(Row(number, state.num_sent, count, int(state.awaiting_token)))
+        step.tokens += state.tokens[state.num_sent : state.num_sent + count]
+        state.num_sent += count
+        self._in_flight, self._releases = number, []
         self._next_step += 1
         return step
 
-    def step_done(self, drawn: Iterable[SampledToken]) -> None:
-        """Accept the result of the step under way."""
-        text = self._texts.get(self._end_step())
-        if text is None:
+    def step_done(self, sampled: Iterable[SampledToken]) -> None:
+        """Accept the result of the step in flight."""
+        state = self._states.get(self._end_step())
+        if state is None:
             return
-        text.done = text.fed
-        for item in drawn:
-            # Otherwise the request went on differently meanwhile.
-            if text.awaiting:
-                text.awaiting = False
-                text.tokens.append(item.token)
+        state.num_computed = state.num_sent
+        for item in sampled:
+            # Otherwise the request has diverged meanwhile.
+            if state.awaiting_token:
+                state.awaiting_token = False
+                state.tokens.append(item.token)
 
     def step_failed(self) -> None:
-        """Guess no more for the request of the step under way, which the draft could not run."""
+        """Stop drafting for the request whose step the draft model could not run."""
         number = self._end_step()
-        if number in self._texts:
-            self._give_up(number, self._texts[number])
+        if number in self._states:
+            self._give_up(number, self._states[number])
 
     def _end_step(self) -> int:
-        number, self._under_way, self.late = self._under_way, None, False
+        number, self._in_flight, self.late = self._in_flight, None, False
         return -1 if number is None else number

@@ -50,7 +50,7 @@ class PromptCredit:
         decoding = {
             each.request.source
             for each in running
-            if (each.awaiting or each.can_decode) and not each.given
+            if (each.awaiting_token or each.can_decode) and not each.unscored
         }
         self._debts = {name: debt for name, debt in self._debts.items() if decoding - {name}}
         return self._debts
@@ -64,19 +64,23 @@ class PromptCredit:
 
 def _is_new(sequence: Sequence) -> bool:
     """Whether it is ready to run, and at most two short steps from its first token."""
-    if len(sequence.tokens) > len(sequence.request.tokens) or sequence.given or not sequence.blocks:
+    if (
+        len(sequence.tokens) > len(sequence.request.tokens)
+        or sequence.unscored
+        or not sequence.blocks
+    ):
         return False
     return sequence.can_decode or 0 < sequence.prefill_left <= BLOCK_TOKENS
 
 
 def rank(sequence: Sequence) -> tuple[int, int]:
-    """The greatest is preempted first. Every preemption lowers it, so that urgent requests cannot
-    starve a sequence."""
-    return sequence.request.priority - sequence.preemptions, sequence.admitted
+    """The highest rank is preempted first. Every preemption lowers it, so that urgent requests
+    cannot starve a sequence."""
+    return sequence.request.priority - sequence.preemptions, sequence.admission_order
 
 
 def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence | None:
-    """Who gives up its blocks so that `sequence` can go on; perhaps `sequence` itself. None if it
+    """Whom to preempt so that `sequence` gets another block; perhaps `sequence` itself. None if it
     has to wait for steps in flight. Some sequence is never chosen, so it always finishes."""
     sources = _by_source(running)
     largest = max(sources.values(), key=_blocks)
@@ -87,17 +91,17 @@ def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence 
     return max((each for each in candidates if each.is_idle), key=rank, default=None)
 
 
-def victims(
+def victims_for_admission(
     running: Iterable[Sequence],
     source: str,
     blocks: int,
     *,
     missing_blocks: int,
     missing_slots: int,
-    holders: Callable[[int], int],
+    ref_count: Callable[[int], int],
 ) -> list[Sequence]:
-    """Who makes way for a new sequence of `source` that needs `blocks`. Empty unless they free all
-    that is missing. `holders` says how many sequences share a block."""
+    """Whom to preempt for a new sequence of `source` that needs `blocks`. Empty unless they free
+    all that is missing. `ref_count` says how many sequences share a block."""
     sources = _by_source(running)
     own = sources.pop(source, [])
     chosen: list[Sequence] = []
@@ -113,7 +117,7 @@ def victims(
         sources[victim.request.source].remove(victim)
         chosen.append(victim)
         # Admission also leaves one block for each running sequence.
-        missing_blocks -= 1 + sum(holders(block) == 1 for block in victim.blocks)
+        missing_blocks -= 1 + sum(ref_count(block) == 1 for block in victim.blocks)
         missing_slots -= 1
     return chosen
 

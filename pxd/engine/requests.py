@@ -1,4 +1,4 @@
-"""Defines a request as the step scheduler sees it."""
+"""Defines requests and their results, as the scheduler sees them."""
 
 import math
 from collections.abc import Sequence as Items
@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 import msgspec
 
 from pxd.engine.blocks import BlockHashes
-from pxd.engine.prompt_lookup import PromptLookup
 from pxd.wire import (
     Failure,
     Finish,
@@ -15,6 +14,7 @@ from pxd.wire import (
     History,
     Logprobs,
     SamplingParams,
+    Score,
     Task,
     scored_tokens,
 )
@@ -44,12 +44,12 @@ class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Generated(msgspec.Struct, frozen=True):
-    """One step's result for a request: usually one token, more if guesses were right.
+    """One step's result for a request: usually one token, more if draft tokens were accepted.
 
     `tokens` never include an end-of-sequence token. `logprobs` has an entry for each of them if the
     request asked for that. `cached` is how many positions of the prompt were in the KV cache; only
-    the first result says so. With a `failure`, the request has ended without a finished answer.
-    `vector` is the result of a request with `pooling`.
+    the first result says so. With a `failure`, the request has ended unfinished.
+    `vector` is the result of an `Embed` task.
     """
 
     request: int
@@ -63,77 +63,81 @@ class Generated(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True, eq=False)
 class Sequence:
-    """A request under way."""
+    """The state of a request that is waiting or running."""
 
     request: EngineRequest
     hashes: BlockHashes
-    tokens: list[int] = field(init=False)  # prompt and answer so far
-    limit: int = field(init=False)  # the most tokens that both may have
-    admitted: int = 0  # position in the order of admission
+    number: int = field(init=False)
+    tokens: list[int] = field(init=False)  # the prompt and the output so far
+    max_length: int = field(init=False)
+    admission_order: int = 0
     preemptions: int = 0
-    cached: int = 0  # positions that needed no computing, until the first result has told
-    proposer: PromptLookup | None = None
-    looked_up: bool = False  # whether the latest guesses are from there
+    num_cached: int = 0  # tokens from the prefix cache, until the first result has reported them
 
-    sent: int = 0  # positions that are on their way through the pipeline or done
-    done: int = 0  # positions that have been through every stage
-    awaiting: bool = False  # a step in flight will draw its next token
-    draft_tokens: list[int] = field(
-        default_factory=list
-    )  # guesses in that step; `sent` counts them
-    opened: bool = False  # whether the stages know it
-    # KV after `done` is being loaded from the second tier, and no step has rows of this request.
-    loading: bool = False
+    num_sent: int = 0  # tokens that are in flight or computed, including draft tokens
+    num_computed: int = 0  # tokens that have been through every stage
+    awaiting_token: bool = False  # a step in flight will sample its next token
+    draft_tokens: list[int] = field(default_factory=list)  # those in that step
+    announced: bool = False  # the stages have been sent its `NewRequest`
+    loading: bool = False  # offloaded KV is being loaded, and no step has rows of it
     blocks: list[int] = field(default_factory=list)  # its block table
-    granted: int = 0  # how many of them the stages know
-    registered: int = 0  # how many of them other requests may find
-    hits: tuple[int, ...] = ()  # cached blocks that it starts with
-    pinned: list[int] = field(default_factory=list)  # the hits that it copies from, held until then
+    num_announced_blocks: int = 0  # how many of them the stages know
+    num_committed_blocks: int = 0  # how many of them are in the prefix cache
+    hits: tuple[int, ...] = ()  # the cached blocks that it starts from
+    pinned: list[int] = field(default_factory=list)  # hits to copy from, held until it is announced
 
     def __post_init__(self) -> None:
+        self.number = self.request.number
         self.tokens = list(self.request.tokens)
-        self.limit = len(self.tokens) + self.request.max_new
-
-    @property
-    def number(self) -> int:
-        return self.request.number
+        self.max_length = len(self.tokens) + self.request.max_new
 
     def reset(self) -> None:
         """Forget all progress: no stage holds anything of it."""
-        self.sent = self.done = self.granted = self.registered = 0
-        self.awaiting = self.opened = self.loading = False
+        self.num_sent = self.num_computed = 0
+        self.num_announced_blocks = self.num_committed_blocks = 0
+        self.awaiting_token = self.announced = self.loading = False
         self.draft_tokens, self.blocks, self.hits, self.pinned = [], [], (), []
 
     def history(self) -> History | None:
         """The tokens so far, for the last stage; None if it does not need them."""
-        return history_of(self.request.sampling, [*self.tokens, *self.given], self._prompt)
+        if scored := scored_tokens(self.request.task):
+            prompt = 1 + len(scored)
+        else:
+            prompt = max(len(self.request.tokens) - self.request.generated, 0)
+        return history_of(self.request.sampling, [*self.tokens, *self.unscored], prompt)
 
     @property
-    def _prompt(self) -> int:
-        """How many tokens come before the answer."""
-        if given := scored_tokens(self.request.task):
-            return 1 + len(given)
-        return max(len(self.request.tokens) - self.request.generated, 0)
+    def unscored(self) -> tuple[int, ...]:
+        """The prompt tokens that a `Score` task has yet to score; they follow `tokens`."""
+        task = self.request.task
+        return task.tokens[len(self.tokens) - 1 :] if isinstance(task, Score) else ()
 
     @property
-    def given(self) -> tuple[int, ...]:
-        """The tokens that must follow those so far."""
-        return scored_tokens(self.request.task)[len(self.tokens) - 1 :]
+    def num_known(self) -> int:
+        """How many tokens it is certain to have."""
+        return len(self.tokens) + len(self.unscored)
 
     @property
     def prefill_left(self) -> int:
-        """Positions before the last known token that a step may run now."""
-        return 0 if self.loading else len(self.tokens) - 1 - self.sent
+        """How many tokens before the last one a step may run now."""
+        return 0 if self.loading else len(self.tokens) - 1 - self.num_sent
+
+    @property
+    def prompt_left(self) -> int:
+        """How many prompt tokens a step may run now, to prefill or else to score them."""
+        if (left := self.prefill_left) > 0:
+            return left
+        return 1 + len(unscored) if (unscored := self.unscored) and self.can_decode else 0
 
     @property
     def can_decode(self) -> bool:
-        """Whether only the last known token is left to feed before the next one is drawn."""
-        return not (self.awaiting or self.loading) and self.sent == len(self.tokens) - 1
+        """Whether only the last token is left to feed before the next one is sampled."""
+        return not (self.awaiting_token or self.loading) and self.num_sent == len(self.tokens) - 1
 
     @property
     def is_idle(self) -> bool:
         """Whether no step in flight has rows of it, and nothing is being copied into its blocks."""
-        return not (self.awaiting or self.loading) and self.sent == self.done
+        return not (self.awaiting_token or self.loading) and self.num_sent == self.num_computed
 
 
 def history_of(sampling: SamplingParams, tokens: list[int], prompt: int) -> History | None:

@@ -1,7 +1,7 @@
 """Orders waiting requests: urgent ones first, fairly among sources.
 
 Within a source, the lowest `priority` goes first, and clients of equal priority take turns. Among
-the places that become free,
+the slots that become free,
 
 - every second goes to the lowest priority of all sources,
 - the others go to the source that has received least, whatever its priorities,
@@ -20,7 +20,7 @@ from pxd.engine.requests import Sequence
 
 OLDEST_EVERY = 8
 CHARGED_TOKENS = 4096
-"""An answer counts for no more than this. Many clients set no limit, and few answers are longer."""
+"""The max output tokens charged to a request. Many clients set no limit, but few need more."""
 _SLACK = 64
 
 
@@ -38,32 +38,32 @@ class _Key(NamedTuple):
 
 
 def _work(sequence: Sequence) -> int:
-    return min(sequence.limit, len(sequence.request.tokens) + CHARGED_TOKENS)
+    return min(sequence.max_length, len(sequence.request.tokens) + CHARGED_TOKENS)
 
 
 class _Shares:
     """Start-time fair queuing: tags count work, on a clock that advances as work starts."""
 
     def __init__(self) -> None:
-        self._reached = 0.0
+        self._virtual_time = 0.0
         self._ends: dict[str, float] = {}
 
     def start(self, name: str) -> float:
-        return max(self._reached, self._ends.get(name, 0.0))
+        return max(self._virtual_time, self._ends.get(name, 0.0))
 
     def charge(self, name: str, work: int) -> None:
         self._ends[name] = self.start(name) + work
 
-    def begun(self, tag: float) -> None:
-        self._reached = max(self._reached, tag)
+    def advance(self, tag: float) -> None:
+        self._virtual_time = max(self._virtual_time, tag)
 
-    def tidy(self, wanted: int) -> None:
+    def prune(self, wanted: int) -> None:
         """Drop entries that no longer matter once there are many more than `wanted`."""
         if len(self._ends) > wanted + _SLACK:
-            self._ends = {name: end for name, end in self._ends.items() if end > self._reached}
+            self._ends = {name: end for name, end in self._ends.items() if end > self._virtual_time}
 
 
-class _Line:
+class _SourceQueue:
     """The waiting requests of one source, in order."""
 
     def __init__(self, source: str) -> None:
@@ -72,9 +72,9 @@ class _Line:
         self.keys: list[_Key] = []
 
 
-class _Place(NamedTuple):
+class _Entry(NamedTuple):
     sequence: Sequence
-    line: _Line
+    queue: _SourceQueue
     key: _Key
 
 
@@ -83,87 +83,89 @@ class WaitingQueue:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._places: OrderedDict[int, _Place] = OrderedDict()
-        self._lines: dict[str, _Line] = {}
-        self._returned = _Line("")
+        self._entries: OrderedDict[int, _Entry] = OrderedDict()
+        self._queues: dict[str, _SourceQueue] = {}
+        self._preempted = _SourceQueue("")
         self._sources = _Shares()
         self._taken = self._order = 0
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._entries)
 
     def __contains__(self, number: int) -> bool:
-        return number in self._places
+        return number in self._entries
 
     @property
     def numbers(self) -> list[int]:
         """In order of arrival."""
-        return list(self._places)
+        return list(self._entries)
 
     def push(self, sequence: Sequence) -> None:
         """Raises `QueueFull`."""
-        if len(self._places) >= self._limit:
+        if len(self._entries) >= self._limit:
             raise QueueFull(f"{self._limit} requests are already waiting")
         request = sequence.request
-        line = self._lines.setdefault(request.source, _Line(request.source))
-        tag = line.clients.start(request.client)
-        line.clients.charge(request.client, _work(sequence))
+        queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
+        tag = queue.clients.start(request.client)
+        queue.clients.charge(request.client, _work(sequence))
         self._order += 1
-        self._put(sequence, line, _Key(request.priority, tag, self._order, request.number))
+        self._put(sequence, queue, _Key(request.priority, tag, self._order, request.number))
 
     def put_back(self, sequence: Sequence) -> None:
         """Requeue a preempted request ahead of all others of its priority."""
         self._order += 1
         key = _Key(sequence.request.priority, -1.0, -self._order, sequence.number)
-        self._put(sequence, self._returned, key)
-        self._places.move_to_end(sequence.number, last=False)
+        self._put(sequence, self._preempted, key)
+        self._entries.move_to_end(sequence.number, last=False)
 
     def first(self) -> Sequence | None:
         """The request to admit next; the same until the queue changes."""
-        if not self._places:
+        if not self._entries:
             return None
         turn = self._taken % OLDEST_EVERY
         if turn == OLDEST_EVERY - 1:
-            return next(iter(self._places.values())).sequence
-        firsts = [(self._sources.start(line.source), line.keys[0]) for line in self._lines.values()]
-        if self._returned.keys:
-            firsts.append((-1.0, self._returned.keys[0]))
+            return next(iter(self._entries.values())).sequence
+        firsts = [
+            (self._sources.start(queue.source), queue.keys[0]) for queue in self._queues.values()
+        ]
+        if self._preempted.keys:
+            firsts.append((-1.0, self._preempted.keys[0]))
         if turn % 2:
             _, key = min(firsts, key=lambda each: (each[0], each[1].arrival))
         else:
             _, key = min(firsts, key=lambda each: (each[1].priority, each[0], each[1].arrival))
-        return self._places[key.number].sequence
+        return self._entries[key.number].sequence
 
     def least_served(self, first: Sequence) -> Sequence:
         """The next request of the source that has received least; `first` if that is its source."""
-        keys = [*self._returned.keys, *(line.keys[0] for line in self._lines.values())]
-        sequences = [first, *(self._places[key.number].sequence for key in keys)]
+        keys = [*self._preempted.keys, *(queue.keys[0] for queue in self._queues.values())]
+        sequences = [first, *(self._entries[key.number].sequence for key in keys)]
         return min(sequences, key=lambda sequence: self._sources.start(sequence.request.source))
 
     def take(self, sequence: Sequence, *, in_turn: bool = True) -> None:
         """Remove a request that is now admitted: the `first` one, or one that overtakes it."""
         self._taken += in_turn
-        _, line, key = self._places[sequence.number]
-        if line is not self._returned:
-            line.clients.begun(key.tag)
-            self._sources.begun(self._sources.start(line.source))
-            self._sources.charge(line.source, _work(sequence))
+        _, queue, key = self._entries[sequence.number]
+        if queue is not self._preempted:
+            queue.clients.advance(key.tag)
+            self._sources.advance(self._sources.start(queue.source))
+            self._sources.charge(queue.source, _work(sequence))
         self.remove(sequence.number)
 
     def remove(self, number: int) -> Sequence | None:
         """Remove a request; returns None if it was not waiting."""
-        place = self._places.pop(number, None)
-        if place is None:
+        entry = self._entries.pop(number, None)
+        if entry is None:
             return None
-        sequence, line, key = place
-        del line.keys[bisect_left(line.keys, key)]
-        if line is not self._returned:
-            line.clients.tidy(len(line.keys))
-            if not line.keys:
-                del self._lines[line.source]
-                self._sources.tidy(len(self._lines))
+        sequence, queue, key = entry
+        del queue.keys[bisect_left(queue.keys, key)]
+        if queue is not self._preempted:
+            queue.clients.prune(len(queue.keys))
+            if not queue.keys:
+                del self._queues[queue.source]
+                self._sources.prune(len(self._queues))
         return sequence
 
-    def _put(self, sequence: Sequence, line: _Line, key: _Key) -> None:
-        insort(line.keys, key)
-        self._places[sequence.number] = _Place(sequence, line, key)
+    def _put(self, sequence: Sequence, queue: _SourceQueue, key: _Key) -> None:
+        insort(queue.keys, key)
+        self._entries[sequence.number] = _Entry(sequence, queue, key)

@@ -9,7 +9,8 @@ from collections.abc import Callable, Collection
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import BlockCopy, SampledToken
 
 from .pipeline import Pipeline, SharingPipeline
@@ -166,23 +167,22 @@ class Tiered:
         **options: object,
     ) -> None:
         """With `tells`, the stages have told that their slots are empty."""
-        config = ContinuousConfig(
+        config = SchedulerConfig(
             kv_tokens=blocks * BLOCK_TOKENS,
             stages=stages,
             offload_slots=slots,
             **options,  # type: ignore[arg-type]
         )
-        self.policy = Continuous(config)
-        self.scheduler = Scheduler(self.policy)
+        self.scheduler = Scheduler(config)
         self.stages = Stages(stages, blocks)
-        self.pool, self.offload = self.policy.pool, self.policy.offload
+        self.pool, self.offload = self.scheduler.kv_cache.pool, self.scheduler.kv_cache.offload
         for stage in range(stages if tells else 0):
-            self.scheduler.found(stage, {})
+            self.scheduler.kv_cache.offload.found(stage, {})
         self.answers: dict[int, list[int]] = {}
         self.steps: list[PlannedStep] = []
 
     def step(self) -> PlannedStep | None:
-        step = self.scheduler.next_step()
+        step = self.scheduler.schedule()
         if step is not None:
             self.steps.append(step)
             for result in self.scheduler.step_done(step.number, self.stages.run(step)):
@@ -200,7 +200,7 @@ class Tiered:
             if stage.jobs and (only is None or number in only):
                 last = stage is self.stages.all[-1]
                 event, failed = stage.finish(broken if last else ())
-                self.scheduler.copied(event, number, failed)
+                self.scheduler.copy_done(event, number, failed)
 
     def settle(self) -> None:
         """Steps and copies until there is nothing left to do."""

@@ -3,9 +3,13 @@
 import random
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest
+from pxd.engine.scheduler import NO_LIMITS, Scheduler
+from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.block_tables import BlockTables
 from pxd.executors.mlx.block_mirror import BlockMirror
 from pxd.wire import SampledToken, SamplingParams, scored_tokens
@@ -56,13 +60,13 @@ def drawn(known: list[int], given: tuple[int, ...], *, ends: bool) -> int:
 class Oracle:
     """Guesses right for a while, and then, on purpose, wrong."""
 
-    def guess(self, tokens: Sequence[int], most: int) -> list[int]:
+    def propose(self, tokens: Sequence[int], most: int) -> list[int]:
         dice = random.Random(tokens[-1])
         count, right = dice.randint(0, most), dice.randint(0, most)
         wrong = [dice.choice([0, EOS])] * count
         return [*answer(list(tokens), min(count, right)), *wrong][:count]
 
-    def learn(self, num_draft_tokens: int, right: int) -> None:
+    def update(self, num_draft_tokens: int, right: int) -> None:
         assert 0 <= right <= num_draft_tokens
 
 
@@ -208,3 +212,15 @@ class SharingPipeline:
             if row.num_samples > 1:
                 self.num_draft_tokens[row.request] = row.num_samples - 1
         return sampled
+
+
+class LimitedScheduler(Scheduler):
+    """Passes the same limits to every step, as a head with steady timings would."""
+
+    limits = NO_LIMITS
+
+    def limit(self, **changes: object) -> None:
+        self.limits = replace(self.limits, **changes)
+
+    def schedule(self, limits: StepLimits | None = None) -> PlannedStep | None:
+        return super().schedule(limits or self.limits)

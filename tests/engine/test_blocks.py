@@ -99,7 +99,7 @@ def test_no_block_leaks_or_has_two_owners(operations: list[tuple[int, int]]) -> 
             counts[block] = counts.get(block, 0) + 1
         assert pool.used == len(counts)
         assert pool.cached - pool.idle == sum(b in counts for b in range(8) if _named(pool, b))
-        assert all(pool.holders(block) == count for block, count in counts.items())
+        assert all(pool.ref_count(block) == count for block, count in counts.items())
 
 
 def new_request(request: int, *hits: int) -> NewRequest:

@@ -7,22 +7,23 @@ import pytest
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.engine.draft_model import Draft, Pace, best_count
+from pxd.engine.draft_model import DraftModel, StepCosts, best_count
 from pxd.engine.requests import Sequence
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
 from pxd.executors.block_tables import BlockTables
 from pxd.wire import SampledToken
 
 from .pipeline import EOS, Pipeline, answer, next_token, request
 
-SLOW_LINKS = Pace(plain=0.02, guess=0.0001, draft=0.001)
+SLOW_LINKS = StepCosts(plain=0.02, verify=0.0001, draft=0.001)
 PROMPT = [1, 2, 3]
 
 
 class Drafting:
     """What computes the draft: it holds tokens in place of KV, and draws with `draw`."""
 
-    def __init__(self, draft: Draft, draw: Callable[[list[int]], int], blocks: int) -> None:
+    def __init__(self, draft: DraftModel, draw: Callable[[list[int]], int], blocks: int) -> None:
         self.draft, self.draw = draft, draw
         self.tables = BlockTables(blocks)
         self.known: dict[int, list[int]] = {}
@@ -45,7 +46,7 @@ class Drafting:
 
     def advance(self) -> bool:
         """Run one step, if there is one."""
-        step = self.draft.next_step()
+        step = self.draft.schedule()
         if step is not None:
             self.draft.step_done(self.run(step))
         return step is not None
@@ -53,12 +54,12 @@ class Drafting:
 
 class Run:
     def __init__(
-        self, draw: Callable[[list[int]], int], *, pace: Pace = SLOW_LINKS, blocks: int = 64
+        self, draw: Callable[[list[int]], int], *, costs: StepCosts = SLOW_LINKS, blocks: int = 64
     ) -> None:
-        self.policy = Continuous(ContinuousConfig(kv_tokens=64 * BLOCK_TOKENS, max_in_flight=3))
-        self.draft = self.policy.draft = Draft(blocks * BLOCK_TOKENS)
-        self.draft.pace = pace
-        self.scheduler, self.pipeline = Scheduler(self.policy), Pipeline()
+        config = SchedulerConfig(kv_tokens=64 * BLOCK_TOKENS, max_in_flight=3)
+        self.draft = DraftModel(blocks * BLOCK_TOKENS)
+        self.draft.costs = costs
+        self.scheduler, self.pipeline = Scheduler(config), Pipeline()
         self.drafting = Drafting(self.draft, draw, blocks)
         self.waits: list[int] = []
         self.draft_tokens: list[int] = []
@@ -69,7 +70,7 @@ class Run:
         self.waits, self.draft_tokens, said = [], [], []
         while self.scheduler.requests:
             waits = 0
-            while (step := self.scheduler.next_step()) is None:
+            while (step := self.scheduler.schedule(StepLimits(draft_model=self.draft))) is None:
                 assert self.drafting.advance(), "nobody waits for nothing"
                 waits += 1
             drawn = self.pipeline.run(step)
@@ -125,33 +126,33 @@ def test_nobody_waits_for_a_late_draft_nor_for_one_that_failed() -> None:
     for fail in (True, False):
         run = Run(next_token)
         run.scheduler.add(request(0, PROMPT, 20))
-        prompt = run.scheduler.next_step()
+        prompt = run.scheduler.schedule()
         assert prompt is not None
         run.scheduler.step_done(prompt.number, run.pipeline.run(prompt))
-        assert run.scheduler.next_step() is None
-        assert run.draft.next_step() is not None
-        assert run.scheduler.next_step() is None
+        assert run.scheduler.schedule() is None
+        assert run.draft.schedule() is not None
+        assert run.scheduler.schedule() is None
         if fail:
             run.draft.step_failed()
         else:
             run.draft.late = True
-        step = run.scheduler.next_step()
+        step = run.scheduler.schedule()
         assert step is not None
         assert step.rows[0].num_samples == 1
 
 
 def test_who_waits_comes_before_others_with_long_texts() -> None:
-    draft = Draft(64 * BLOCK_TOKENS)
-    draft.pace = SLOW_LINKS
+    draft = DraftModel(64 * BLOCK_TOKENS)
+    draft.costs = SLOW_LINKS
     long, short = (
         Sequence(request(number, prompt, 20), BlockHashes(b"", BLOCK_TOKENS))
         for number, prompt in enumerate([[*range(1000)], PROMPT])
     )
-    assert draft.guess(long, 8) == []
-    assert draft.guess(short, 8) is None
+    assert draft.propose(long, 8) == []
+    assert draft.propose(short, 8) is None
     served = []
     for position in range(len(PROMPT), len(PROMPT) + 3):
-        step = draft.next_step()
+        step = draft.schedule()
         assert step is not None
         served.append(step.rows[0].request)
         draft.step_done([SampledToken(served[-1], position, 5)])
@@ -161,14 +162,14 @@ def test_who_waits_comes_before_others_with_long_texts() -> None:
 @pytest.mark.parametrize(
     ("rate", "pace", "ready", "count"),
     [
-        (0.9, Pace(0.02, 0.0, 0.0), 0, 16),  # guesses cost nothing
-        (0.0, Pace(0.02, 0.0, 0.001), 16, 0),  # and gain nothing
-        (0.6, Pace(0.02, 0.0, 0.02), 0, 0),  # the draft takes as long as the model
-        (0.6, Pace(0.02, 0.001, 0.02), 3, 3),  # but these are there already
+        (0.9, StepCosts(0.02, 0.0, 0.0), 0, 16),  # guesses cost nothing
+        (0.0, StepCosts(0.02, 0.0, 0.001), 16, 0),  # and gain nothing
+        (0.6, StepCosts(0.02, 0.0, 0.02), 0, 0),  # the draft takes as long as the model
+        (0.6, StepCosts(0.02, 0.001, 0.02), 3, 3),  # but these are there already
     ],
 )
-def test_how_many_guesses_pay(rate: float, pace: Pace, ready: int, count: int) -> None:
-    assert best_count(rate, pace, 16, ready) == count
+def test_how_many_guesses_pay(rate: float, costs: StepCosts, ready: int, count: int) -> None:
+    assert best_count(rate, costs, 16, ready) == count
 
 
 def test_answers_are_those_without_a_draft() -> None:
@@ -191,15 +192,15 @@ def test_answers_are_those_without_a_draft() -> None:
             event = dice.randrange(5)
             if event == 0 and drafted:
                 run.draft.step_done(drafted.pop())
-            elif event == 1 and (draft := run.draft.next_step()):
+            elif event == 1 and (draft := run.draft.schedule()):
                 drafted.append(run.drafting.run(draft))
             elif event == 2 and flying:
                 for result in run.scheduler.step_done(*flying.pop(0)):
                     said[result.request] += result.tokens
                     if result.finish:
                         run.draft.release(result.request)
-            elif event == 3 and (step := run.scheduler.next_step()):
+            elif event == 3 and (step := run.scheduler.schedule()):
                 flying.append((step.number, run.pipeline.run(step)))
             elif event == 4:
-                run.draft.pace = dice.choice([None, *[SLOW_LINKS] * 9])
+                run.draft.costs = dice.choice([None, *[SLOW_LINKS] * 9])
         assert said == {number: answer(prompt, 40) for number, prompt in prompts.items()}

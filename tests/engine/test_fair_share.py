@@ -17,7 +17,7 @@ QUESTION = [1, 2, 3]
 def run(scheduler: Scheduler, pipeline: Pipeline, steps: int) -> dict[int, list[int]]:
     answers: dict[int, list[int]] = {}
     for _ in range(steps):
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         for result in scheduler.step_done(step.number, pipeline.run(step)):
             answers.setdefault(result.request, []).extend(result.tokens)
@@ -63,7 +63,7 @@ def test_only_the_same_salt_finds_a_prompt_cached() -> None:
     scheduler, pipeline, cached = make(), Pipeline(), []
     for number, salt in enumerate((b"laura", b"guest", b"", b"laura")):
         scheduler.add(request(number, [1] * (BLOCK_TOKENS + 1), 1, cache_salt=salt))
-        while (step := scheduler.next_step()) is not None:
+        while (step := scheduler.schedule()) is not None:
             cached += [each.cached for each in scheduler.step_done(step.number, pipeline.run(step))]
     assert cached == [0, 0, 0, BLOCK_TOKENS]
 
@@ -71,13 +71,13 @@ def test_only_the_same_salt_finds_a_prompt_cached() -> None:
 @pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
 def test_another_sources_prompts_get_no_more_than_the_budget_of_each_step(length: int) -> None:
     scheduler, pipeline = make(prefix_cache=False), Pipeline()
-    scheduler.policy.shared, scheduler.policy.budget = True, 8
+    scheduler.limit(shared=True, work_budget=8)
     scheduler.add(request(0, QUESTION, ENDLESS, source="owner"))
     positions = Counter[bool]()
     for number in range(1, 300):
         if len(scheduler.requests) == 1:
             scheduler.add(request(number, [1] * length, 1, source="guest"))
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         scheduler.step_done(step.number, pipeline.run(step))
         for row in step.rows:

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-import pxd.engine.scheduler
+import pxd.engine.kv_cache
 from pxd.engine.blocks import BLOCK_TOKENS
-from tests.engine.pipeline import answer, request
 from tests.engine.offload_stages import Tiered
+from tests.engine.pipeline import answer, request
 
 
 @pytest.fixture(params=[1, 2, 3])
@@ -40,7 +40,7 @@ def is_at_rest(system: Tiered) -> bool:
 
 
 def names(system: Tiered, tokens: list[int]) -> list[bytes]:
-    return system.policy.hashes(b"").of(tokens, len(tokens) // BLOCK_TOKENS)
+    return system.scheduler.kv_cache.hashes(b"").of(tokens, len(tokens) // BLOCK_TOKENS)
 
 
 def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None:
@@ -102,7 +102,7 @@ def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
         stage.slots = old.stages.all[number].slots
         kept = 2 if number == stages - 1 else 3
         names = dict(zip(store.slots[:kept], store.hashes, strict=False))
-        system.scheduler.found(number, names)
+        system.scheduler.kv_cache.offload.found(number, names)
     ask(system, 1, prompt(1, 3), new=2)
     system.settle()
     assert system.answers[1] == answer(prompt(1, 3), 2)
@@ -235,7 +235,7 @@ def test_a_load_fills_exactly_what_follows_the_local_hit(
 
 
 def test_a_long_hit_is_loaded_in_parts(stages: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pxd.engine.scheduler, "MAX_LOADING_BLOCKS", 3)
+    monkeypatch.setattr(pxd.engine.kv_cache, "MAX_LOADING_BLOCKS", 3)
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
     system.settle()
@@ -350,7 +350,7 @@ def test_copies_of_a_step_that_not_all_stages_saw_are_sent_again(stages: int, re
     """`reached` stages have run the step; nothing is held for ever."""
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
-    step = system.scheduler.next_step()
+    step = system.scheduler.schedule()
     assert step is not None
     assert step.load is not None
     system.stages.run(step, min(reached, stages))
@@ -372,7 +372,7 @@ def test_a_lost_copy_does_not_keep_others_waiting(stages: int) -> None:
     """Nobody else runs whose steps could carry it, and its blocks are needed."""
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
-    step = system.scheduler.next_step()
+    step = system.scheduler.schedule()
     assert step is not None
     system.scheduler.step_failed(step.number)
     ask(system, 3, [1] * (7 * BLOCK_TOKENS - 1))
@@ -416,10 +416,10 @@ def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
     ask(system, 0, prompt(1, 2))
     system.run()
     [copy] = system.stores
-    system.scheduler.copied(copy.event + 1, 0)
-    system.scheduler.copied(copy.event, stages)
+    system.scheduler.copy_done(copy.event + 1, 0)
+    system.scheduler.copy_done(copy.event, stages)
     for _ in range(3):
-        system.scheduler.copied(copy.event, 0, failed=[999])
+        system.scheduler.copy_done(copy.event, 0, failed=[999])
     if stages > 1:
         assert system.pool.used == 2
     system.settle()
@@ -430,7 +430,7 @@ def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
 def test_with_preemption_a_lone_request_waits_for_a_copy_instead_of_making_room(
     stages: int,
 ) -> None:
-    system = Tiered(stages, blocks=5, admission="preempt", step_tokens=8192)
+    system = Tiered(stages, blocks=5, step_tokens=8192)
     ask(system, 0, prompt(1, 2))
     while 0 in system.scheduler.requests:
         system.step()

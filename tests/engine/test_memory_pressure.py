@@ -3,19 +3,14 @@
 import pytest
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.scheduler import (
-    EASE_STEPS,
-    MIN_POSITIONS,
-    Continuous,
-    ContinuousConfig,
-    Pressure,
-    Scheduler,
-)
+from pxd.engine.memory_pressure import EASE_STEPS, MIN_STEP_TOKENS, MemoryPressure
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from tests.engine.pipeline import Pipeline, answer, request
 
 
 def make_scheduler(**options: int) -> Scheduler:
-    return Scheduler(Continuous(ContinuousConfig(kv_tokens=1 << 14, **options)))
+    return Scheduler(SchedulerConfig(kv_tokens=1 << 14, **options))
 
 
 class Cramped:
@@ -32,48 +27,48 @@ class Cramped:
         return len(step.tokens) <= self.most and scheduler.running <= self.crowd
 
     def run(self, scheduler: Scheduler) -> None:
-        while (step := scheduler.next_step()) is not None:
+        while (step := scheduler.schedule()) is not None:
             sampled = self.pipeline.run(step)
             if not self.has_room(step, scheduler):
                 self.refused.append(step)
-                self.failed += scheduler.step_failed(step.number, starved=True)
+                self.failed += scheduler.step_failed(step.number, out_of_memory=True)
                 continue
             for result in scheduler.step_done(step.number, sampled):
                 self.answers.setdefault(result.request, []).extend(result.tokens)
 
 
 def test_prompts_are_cut_shorter_first_and_then_fewer_run() -> None:
-    pressure = Pressure(4096, 256)
+    pressure = MemoryPressure(4096, 256)
     seen = []
     positions, running = 4096, 8
     while pressure.shrink(positions, running):
-        seen.append((pressure.positions, pressure.running))
-        positions, running = min(positions, pressure.positions), min(running, pressure.running)
+        seen.append((pressure.max_tokens, pressure.max_running))
+        positions, running = min(positions, pressure.max_tokens), min(running, pressure.max_running)
     assert seen == [
         (1024, 256),
         (256, 256),
         (64, 256),
-        (MIN_POSITIONS, 256),
-        (MIN_POSITIONS, 4),
-        (MIN_POSITIONS, 2),
-        (MIN_POSITIONS, 1),
+        (MIN_STEP_TOKENS, 256),
+        (MIN_STEP_TOKENS, 4),
+        (MIN_STEP_TOKENS, 2),
+        (MIN_STEP_TOKENS, 1),
     ]
 
 
 def test_steps_in_flight_that_fail_for_the_same_want_shrink_once() -> None:
-    pressure = Pressure(4096, 256)
+    pressure = MemoryPressure(4096, 256)
     assert pressure.shrink(4096, 8)
     assert pressure.shrink(4096, 8)
-    assert pressure.positions == 1024
+    assert pressure.max_tokens == 1024
 
 
 def test_more_is_tried_after_a_while_that_grows() -> None:
-    pressure = Pressure(4096, 256)
+    pressure = MemoryPressure(4096, 256)
     pressure.shrink(4096, 8)
     waits = []
     for _ in range(3):
         steps = 0
-        while pressure.positions < 4096:
+        while pressure.max_tokens < 4096:
             pressure.ease()
             steps += 1
         waits.append(steps)
@@ -90,7 +85,7 @@ def test_nobody_is_lost_and_every_answer_is_right(flights: int) -> None:
     cramped.run(scheduler)
     assert cramped.failed == []
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items()}
-    assert scheduler.policy.pool.used == 0
+    assert scheduler.kv_cache.pool.used == 0
     assert len(cramped.refused) < 6
 
 
@@ -113,22 +108,22 @@ def test_who_has_no_room_at_all_fails_and_the_others_do_not() -> None:
     cramped.run(scheduler)
     assert cramped.failed == [2]
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items() if n != 2}
-    assert scheduler.policy.pool.used == 0
+    assert scheduler.kv_cache.pool.used == 0
 
 
 def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:
     scheduler = make_scheduler(max_in_flight=3, step_tokens=100, prefill_chunk=100)
     pipeline = Pipeline()
     scheduler.add(request(1, [3] * 290, 4))
-    steps = [scheduler.next_step() for _ in range(3)]
+    steps = [scheduler.schedule() for _ in range(3)]
     assert all(step is not None and step.rows[0].request == 1 for step in steps)
     results = [pipeline.run(step) for step in steps if step is not None]
     assert scheduler.step_done(0, results[0]) == []
-    assert scheduler.step_failed(1, starved=True) == []
-    assert scheduler.next_step() is None
+    assert scheduler.step_failed(1, out_of_memory=True) == []
+    assert scheduler.schedule() is None
     # The stage does not know the request any more: that is no failure of its own.
     assert scheduler.step_failed(2, (1,)) == []
-    again = scheduler.next_step()
+    again = scheduler.schedule()
     assert again is not None
     assert again.releases == [1]
     assert [new_request.request for new_request in again.new_requests] == [1]
@@ -142,20 +137,20 @@ def test_who_came_back_while_the_release_was_lost_begins_once_more() -> None:
     for number, tokens in prompts.items():
         scheduler.add(request(number, tokens, 3))
     answers: dict[int, list[int]] = {0: [], 1: []}
-    first = scheduler.next_step()
+    first = scheduler.schedule()
     assert first is not None
     pipeline.run(first)
-    assert scheduler.step_failed(first.number, starved=True) == []
-    again, behind = scheduler.next_step(), scheduler.next_step()
+    assert scheduler.step_failed(first.number, out_of_memory=True) == []
+    again, behind = scheduler.schedule(), scheduler.schedule()
     assert again is not None
     assert behind is not None
     assert set(again.releases) == {0, 1}
     assert len(behind.new_requests) == 1
     pipeline.run(again)
     drawn = pipeline.run(behind)
-    assert scheduler.step_failed(again.number, starved=True) == []
+    assert scheduler.step_failed(again.number, out_of_memory=True) == []
     scheduler.step_done(behind.number, drawn)
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, pipeline.run(step)):
             answers[result.request] += result.tokens
     assert answers == {number: answer(tokens, 3) for number, tokens in prompts.items()}

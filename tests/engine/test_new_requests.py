@@ -3,10 +3,11 @@
 from collections import Counter
 
 from pxd import wire
-from pxd.engine.batch import MAX_OPENING_COST, PlannedStep
+from pxd.engine.batch import MAX_NEW_REQUEST_BYTES, PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest, Generated
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import (
     MAX_CONTEXT,
     Embed,
@@ -36,8 +37,8 @@ def frame(step: PlannedStep) -> wire.Step:
 
 def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
     """Both one that was resubmitted by its ingress and one that had to make room."""
-    config = ContinuousConfig(kv_tokens=3 * BLOCK_TOKENS, admission="preempt", prefix_cache=False)
-    scheduler = Scheduler(Continuous(config))
+    config = SchedulerConfig(kv_tokens=3 * BLOCK_TOKENS, prefix_cache=False)
+    scheduler = Scheduler(config)
     prompts = {0: [1, 1, 2], 1: [5, 6, 7, 8]}
     for number, generated in ((0, 0), (1, 2)):
         scheduler.add(
@@ -51,7 +52,7 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
         )
     answers = {0: [], 1: prompts[1][2:]}
     new_requests = Counter[int]()
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         for new_request in step.new_requests:
             new_requests[new_request.request] += 1
             prompt = {0: (1, 1, 2), 1: (5, 6)}[new_request.request]
@@ -67,8 +68,8 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
 
 def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
     size = 20_000
-    config = ContinuousConfig(kv_tokens=128 * size, prefill_chunk=16)
-    scheduler = Scheduler(Continuous(config))
+    config = SchedulerConfig(kv_tokens=128 * size, prefill_chunk=16)
+    scheduler = Scheduler(config)
     bias = tuple((token, 0.5) for token in range(100_000, 100_000 + wire.MAX_BIASES))
     for number in range(80):
         scheduler.add(
@@ -83,7 +84,7 @@ def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
         )
     opened: list[int] = []
     while len(opened) < 80:
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         assert step.new_requests
         opened += [new_request.request for new_request in step.new_requests]
@@ -101,7 +102,9 @@ def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None
     )
     task = wire.Score(half[: wire.MAX_PROMPT_LOGPROBS])
     new_requests = [
-        wire.NewRequest(1, sampling, 0, (), History(prompt=(127,) * MAX_OPENING_COST), task=task),
+        wire.NewRequest(
+            1, sampling, 0, (), History(prompt=(127,) * MAX_NEW_REQUEST_BYTES), task=task
+        ),
         wire.NewRequest(2, sampling, 0, (1 << 40,) * 16384, History(half, half), task=task),
     ]
     rows = [wire.Row(request, 100_000, 1, 1) for request in range(256)]
@@ -110,24 +113,24 @@ def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None
 
 
 def test_a_request_without_a_next_token_ends_alone() -> None:
-    scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=1024)))
+    scheduler = Scheduler(SchedulerConfig(kv_tokens=1024))
     for number in range(2):
         scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     failure = Failure.of("constraint", "why")
     drawn = [SampledToken(0, 1, 0, failure=failure), SampledToken(1, 1, 7)]
     failed, other = scheduler.step_done(step.number, drawn)
     assert failed == Generated(0, (), None, failure=failure)
     assert other == Generated(1, (7,), None)
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     assert [row.request for row in step.rows] == [1]
     assert step.releases == [0]
 
 
 def test_log_probabilities_go_with_their_token() -> None:
-    scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=1024)))
+    scheduler = Scheduler(SchedulerConfig(kv_tokens=1024))
     scheduler.add(
         EngineRequest(
             number=0, tokens=[1], max_new=2, sampling=SamplingParams(logprobs=1), eos=frozenset({9})
@@ -138,7 +141,7 @@ def test_log_probabilities_go_with_their_token() -> None:
         (4, Generated(0, (4,), None, (scores,))),
         (9, Generated(0, (), "stop")),
     ):
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         position = step.rows[0].position + 1
         drawn = [SampledToken(0, position, token, scores)]
@@ -147,7 +150,7 @@ def test_log_probabilities_go_with_their_token() -> None:
 
 def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
     """Their hidden states are not in the blocks that an earlier request has left."""
-    scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=1 << 15, shares_blocks=True)))
+    scheduler = Scheduler(SchedulerConfig(kv_tokens=1 << 15, shares_blocks=True))
     tokens, cached = range(BLOCK_TOKENS + 1), {}
     poolings = ["mean", None, "lasttoken", *["mean"] * (2 * wire.MAX_VECTORS)]
     most = 0
@@ -159,11 +162,11 @@ def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
         )
         if number > 2:
             continue
-        while (step := scheduler.next_step()) is not None:
+        while (step := scheduler.schedule()) is not None:
             cached |= {new_request.request: new_request.cached for new_request in step.new_requests}
             scheduler.step_done(step.number, [SampledToken(number, len(tokens), 0)])
     assert cached == {0: 0, 1: BLOCK_TOKENS, 2: BLOCK_TOKENS}
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         assert not any(new_request.cached for new_request in step.new_requests)
         vector = bytes(wire.MAX_VECTOR_BYTES)
         drawn = [

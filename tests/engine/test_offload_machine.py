@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import ContinuousConfig
+from pxd.engine.scheduler_config import SchedulerConfig
 
 from .test_scheduler_machine import SchedulerMachine
 from .tier_stages import Stages
@@ -22,27 +22,25 @@ class TierMachine(SchedulerMachine):
         slots=st.sampled_from([3, 16]),
         chunk=st.sampled_from([7, 64, 512]),
         budget=st.sampled_from([64, 700]),
-        admission=st.sampled_from(["reserve", "preempt"]),
         shares=st.booleans(),
     )
-    def begin(self, blocks, stages, slots, chunk, budget, admission, shares) -> None:
+    def begin(self, blocks, stages, slots, chunk, budget, shares) -> None:
         self.begin_with(
-            ContinuousConfig(
+            SchedulerConfig(
                 kv_tokens=blocks * BLOCK_TOKENS,
                 max_in_flight=stages,
                 prefill_chunk=chunk,
                 step_tokens=budget,
                 max_running=5,
-                admission=admission,
                 stages=stages,
                 offload_slots=slots,
                 shares_blocks=shares,
             ),
             Stages(stages, blocks, shares=shares),
         )
-        self.offload = self.policy.offload
+        self.offload = self.scheduler.kv_cache.offload
         for stage in range(stages):
-            self.scheduler.found(stage, {})
+            self.scheduler.kv_cache.offload.found(stage, {})
 
     @rule(family=st.integers(0, 2), shared=st.sampled_from([128, 192]), new=st.integers(1, 40))
     def a_family_comes_back(self, family: int, shared: int, new: int) -> None:
@@ -57,7 +55,7 @@ class TierMachine(SchedulerMachine):
 
     @rule()
     def the_device_is_needed_for_something_else(self) -> None:
-        pool = self.policy.pool
+        pool = self.scheduler.kv_cache.pool
         pool.drop(pool.allocate(pool.free))
 
     @rule()
@@ -73,11 +71,11 @@ class TierMachine(SchedulerMachine):
         number = stage % len(stages)
         if stages[number].jobs:
             event, failed = stages[number].finish(fails)
-            self.scheduler.copied(event, number, failed)
+            self.scheduler.copy_done(event, number, failed)
 
     @rule(reached=st.integers(0, 2))
     def a_step_does_not_reach_all_stages(self, reached: int) -> None:
-        step = self.scheduler.next_step()
+        step = self.scheduler.schedule()
         if step is None:
             return
         self.pipeline.run(step, min(reached, len(self.pipeline.all) - 1))
@@ -96,7 +94,7 @@ class TierMachine(SchedulerMachine):
     def something_happens(self) -> bool:
         for number, stage in enumerate(self.pipeline.all):
             if stage.jobs:
-                self.scheduler.copied(stage.finish()[0], number)
+                self.scheduler.copy_done(stage.finish()[0], number)
                 return True
         if super().something_happens():
             return True

@@ -1,55 +1,55 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.engine.prompt_lookup import LONGEST, LOOKBACK, PAUSE, SHORTEST, PromptLookup
+from pxd.engine.prompt_lookup import LOOKBACK, MAX_NGRAM, MIN_NGRAM, PAUSE, PromptLookup
 
 
 def test_what_followed_before_is_guessed_again() -> None:
-    assert PromptLookup().guess([1, 2, 3, 4, 5, 9, 1, 2], 3) == [3, 4, 5]
-    assert PromptLookup().guess([1, 2, 3, 4, 5], 4) == []
-    assert PromptLookup().guess([], 4) == []
+    assert PromptLookup().propose([1, 2, 3, 4, 5, 9, 1, 2], 3) == [3, 4, 5]
+    assert PromptLookup().propose([1, 2, 3, 4, 5], 4) == []
+    assert PromptLookup().propose([], 4) == []
 
 
 def test_what_repeats_itself_is_taken_to_go_on() -> None:
-    assert PromptLookup().guess([8, 1, 2, 1, 2], 4) == [1, 2, 1, 2]
+    assert PromptLookup().propose([8, 1, 2, 1, 2], 4) == [1, 2, 1, 2]
 
 
 def test_of_a_long_prompt_only_the_end_is_looked_at() -> None:
     lookup = PromptLookup()
     tokens = [1, 2, 3, *range(10, 10 + LOOKBACK), 1, 2]
-    assert lookup.guess(tokens, 1) == []
-    assert lookup.guess([*tokens, 10 + LOOKBACK - 2, 10 + LOOKBACK - 1], 2) == [1, 2]
+    assert lookup.propose(tokens, 1) == []
+    assert lookup.propose([*tokens, 10 + LOOKBACK - 2, 10 + LOOKBACK - 1], 2) == [1, 2]
 
 
 def test_a_longer_match_wins_over_a_later_one() -> None:
-    assert PromptLookup().guess([1, 2, 3, 70, 8, 2, 3, 80, 1, 2, 3], 1) == [70]
+    assert PromptLookup().propose([1, 2, 3, 70, 8, 2, 3, 80, 1, 2, 3], 1) == [70]
 
 
 @given(st.lists(st.integers(0, 3), max_size=60), st.integers(1, 4), st.data())
 def test_guesses_go_on_as_after_the_same_words_before(tokens: list[int], most: int, data) -> None:
     lookup = PromptLookup()
-    lookup.guess(tokens[: data.draw(st.integers(0, len(tokens)))], most)
-    guess = lookup.guess(tokens, most)
-    assert guess == PromptLookup().guess(tokens, most)
+    lookup.propose(tokens[: data.draw(st.integers(0, len(tokens)))], most)
+    propose = lookup.propose(tokens, most)
+    assert propose == PromptLookup().propose(tokens, most)
     starts = [
         place
-        for length in range(SHORTEST, LONGEST + 1)
+        for length in range(MIN_NGRAM, MAX_NGRAM + 1)
         for place in range(length, len(tokens))
         if tokens[place - length : place] == tokens[-length:]
     ]
-    assert bool(guess) == bool(starts)
-    if guess:
-        whole_text = tokens + guess
-        assert len(guess) == most
-        assert any(whole_text[place : place + most] == guess for place in starts)
+    assert bool(propose) == bool(starts)
+    if propose:
+        whole_text = tokens + propose
+        assert len(propose) == most
+        assert any(whole_text[place : place + most] == propose for place in starts)
 
 
 def test_more_is_guessed_while_it_comes_true() -> None:
     lookup, tokens = PromptLookup(), [1, 2] * 3
 
     def learnt(right: int) -> int:
-        count = len(lookup.guess(tokens, 99))
-        lookup.learn(count, min(right, count))
+        count = len(lookup.propose(tokens, 99))
+        lookup.update(count, min(right, count))
         return count
 
     assert [learnt(99), learnt(3), learnt(0), learnt(0), learnt(0), learnt(0)] == [4, 8, 8, 4, 2, 1]

@@ -6,26 +6,22 @@ from collections import deque
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import (
-    MIN_POSITIONS,
-    Continuous,
-    ContinuousConfig,
-    NeverFits,
-    Scheduler,
-)
+from pxd.engine.memory_pressure import MIN_STEP_TOKENS
+from pxd.engine.scheduler import NeverFits, Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import OLDEST_EVERY, QueueFull
 from pxd.wire import SampledToken
 
-from .pipeline import EOS, Pipeline, SharingPipeline, answer, request
+from .pipeline import EOS, LimitedScheduler, Pipeline, SharingPipeline, answer, request
 
 
-def make(kv_tokens: int = 10_000, in_flight: int = 1, **options: object) -> Scheduler:
-    config = ContinuousConfig(kv_tokens=kv_tokens, max_in_flight=in_flight, **options)  # type: ignore[arg-type]
-    return Scheduler(Continuous(config))
+def make(kv_tokens: int = 10_000, in_flight: int = 1, **options: object) -> LimitedScheduler:
+    config = SchedulerConfig(kv_tokens=kv_tokens, max_in_flight=in_flight, **options)  # type: ignore[arg-type]
+    return LimitedScheduler(config)
 
 
 def pool(scheduler: Scheduler):
-    return scheduler.policy.pool  # type: ignore[attr-defined]
+    return scheduler.kv_cache.pool
 
 
 def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
@@ -34,10 +30,10 @@ def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
     finished: dict[int, str] = {}
     flying: deque[tuple[int, list[SampledToken]]] = deque()
     while True:
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         if step is not None:
             flying.append((step.number, pipeline.run(step)))
-            assert len(flying) <= scheduler.policy.max_in_flight
+            assert len(flying) <= scheduler.config.max_in_flight
             continue
         if not flying:
             assert not scheduler.requests
@@ -54,24 +50,24 @@ def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
 
 def test_a_greeting_is_one_step_that_does_nothing() -> None:
     scheduler = make()
-    assert scheduler.next_step() is None
-    scheduler.greet()
-    greeting = scheduler.next_step()
+    assert scheduler.schedule() is None
+    scheduler.announce_session()
+    greeting = scheduler.schedule()
     assert greeting is not None
     assert (greeting.rows, greeting.new_requests, greeting.releases) == ([], [], [])
     scheduler.step_done(greeting.number, [])
-    assert scheduler.next_step() is None
+    assert scheduler.schedule() is None
 
 
 def test_the_last_prompt_token_is_a_decode() -> None:
     scheduler = make()
     scheduler.add(request(0, [1, 2, 3], 2))
-    first = scheduler.next_step()
+    first = scheduler.schedule()
     assert first is not None
     assert [(r.position, r.count, r.num_samples) for r in first.rows] == [(0, 2, 0)]
-    assert scheduler.next_step() is None, "one stage takes one step at a time"
+    assert scheduler.schedule() is None, "one stage takes one step at a time"
     scheduler.step_done(first.number, [])
-    second = scheduler.next_step()
+    second = scheduler.schedule()
     assert second is not None
     assert [(r.position, r.count, r.num_samples) for r in second.rows] == [(2, 1, 1)]
     assert second.tokens == [3]
@@ -84,7 +80,7 @@ def test_long_prompts_are_chunked_and_other_requests_go_on() -> None:
     scheduler.add(request(1, range(20), 1))
     mixed = 0
     while 1 in scheduler.requests:
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         assert len(step.tokens) <= 8
         counts = {row.request: row.count for row in step.rows}
@@ -95,7 +91,7 @@ def test_long_prompts_are_chunked_and_other_requests_go_on() -> None:
 
 def counts(scheduler: Scheduler, pipeline: Pipeline | SharingPipeline) -> dict[int, int]:
     """Run a step; return how many positions of each request it had."""
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     scheduler.step_done(step.number, pipeline.run(step))
     return {row.request: row.count for row in step.rows}
@@ -103,16 +99,16 @@ def counts(scheduler: Scheduler, pipeline: Pipeline | SharingPipeline) -> dict[i
 
 def test_prompts_take_what_tokens_leave_of_the_budget() -> None:
     scheduler = make(in_flight=2)
-    scheduler.policy.budget = 200
+    scheduler.limit(work_budget=200)
     scheduler.add(request(1, [1], 9))
     scheduler.add(request(2, range(1000), 9))
-    steps = [scheduler.next_step(), scheduler.next_step()]
+    steps = [scheduler.schedule(), scheduler.schedule()]
     assert [[row.count for row in step.rows] for step in steps if step] == [[1, 199], [190]]
 
 
 def test_short_prompts_overtake_a_long_one_that_keeps_half_of_each_step() -> None:
     scheduler, pipeline = make(100_000), Pipeline()
-    scheduler.policy.budget = 256
+    scheduler.limit(work_budget=256)
     scheduler.add(request(0, range(5000), 1))
     left, newcomer, took = 5000 - 1, 0, dict[int, int]()
     while left:
@@ -128,7 +124,7 @@ def test_short_prompts_overtake_a_long_one_that_keeps_half_of_each_step() -> Non
 
 def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
     scheduler, pipeline = make(100_000), Pipeline()
-    scheduler.policy.budget = 100
+    scheduler.limit(work_budget=100)
     for number in range(4):
         scheduler.add(request(number, [number] * 400, 1))
     assert list(drain(scheduler, pipeline)) == [0, 1, 2, 3]
@@ -137,12 +133,12 @@ def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
 @pytest.mark.parametrize("starved", [False, True])
 def test_prompts_go_on_however_many_requests_decode(starved: bool) -> None:
     scheduler, pipeline = make(100_000), Pipeline()
-    scheduler.policy.budget = 64
+    scheduler.limit(work_budget=64)
     for number in range(1, 100):
         scheduler.add(request(number, [number], 50))
     if starved:
         # Stages had no memory for larger steps.
-        scheduler.policy.starved(MIN_POSITIONS * 4, 1)
+        scheduler.pressure.shrink(MIN_STEP_TOKENS * 4, 1)
     scheduler.add(request(0, range(130), 1))
     steps = [counts(scheduler, pipeline).get(0, 0) for _ in range(40)]
     assert sum(steps) == 130
@@ -150,13 +146,13 @@ def test_prompts_go_on_however_many_requests_decode(starved: bool) -> None:
 
 def test_behind_a_long_context_pieces_are_smaller_but_never_below_a_block() -> None:
     scheduler, pipeline = make(100_000), Pipeline()
-    scheduler.policy.budget = 500
+    scheduler.limit(work_budget=500)
     scheduler.add(request(0, range(20_000), 1))
     pieces = [counts(scheduler, pipeline)[0] for _ in range(60)]
     assert pieces[0] == 500
     assert pieces == sorted(pieces, reverse=True)
     assert 100 < pieces[-1] < 150
-    scheduler.policy.budget = 1
+    scheduler.limit(work_budget=1)
     assert counts(scheduler, pipeline) == {0: BLOCK_TOKENS}
 
 
@@ -181,8 +177,8 @@ def test_a_request_without_tokens_or_room_is_a_mistake() -> None:
 
 
 def test_the_queue_is_bounded() -> None:
-    config = ContinuousConfig(kv_tokens=1000)
-    scheduler = Scheduler(Continuous(config), max_waiting=2)
+    config = SchedulerConfig(kv_tokens=1000, max_waiting=2)
+    scheduler = Scheduler(config)
     for number in range(2):
         scheduler.add(request(number, [1], 1))
     with pytest.raises(QueueFull):
@@ -196,21 +192,21 @@ def test_decodes_are_spread_over_the_steps_in_flight() -> None:
     scheduler = make(in_flight=3)
     for number in range(6):
         scheduler.add(request(number, [1], 5))
-    steps = [scheduler.next_step() for _ in range(3)]
+    steps = [scheduler.schedule() for _ in range(3)]
     assert [len(step.rows) for step in steps if step] == [2, 2, 2]
-    assert scheduler.next_step() is None
+    assert scheduler.schedule() is None
 
 
 def test_a_failed_step_ends_its_requests_and_releases_them_everywhere() -> None:
     scheduler = make(in_flight=2)
     scheduler.add(request(0, [1], 5))
     scheduler.add(request(1, [1], 5))
-    first, second = scheduler.next_step(), scheduler.next_step()
+    first, second = scheduler.schedule(), scheduler.schedule()
     assert first is not None
     assert second is not None
     assert scheduler.step_failed(first.number, also=[99]) == [0]
     assert scheduler.step_failed(first.number) == []
-    after = scheduler.next_step()
+    after = scheduler.schedule()
     assert after is not None
     assert after.releases == [0]
     assert scheduler.requests == [1]
@@ -220,11 +216,11 @@ def test_what_a_failed_request_has_left_is_not_used_again() -> None:
     scheduler, pipeline = make(), Pipeline()
     tokens = range(3 * BLOCK_TOKENS)
     scheduler.add(request(0, tokens, 9))
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     scheduler.step_done(step.number, pipeline.run(step))
     assert pool(scheduler).cached == 2
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     assert scheduler.step_failed(step.number) == [0]
     assert pool(scheduler).cached == 0
@@ -233,20 +229,20 @@ def test_what_a_failed_request_has_left_is_not_used_again() -> None:
 def test_releases_of_a_failed_step_are_not_lost() -> None:
     scheduler = make(in_flight=2)
     scheduler.add(request(0, [1], 5))
-    first = scheduler.next_step()
+    first = scheduler.schedule()
     assert first is not None
     scheduler.cancel(0)
     scheduler.add(request(1, [1], 5))
-    second = scheduler.next_step()
+    second = scheduler.schedule()
     assert second is not None
     assert second.releases == [0]
     scheduler.step_failed(second.number)
-    released = scheduler.next_step()
+    released = scheduler.schedule()
     assert released is None or released.releases == [1]
     scheduler.step_done(first.number, [])
     scheduler.add(request(2, [1], 5))
     seen = set(released.releases) if released else set()
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         seen.update(step.releases)
     assert seen == {0, 1}
 
@@ -256,7 +252,7 @@ def test_deadlines_end_requests_in_every_state() -> None:
     scheduler.add(request(0, [1], 5, deadline=10.0))
     scheduler.add(request(1, [1], 5, deadline=5.0))
     scheduler.add(request(2, [1], 5))
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     assert scheduler.expire(4.9) == []
     assert scheduler.expire(5.0) == [1]
@@ -283,7 +279,7 @@ def test_the_next_deadline_is_that_of_somebody_who_is_still_there() -> None:
 def order_of_admission(scheduler: Scheduler) -> list[int]:
     """With one request at a time and one token for each."""
     pipeline, order = Pipeline(), []
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         order += [row.request for row in step.rows if row.num_samples]
         scheduler.step_done(step.number, pipeline.run(step))
     return order
@@ -356,9 +352,7 @@ def test_a_source_is_not_given_more_for_having_many_clients() -> None:
 
 def test_urgent_requests_do_not_make_the_same_one_give_way_for_ever() -> None:
     """Before it has read its prompt again, somebody more urgent always needs its blocks."""
-    scheduler = make(
-        6 * BLOCK_TOKENS, admission="preempt", prefix_cache=False, prefill_chunk=1, step_tokens=64
-    )
+    scheduler = make(6 * BLOCK_TOKENS, prefix_cache=False, prefill_chunk=1, step_tokens=64)
     pipeline = Pipeline(capacity=6)
     scheduler.add(request(0, [0] * 200, 1))
     finished: set[int] = set()
@@ -367,7 +361,7 @@ def test_urgent_requests_do_not_make_the_same_one_give_way_for_ever() -> None:
         if number % 37 == 0 and sum(other > 0 for other in scheduler.requests) < 2:
             urgent += 1
             scheduler.add(request(urgent, [urgent], 150, priority=-3))
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         results = scheduler.step_done(step.number, pipeline.run(step))
         finished |= {result.request for result in results if result.finish}
@@ -381,7 +375,7 @@ def test_a_common_prefix_is_computed_once() -> None:
     scheduler.add(request(0, [*common, 1], 3))
     assert drain(scheduler, pipeline) == {0: answer([*common, 1], 3)}
     scheduler.add(request(1, [*common, 2], 3))
-    first = scheduler.next_step()
+    first = scheduler.schedule()
     assert first is not None
     [new_request] = first.new_requests
     assert (new_request.cached, len(new_request.hits)) == (2 * BLOCK_TOKENS, 2)
@@ -402,7 +396,7 @@ def test_requests_that_come_at_once_compute_their_common_beginning_once(
     shares: bool, leaves: bool
 ) -> None:
     scheduler = make(100_000, shares_blocks=shares)
-    scheduler.policy.budget = 300
+    scheduler.limit(work_budget=300)
     pipeline = SharingPipeline(100_000) if shares else Pipeline()
     common, rest = list(range(20 * BLOCK_TOKENS)), 10
     for number in range(4):
@@ -431,31 +425,31 @@ def test_shared_blocks_are_held_by_all_who_use_them() -> None:
     common = list(range(2 * BLOCK_TOKENS))
     scheduler.add(request(0, [*common, 1], 30))
     for _ in range(2):
-        step = scheduler.next_step()
+        step = scheduler.schedule()
         assert step is not None
         sampled = [SampledToken(0, len(common) + 1, 9)] if step.rows[0].num_samples else []
         scheduler.step_done(step.number, sampled)
     used = pool(scheduler).used
     scheduler.add(request(1, [*common, 2], 30))
-    step = scheduler.next_step()
+    step = scheduler.schedule()
     assert step is not None
     [new_request] = step.new_requests
     [allocation] = [allocation for allocation in step.new_blocks if allocation.request == 1]
     assert allocation.blocks[:2] == new_request.hits
     assert pool(scheduler).used == used + 1
     scheduler.cancel(0)
-    assert pool(scheduler).holders(new_request.hits[0]) == 1
+    assert pool(scheduler).ref_count(new_request.hits[0]) == 1
 
 
 def test_when_blocks_run_out_the_latest_comer_makes_room_and_is_done_all_the_same() -> None:
-    scheduler = make(6 * BLOCK_TOKENS, admission="preempt")
+    scheduler = make(6 * BLOCK_TOKENS)
     pipeline = Pipeline(capacity=6)
     prompts = {number: [number] * BLOCK_TOKENS for number in range(3)}
     for number, tokens in prompts.items():
         scheduler.add(request(number, tokens, 4 * BLOCK_TOKENS))
     order: list[int] = []
     answers: dict[int, list[int]] = {number: [] for number in prompts}
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, pipeline.run(step)):
             answers[result.request] += result.tokens
             order += [result.request] if result.finish else []
@@ -477,7 +471,7 @@ def test_requests_that_wait_for_a_common_beginning_never_run_without_blocks() ->
     document = [*common, *range(5 * BLOCK_TOKENS)]
     scheduler.add(request(0, [*common, 7], 30))
     counts(scheduler, pipeline)
-    scheduler.policy.budget = BLOCK_TOKENS
+    scheduler.limit(work_budget=BLOCK_TOKENS)
     scheduler.add(request(1, [*document, 1], 1))
     counts(scheduler, pipeline)
     scheduler.cancel(0)

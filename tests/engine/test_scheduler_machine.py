@@ -5,13 +5,15 @@ from collections import deque
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from msgspec.structs import replace
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
+from pxd.engine.scheduler import NeverFits
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
 from pxd.wire import MAX_DRAFT_TOKENS, Generate, SampledToken, SamplingParams, Score
 
-from .pipeline import EOS, Oracle, Pipeline, SharingPipeline, answer, request
+from .pipeline import EOS, LimitedScheduler, Oracle, Pipeline, SharingPipeline, answer, request
 
 MAX_WAITING = 12
 
@@ -25,28 +27,23 @@ class SchedulerMachine(RuleBasedStateMachine):
         chunk=st.sampled_from([1, 7, 64, 512]),
         budget=st.sampled_from([3, 64, 700]),
         running=st.integers(1, 6),
-        admission=st.sampled_from(["reserve", "preempt"]),
         prefix_cache=st.booleans(),
         shares=st.booleans(),
     )
-    def begin(
-        self, blocks, in_flight, chunk, budget, running, admission, prefix_cache, shares
-    ) -> None:
-        config = ContinuousConfig(
+    def begin(self, blocks, in_flight, chunk, budget, running, prefix_cache, shares) -> None:
+        config = SchedulerConfig(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
             prefill_chunk=chunk,
             step_tokens=budget,
             max_running=running,
-            admission=admission,
             prefix_cache=prefix_cache,
             shares_blocks=shares,
         )
         self.begin_with(config, SharingPipeline(blocks) if shares else Pipeline(capacity=blocks))
 
-    def begin_with(self, config: ContinuousConfig, pipeline) -> None:
-        self.policy = Continuous(config, Oracle)
-        self.scheduler = Scheduler(self.policy, max_waiting=MAX_WAITING)
+    def begin_with(self, config: SchedulerConfig, pipeline) -> None:
+        self.scheduler = LimitedScheduler(replace(config, max_waiting=MAX_WAITING), Oracle)
         self.pipeline = pipeline
         self.flying: deque[tuple[int, list[SampledToken]]] = deque()
         self.members: dict[int, set[int]] = {}
@@ -86,7 +83,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             deadline=float("inf") if patience is None else self.now + patience,
         )
         full = self.scheduler.waiting >= MAX_WAITING
-        new = min(new, self.policy.pool.capacity * BLOCK_TOKENS - len(tokens))
+        new = min(new, self.scheduler.kv_cache.pool.capacity * BLOCK_TOKENS - len(tokens))
         never = new <= 0
         try:
             self.scheduler.add(asked)
@@ -109,12 +106,11 @@ class SchedulerMachine(RuleBasedStateMachine):
 
     @rule(shared=st.booleans())
     def keys_come_and_go(self, shared: bool) -> None:
-        self.policy.shared = shared
-        self.policy.budget = 8 if shared else float("inf")
+        self.scheduler.limit(shared=shared, work_budget=8 if shared else float("inf"))
 
     @rule(most=st.sampled_from([0, 1, 4, MAX_DRAFT_TOKENS]))
     def guesses_are_made(self, most: int) -> None:
-        self.policy.draft_tokens = most
+        self.scheduler.limit(max_lookup_tokens=most)
 
     @precondition(lambda self: self.flying)
     @rule(count=st.integers(1, 3))
@@ -133,13 +129,13 @@ class SchedulerMachine(RuleBasedStateMachine):
     @rule(count=st.integers(1, 6))
     def steps_are_sent(self, count: int) -> None:
         for _ in range(count):
-            step = self.scheduler.next_step()
+            step = self.scheduler.schedule()
             if step is None:
                 return
-            assert len(step.tokens) <= self.policy.config.step_tokens
+            assert len(step.tokens) <= self.scheduler.config.step_tokens
             self.members[step.number] = {row.request for row in step.rows}
             self.flying.append((step.number, self.pipeline.run(step)))
-            assert len(self.flying) <= self.policy.max_in_flight
+            assert len(self.flying) <= self.scheduler.config.max_in_flight
 
     @precondition(lambda self: self.prompts)
     @rule(which=st.integers(0, 1000))
@@ -168,7 +164,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         if number in self.doomed:
             return
         del self.flying[place]
-        ended = self.scheduler.step_failed(number, starved=True)
+        ended = self.scheduler.step_failed(number, out_of_memory=True)
         for lost in ended:
             assert lost not in self.ended
             self.ended[lost] = "failed"
@@ -194,7 +190,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         here = self.scheduler.requests
         assert len(here) == len(set(here))
         assert set(here) == self.prompts.keys() - self.ended.keys()
-        pool = self.policy.pool
+        pool = self.scheduler.kv_cache.pool
         assert pool.free + pool.used == pool.capacity
         assert self.scheduler.waiting <= MAX_WAITING
 
@@ -212,7 +208,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             if not self.something_happens():
                 break
         assert not self.scheduler.requests, "somebody starves"
-        assert self.policy.pool.used == 0
+        assert self.scheduler.kv_cache.pool.used == 0
         for number, (tokens, new, eos) in self.prompts.items():
             how, got = self.ended[number], self.answers.get(number, [])
             expected = answer(tokens, new if eos is None else eos) if tokens else []

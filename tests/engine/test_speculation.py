@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import Generated
-from pxd.engine.scheduler import Admission, Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import Logprobs, SampledToken, SamplingParams
 
-from .pipeline import EOS, Pipeline, answer, next_token, request
+from .pipeline import EOS, LimitedScheduler, Pipeline, answer, next_token, request
 
 PROMPT = [1, 2, 3]
 
@@ -20,11 +20,11 @@ class Fixed:
         self.wrong = wrong
         self.learnt: list[tuple[int, int]] = []
 
-    def guess(self, tokens: Sequence[int], most: int) -> list[int]:
+    def propose(self, tokens: Sequence[int], most: int) -> list[int]:
         right = answer(list(tokens), most)
         return [0 if len(tokens) + i in self.wrong else t for i, t in enumerate(right)]
 
-    def learn(self, num_draft_tokens: int, right: int) -> None:
+    def update(self, num_draft_tokens: int, right: int) -> None:
         self.learnt.append((num_draft_tokens, right))
 
 
@@ -39,22 +39,19 @@ class Run:
         blocks: int = 8,
         in_flight: int = 1,
         step_tokens: int = 4096,
-        admission: Admission = "reserve",
     ) -> None:
         self.proposer = Fixed(wrong)
-        config = ContinuousConfig(
+        config = SchedulerConfig(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
             step_tokens=step_tokens,
-            admission=admission,
         )
-        self.policy = Continuous(config, lambda: self.proposer)
-        self.policy.draft_tokens = draft_tokens
-        self.scheduler = Scheduler(self.policy)
+        self.scheduler = LimitedScheduler(config, lambda: self.proposer)
+        self.scheduler.limit(max_lookup_tokens=draft_tokens)
         self.pipeline = Pipeline()
 
     def send(self) -> tuple[PlannedStep, list[SampledToken]]:
-        step = self.scheduler.next_step()
+        step = self.scheduler.schedule()
         assert step is not None
         return step, self.pipeline.run(step)
 
@@ -107,7 +104,7 @@ def test_nothing_is_guessed_beyond_the_last_token_nor_behind_the_end() -> None:
     step, (result,) = run.step()
     assert step.rows[0].num_samples == 3
     assert (list(result.tokens), result.finish) == (answer(PROMPT, 2), "stop")
-    assert run.policy.pool.used == 0
+    assert run.scheduler.kv_cache.pool.used == 0
 
 
 def test_an_end_among_guesses_ends_the_request() -> None:
@@ -162,7 +159,7 @@ def test_guesses_stay_within_the_step_and_the_blocks_at_hand() -> None:
     assert len(step.tokens) == 4
 
     prompt = list(range(BLOCK_TOKENS - 3))
-    run = Run(draft_tokens=16, admission="preempt")
+    run = Run(draft_tokens=16)
     run.scheduler.add(request(0, prompt, 60))
     run.prefill()
     step, _ = run.step()
@@ -179,13 +176,13 @@ def test_blocks_are_found_again_only_as_far_as_guesses_came_true() -> None:
     run.scheduler.add(request(0, prompt, 20))
     run.prefill()
     run.step()
-    assert run.policy.pool.cached == 0
+    assert run.scheduler.kv_cache.pool.cached == 0
     run.scheduler.add(request(1, known, 5))
     step, _ = run.step()
     assert [new_request.cached for new_request in step.new_requests] == [0]
     run.scheduler.cancel(1)
     run.step()
-    assert run.policy.pool.cached == 1
+    assert run.scheduler.kv_cache.pool.cached == 1
     run.scheduler.add(request(2, known, 5))
     step, _ = run.step()
     assert [new_request.cached for new_request in step.new_requests] == [BLOCK_TOKENS]

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 import pytest
 
 from pxd.engine.batch import PlannedStep
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.planning.auto.estimate import estimate, score, stage_seconds
 from pxd.planning.auto.problem import Problem
 from pxd.planning.links import Link
@@ -53,9 +54,7 @@ def tokens_per_s(problem: Problem, order: Sequence[int], ends: Sequence[int], co
     """Of `count` requests, from when all decode until the first of them ends."""
     hops = problem.hops(order)
     scheduler = Scheduler(
-        Continuous(
-            ContinuousConfig(kv_tokens=100_000, max_in_flight=len(order), prefix_cache=False)
-        )
+        SchedulerConfig(kv_tokens=100_000, max_in_flight=len(order), prefix_cache=False)
     )
     model = Pipeline()
     for number in range(count):
@@ -65,7 +64,7 @@ def tokens_per_s(problem: Problem, order: Sequence[int], ends: Sequence[int], co
     told: list[float] = []
     now, decoding = 0.0, set[int]()
     while True:
-        while (step := scheduler.next_step()) is not None:
+        while (step := scheduler.schedule()) is not None:
             heapq.heappush(
                 arrivals,
                 (

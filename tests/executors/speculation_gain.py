@@ -15,7 +15,8 @@ from transformers import AutoTokenizer
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec
@@ -58,9 +59,8 @@ class DelayedPipeline:
     ) -> tuple[list[int], int, float]:
         """Greedy tokens, passes and seconds from the first token on."""
         self.session += 1
-        policy = Continuous(ContinuousConfig(kv_tokens=8192))
-        policy.draft_tokens = draft_tokens
-        scheduler = Scheduler(policy)
+        scheduler = Scheduler(SchedulerConfig(kv_tokens=8192))
+        limits = StepLimits(max_lookup_tokens=draft_tokens)
         scheduler.add(
             EngineRequest(
                 number=0, tokens=prompt, max_new=count, sampling=SamplingParams(temperature=0)
@@ -68,7 +68,7 @@ class DelayedPipeline:
         )
         tokens: list[int] = []
         passes, began = 0, 0.0
-        while (step := scheduler.next_step()) is not None:
+        while (step := scheduler.schedule(limits)) is not None:
             for result in scheduler.step_done(step.number, self.run(step)):
                 began = began if tokens else time.perf_counter()
                 tokens += result.tokens

@@ -13,7 +13,8 @@ import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.kv_offload_storage import SlotFile
@@ -66,10 +67,10 @@ def open_engines(model: Path, cuts: tuple[int, ...], directory: Path, kind: str 
 
 
 CASES = [
-    ("mlx", (), "reserve"),
-    ("mlx", (2, 4), "preempt"),
+    ("mlx", ()),
+    ("mlx", (2, 4)),
     # Against what MLX gives alone: kinds agree, too.
-    ("torch", (2,), "preempt"),
+    ("torch", (2,)),
 ]
 
 
@@ -78,20 +79,19 @@ class Served:
 
     def __init__(self, engines: Engines, **options: Any) -> None:
         self.engines = engines
-        self.policy = Continuous(
-            ContinuousConfig(
+        self.scheduler = Scheduler(
+            SchedulerConfig(
                 stages=len(engines.stages),
                 offload_slots=engines.info.offload_slots,
                 shares_blocks=engines.info.shares_blocks,
                 **options,
             )
         )
-        self.scheduler = Scheduler(self.policy)
         self.answers: dict[int, list[int]] = {}
         self.flying: deque[tuple[int, list[SampledToken]]] = deque()
         self.loads = 0
         engines.session += 1
-        self.scheduler.greet()
+        self.scheduler.announce_session()
 
     def take_reports(self, *, wait: bool = False) -> None:
         while wait or not self.engines.copied.empty():
@@ -100,21 +100,21 @@ class Served:
             if word.session != self.engines.session:
                 continue
             if isinstance(word, OffloadedBlocks):
-                self.scheduler.found(stage, word.blocks)
+                self.scheduler.kv_cache.offload.found(stage, word.blocks)
             else:
-                self.scheduler.copied(word.event, stage, word.failed)
+                self.scheduler.copy_done(word.event, stage, word.failed)
 
     def turn(self, *, send: bool = True) -> bool:
         """Send a step or take one's results; False if there is nothing to do."""
         self.take_reports()
-        step = self.scheduler.next_step() if send else None
+        step = self.scheduler.schedule() if send else None
         if step is not None:
             self.loads += len(step.load.blocks) if step.load else 0
             self.flying.append((step.number, self.engines.run(step)))
         elif self.flying:
             for result in self.scheduler.step_done(*self.flying.popleft()):
                 self.answers.setdefault(result.request, []).extend(result.tokens)
-        elif self.policy.offload.copying:
+        elif self.scheduler.kv_cache.offload.copying:
             self.take_reports(wait=True)
         else:
             return False
@@ -124,12 +124,10 @@ class Served:
         while self.turn():
             pass
         assert not self.scheduler.requests
-        assert self.policy.pool.used == 0
+        assert self.scheduler.kv_cache.pool.used == 0
 
 
-@pytest.mark.parametrize(
-    ("kind", "cuts", "admission"), [case for case in CASES if case[0] in KINDS]
-)
+@pytest.mark.parametrize(("kind", "cuts"), [case for case in CASES if case[0] in KINDS])
 def test_everybody_gets_what_it_would_get_alone(
     model: Path,
     requests: list[EngineRequest],
@@ -137,7 +135,6 @@ def test_everybody_gets_what_it_would_get_alone(
     tmp_path: Path,
     kind: str,
     cuts: tuple[int, ...],
-    admission: Any,
 ) -> None:
     rng = random.Random(len(cuts))
     served = Served(
@@ -145,7 +142,6 @@ def test_everybody_gets_what_it_would_get_alone(
         kv_tokens=10 * BLOCK_TOKENS,
         max_in_flight=len(cuts) + 1,
         prefill_chunk=90,
-        admission=admission,
     )
     arrivals = deque(requests)
     while arrivals or served.scheduler.requests:
@@ -155,7 +151,7 @@ def test_everybody_gets_what_it_would_get_alone(
     served.settle()
     assert served.answers == alone
     assert served.loads > 0
-    assert served.policy.offload.retired == 0
+    assert served.scheduler.kv_cache.offload.retired == 0
 
 
 def tokens_of(rng: random.Random, count: int) -> list[int]:
@@ -166,7 +162,7 @@ def served_twice(served: Served, meanwhile: Callable[[], None] = lambda: None) -
     """One request, then others that take its blocks, `meanwhile`, and the same one again."""
     rng = random.Random(3)
     prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
-    capacity = served.policy.pool.capacity * BLOCK_TOKENS
+    capacity = served.scheduler.kv_cache.pool.capacity * BLOCK_TOKENS
     for number in range(3):
         if number == 2:
             meanwhile()
@@ -219,8 +215,8 @@ def test_what_cannot_be_read_is_computed_again(model: Path, tmp_path: Path, dama
     first, second = served_twice(served, harm)
     assert first == second
     assert served.loads == 3
-    assert served.policy.offload.retired == 1
-    assert served.policy.offload.slots.cached > 0
+    assert served.scheduler.kv_cache.offload.retired == 1
+    assert served.scheduler.kv_cache.offload.slots.cached > 0
 
 
 def test_a_full_disk_is_no_end(
@@ -234,7 +230,7 @@ def test_a_full_disk_is_no_end(
     first, second = served_twice(served)
     assert first == second
     assert served.loads == 0
-    assert served.policy.offload.retired > 0
+    assert served.scheduler.kv_cache.offload.retired > 0
 
 
 def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path) -> None:
@@ -357,7 +353,7 @@ def test_who_leaves_during_a_load_leaves_nothing(model: Path, tmp_path: Path, ki
         rng = random.Random(3)
         prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
         served.scheduler.add(EngineRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
-        step = served.scheduler.next_step()
+        step = served.scheduler.schedule()
         assert step is not None
         assert step.load is not None
         served.engines.run(step)
@@ -381,7 +377,7 @@ def test_a_new_session_finds_what_the_last_one_stored(
     for loads in (0, 5):
         served = Served(engines, kv_tokens=20 * BLOCK_TOKENS)
         served.settle()
-        while served.policy.offload.slots.cached < loads:
+        while served.scheduler.kv_cache.offload.slots.cached < loads:
             served.take_reports(wait=True)
         served.scheduler.add(EngineRequest(number=1, tokens=prompt, max_new=10, sampling=GREEDY))
         served.settle()

@@ -16,7 +16,8 @@ import torch
 
 from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.paged_engine import PagedEngine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.stage_memory import RESERVE
@@ -174,12 +175,12 @@ def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
     driven, prefix = Driven(), [1] * (2 * BLOCK_TOKENS)
     info = driven.info
     scheduler = Scheduler(
-        Continuous(ContinuousConfig(kv_tokens=info.kv_tokens, shares_blocks=info.shares_blocks))
+        SchedulerConfig(kv_tokens=info.kv_tokens, shares_blocks=info.shares_blocks)
     )
     answers: dict[int, list[int]] = {1: [], 2: []}
 
     def run() -> bool:
-        planned = scheduler.next_step()
+        planned = scheduler.schedule()
         if planned is None:
             return False
         drawn = driven.engine.step(*wire_step(planned, session=0))

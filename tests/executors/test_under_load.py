@@ -17,7 +17,8 @@ import pytest
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import Engine, LoadSpec
@@ -96,10 +97,10 @@ def alone(model: Path, requests: list[EngineRequest]) -> list[list[int]]:
 
 def answer_alone(engines: Engines, request: EngineRequest) -> list[int]:
     engines.session += 1
-    scheduler = Scheduler(Continuous(ContinuousConfig(kv_tokens=4096)))
+    scheduler = Scheduler(SchedulerConfig(kv_tokens=4096))
     scheduler.add(request)
     tokens: list[int] = []
-    while (step := scheduler.next_step()) is not None:
+    while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, engines.run(step)):
             tokens += result.tokens
     return tokens
@@ -112,7 +113,7 @@ class Knowing:
         self.texts, self.dice = texts, dice
         self.num_draft_tokens = self.right = 0
 
-    def guess(self, tokens: Sequence[int], most: int) -> list[int]:
+    def propose(self, tokens: Sequence[int], most: int) -> list[int]:
         known = len(tokens)
         (text,) = [text for text in self.texts if list(text[:known]) == list(tokens)]
         draft_tokens = list(text[known : known + self.dice.randint(0, most)])
@@ -120,26 +121,26 @@ class Knowing:
             draft_tokens[self.dice.randrange(len(draft_tokens))] = self.dice.randrange(VOCABULARY)
         return draft_tokens
 
-    def learn(self, num_draft_tokens: int, right: int) -> None:
+    def update(self, num_draft_tokens: int, right: int) -> None:
         self.num_draft_tokens += num_draft_tokens
         self.right += right
 
 
 CASES = [
-    ("mlx", (), "reserve", 512, 40, 0),
-    ("mlx", (2,), "preempt", 5, 12, 0),
-    ("mlx", (2, 4), "preempt", 37, 12, 0),
-    ("mlx", (), "preempt", 64, 10, 16),
-    ("mlx", (2, 4), "preempt", 37, 10, 16),
+    ("mlx", (), 512, 40, 0),
+    ("mlx", (2,), 5, 12, 0),
+    ("mlx", (2, 4), 37, 12, 0),
+    ("mlx", (), 64, 10, 16),
+    ("mlx", (2, 4), 37, 10, 16),
     # Against what MLX gives alone: kinds agree, too.
-    ("torch", (3,), "preempt", 64, 12, 0),
-    ("torch", (), "preempt", 37, 10, 16),
+    ("torch", (3,), 64, 12, 0),
+    ("torch", (), 37, 10, 16),
 ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "cuts", "admission", "chunk", "blocks", "draft_tokens"),
+    ("kind", "cuts", "chunk", "blocks", "draft_tokens"),
     [case for case in CASES if case[0] in installed_kinds()],
 )
 def test_everybody_gets_what_it_would_get_alone(
@@ -148,7 +149,6 @@ def test_everybody_gets_what_it_would_get_alone(
     alone: list[list[int]],
     kind: str,
     cuts: tuple[int, ...],
-    admission: Any,
     chunk: int,
     blocks: int,
     draft_tokens: int,
@@ -158,21 +158,19 @@ def test_everybody_gets_what_it_would_get_alone(
     wanted = alone[:]
     texts = [[*r.tokens, *a] for r, a in zip(requests, alone, strict=True)]
     knowing = Knowing(texts, random.Random(chunk))
-    policy = Continuous(
-        ContinuousConfig(
+    scheduler = Scheduler(
+        SchedulerConfig(
             kv_tokens=blocks * 64,
             # All of those who run guess while there are no more than this.
             max_in_flight=6 if draft_tokens else len(cuts) + 1,
             max_running=8 if draft_tokens else 16,
             prefill_chunk=chunk,
             step_tokens=max(chunk, 16),
-            admission=admission,
             shares_blocks=engines.info.shares_blocks,
         ),
         lambda: knowing,
     )
-    policy.draft_tokens = draft_tokens
-    scheduler = Scheduler(policy)
+    limits = StepLimits(max_lookup_tokens=draft_tokens)
     arrivals = deque(requests)
     cancelled = set(rng.sample(range(REQUESTS), 8))
     answers: dict[int, list[int]] = {number: [] for number in range(REQUESTS)}
@@ -181,7 +179,7 @@ def test_everybody_gets_what_it_would_get_alone(
     while arrivals or scheduler.requests or flying:
         if arrivals and rng.random() < 0.4:
             scheduler.add(arrivals.popleft())
-        step = scheduler.next_step() if rng.random() < 0.7 else None
+        step = scheduler.schedule(limits) if rng.random() < 0.7 else None
         if step is not None:
             used_again += sum(new_request.cached for new_request in step.new_requests)
             flying.append((step.number, engines.run(step)))
@@ -194,4 +192,4 @@ def test_everybody_gets_what_it_would_get_alone(
     assert answers == dict(enumerate(wanted))
     assert used_again > 0
     assert (0 < knowing.right < knowing.num_draft_tokens) == bool(draft_tokens)
-    assert policy.pool.used == 0
+    assert scheduler.kv_cache.pool.used == 0

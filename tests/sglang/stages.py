@@ -14,7 +14,8 @@ from transformers import AutoModelForCausalLM
 from pxd.engine.batch import PlannedStep
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import EngineRequest
-from pxd.engine.scheduler import Continuous, ContinuousConfig, Scheduler
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import MAX_DRAFT_TOKENS, Buffer, SampledToken, Step
 from tests.executors.steps import sampled_tokens, wire_step
@@ -52,16 +53,15 @@ class Stages:
         """Everybody's answer. Up to two steps are in flight, or more where there is guessing."""
         self.session += 1
         flights = 2 if proposer is None else 6
-        config = ContinuousConfig(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
-        policy = Continuous(config, PromptLookup if proposer is None else lambda: proposer)
-        policy.draft_tokens = 0 if proposer is None else MAX_DRAFT_TOKENS
-        scheduler = Scheduler(policy)
+        config = SchedulerConfig(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
+        scheduler = Scheduler(config, PromptLookup if proposer is None else lambda: proposer)
+        limits = StepLimits(max_lookup_tokens=0 if proposer is None else MAX_DRAFT_TOKENS)
         answers: dict[int, list[int]] = {request.number: [] for request in requests}
         for request in requests:
             scheduler.add(request)
         flying: deque[tuple[int, list[SampledToken]]] = deque()
         while True:
-            planned = scheduler.next_step()
+            planned = scheduler.schedule(limits)
             if planned is not None:
                 flying.append((planned.number, self.run(planned)))
             elif flying:
@@ -70,7 +70,7 @@ class Stages:
             else:
                 break
         assert not scheduler.requests
-        assert policy.pool.used == 0
+        assert scheduler.kv_cache.pool.used == 0
         return answers
 
 

@@ -8,7 +8,7 @@ import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import StageReport
-from pxd.engine.draft_model import Draft, Pace
+from pxd.engine.draft_model import DraftModel, StepCosts
 from pxd.serving.pipeline.stage import StageHost
 from pxd.serving.pipeline.timings import LonePasses, RunningMedian
 from pxd.wire import Nack, Sampled, ToHead
@@ -24,7 +24,7 @@ class Drafter:
     """`draft` is None while none is ready. It begins anew with every life of its stage."""
 
     def __init__(self, pipeline: PipelinePlan, stages: StageHost) -> None:
-        self.draft: Draft | None = None
+        self.draft: DraftModel | None = None
         self.pipeline = DRAFT_PREFIX + pipeline.id
         self._node = pipeline.head
         self._stages = stages
@@ -38,15 +38,15 @@ class Drafter:
         if report is None or report.state != "ready" or not report.can_rollback:
             self.draft = None
         elif self.draft is None:
-            self.draft = Draft(report.kv_tokens)
+            self.draft = DraftModel(report.kv_tokens)
             self._session, self._sent = secrets.randbits(47), math.inf
             log.info("%s guesses for %s", report.model, self.pipeline.removeprefix(DRAFT_PREFIX))
 
-    def at_pace(self, passes: LonePasses) -> Draft | None:
+    def with_costs(self, passes: LonePasses) -> DraftModel | None:
         """The draft, told how long passes take now."""
         if self.draft is not None:
             plain = passes.plain
-            self.draft.pace = Pace(plain, passes.guess, self._token.value) if plain else None
+            self.draft.costs = StepCosts(plain, passes.verify, self._token.value) if plain else None
             self.draft.late = self.late_at <= trio.current_time()
         return self.draft
 
@@ -57,7 +57,7 @@ class Drafter:
 
     async def feed(self) -> None:
         """Give the draft its next step, if there is one."""
-        step = self.draft.next_step() if self.draft is not None else None
+        step = self.draft.schedule() if self.draft is not None else None
         if step is not None:
             self._sent = trio.current_time()
             self._draws = len(step.tokens) == 1

@@ -8,7 +8,7 @@ forget a session when they see the next one.
 import logging
 import math
 import secrets
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from typing import Annotated
 
@@ -17,9 +17,9 @@ import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan, Plan
 from pxd.cluster.records import KvUsage
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest, Generated
-from pxd.engine.scheduler import Continuous, ContinuousConfig, NeverFits, Scheduler
+from pxd.engine.scheduler import NeverFits, Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed, Method, Network
 from pxd.serving.metrics import Metrics
@@ -27,11 +27,11 @@ from pxd.serving.pipeline.drafter import Drafter
 from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage import HeadReport, StageHost
+from pxd.serving.pipeline.step_limits import ActiveTenants, step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.serving.readiness import Members, Readiness, readiness, stage_report
 from pxd.wire import (
     MAX_CONTEXT,
-    MAX_DRAFT_TOKENS,
     MAX_ENDS,
     MAX_REASON,
     MAX_TIMEOUT_S,
@@ -60,22 +60,11 @@ log = logging.getLogger("pxd.serving.head")
 
 STEP_DEADLINE_S = 300.0
 """The session ends if a step, or a copy of KV blocks, takes longer than this."""
-PACE_S = 0.5
-"""How long the prompts in one step may occupy all stages together, which delays other requests."""
-SHARED_S = 10.0
-"""Steps stay short for so long after another key's request, as its next one often follows."""
-FIRST_PREFILL = BLOCK_TOKENS
-"""Prompt positions per step until the stages' pace is known."""
 
 CAUTION_S, MAX_CAUTION = 600.0, 3
 """An executor that dies in a step has often run out of memory, though systems seldom say so.
 Sessions begin with smaller steps for this long after a death, and with still smaller ones after the
 next."""
-
-PLAIN_EVERY = 32
-"""After this many steps with guesses comes one without, which shows how long that takes now."""
-MIN_WAIT_S = 0.003
-"""The least time that a pass spends outside computing, even between processes on one machine."""
 
 MAX_TOKENS = 1 << 23
 """The most tokens of all requests together, as submitted. A token takes about 36 bytes."""
@@ -153,9 +142,7 @@ class Head:
         self._clients: dict[int, _Client] = {}
         self._numbers: dict[tuple[str, str], int] = {}
         self._quota = Quota(MAX_TOKENS)
-        # By tenant: how many requests it has, and when its latest one ended.
-        self._tenants: Counter[str] = Counter()
-        self._ended: dict[str, float] = {}
+        self._tenants = ActiveTenants()
         self._suspect: int | None = None
         self._oldest_copy: tuple[int | None, float] = None, 0.0
         self._deaths: deque[float] = deque(maxlen=MAX_CAUTION)
@@ -202,13 +189,13 @@ class Head:
         if isinstance(frame, (CopyDone, OffloadedBlocks)):
             stage = [stage.node for stage in self.pipeline.stages].index(peer)
             if isinstance(frame, CopyDone):
-                self._scheduler.copied(frame.event, stage, frame.failed)
+                self._scheduler.copy_done(frame.event, stage, frame.failed)
             else:
-                self._scheduler.found(stage, frame.blocks)
+                self._scheduler.kv_cache.offload.found(stage, frame.blocks)
         elif frame.code == "executor-died":
             self.close_session(Failure.of(frame.code, frame.reason))
         elif frame.code == "frames-lost":
-            if self._timings.under_way or self._scheduler.policy.offload.copying:
+            if self._timings.under_way or self._scheduler.kv_cache.offload.copying:
                 self.close_session(Failure.of(frame.code, frame.reason))
                 # The stages are as ready as before, so no news of them will do it.
                 if self._state is not None:
@@ -219,10 +206,10 @@ class Head:
 
     def _step_failed(self, scheduler: Scheduler, frame: Nack) -> None:
         self._timings.failed(frame.step)
-        starved = frame.code == "out-of-memory"
-        failed = scheduler.step_failed(frame.step, frame.requests, starved=starved)
+        out_of_memory = frame.code == "out-of-memory"
+        failed = scheduler.step_failed(frame.step, frame.requests, out_of_memory=out_of_memory)
         failure = Failure.of(frame.code, frame.reason)
-        if starved and not failed:
+        if out_of_memory and not failed:
             log.warning(
                 "pipeline %s continues with smaller steps: %s", self.pipeline.id, failure.message
             )
@@ -232,20 +219,19 @@ class Head:
     def _next_step(self) -> tuple[Step, Buffer] | None:
         """The next step in the form that stages receive; None if there is none, or if it pays to
         wait for the draft."""
-        if self._scheduler is None:
+        scheduler, state, now = self._scheduler, self._state, trio.current_time()
+        if scheduler is None or state is None:
             return None
-        policy = self._scheduler.policy
-        policy.draft_tokens, policy.draft = self._max_draft_tokens(), None
-        if self._may_speculate():
-            policy.draft = self._drafter.at_pace(self._timings.lone)
-        policy.shared = self._is_shared()
-        # Prompts then get as much time as a decode, so that they at most halve the others' speed.
-        pace = min(self._timings.token.value, PACE_S) if policy.shared else PACE_S
-        policy.budget = self._timings.work_within(pace / len(self.pipeline.stages)) or FIRST_PREFILL
-        # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
-        steps = policy.config.max_in_flight
-        policy.max_in_flight = steps + 1 if steps > 1 and self._scheduler.only_prefills else steps
-        step = self._scheduler.next_step()
+        limits = step_limits(
+            self._timings,
+            state,
+            self._drafter,
+            stages=len(self.pipeline.stages),
+            speculate=self._stages.settings.speculate,
+            shared=self._tenants.count(now) > 1,
+            only_prefills=scheduler.only_prefills,
+        )
+        step = scheduler.schedule(limits)
         if step is None:
             return None
         now = trio.current_time()
@@ -256,30 +242,6 @@ class Head:
                 self._waited(now - client.waits_since)
                 client.waits_since = None
         return step.frame(self.pipeline.id, self._session)
-
-    def _is_shared(self) -> bool:
-        """Whether several API keys have requests here, or had one just now."""
-        now = trio.current_time()
-        self._ended = {tenant: at for tenant, at in self._ended.items() if now < at + SHARED_S}
-        return len(self._tenants.keys() | self._ended.keys()) > 1
-
-    def _max_draft_tokens(self) -> int:
-        """How many tokens a request may guess at once from its earlier text.
-
-        A guess costs computing but saves passes through the pipeline. By default a pipeline guesses
-        only if a pass waits for links longer than it computes.
-        """
-        if self._state is None or not self._may_speculate():
-            return 0
-        computing = self._state.decode_s
-        waiting = self._timings.token.value - computing
-        slow_links = computing > 0 and waiting >= max(computing, MIN_WAIT_S)
-        return MAX_DRAFT_TOKENS if slow_links or self._stages.settings.speculate == "on" else 0
-
-    def _may_speculate(self) -> bool:
-        can = self._state is not None and self._state.can_rollback
-        wished = self._stages.settings.speculate != "off"
-        return can and wished and self._timings.num_draft_tokens < PLAIN_EVERY
 
     def _deliver(self, result: Generated) -> None:
         client = self._clients.get(result.request)
@@ -317,8 +279,7 @@ class Head:
         if client is not None:
             del self._numbers[client.ingress, client.request]
             self._quota.give_back(client.source, client.tokens)
-            self._tenants -= Counter([client.tenant])
-            self._ended[client.tenant] = trio.current_time()
+            self._tenants.ended(client.tenant, trio.current_time())
             if self._drafter.draft is not None:
                 self._drafter.draft.release(number)
         return client
@@ -342,7 +303,7 @@ class Head:
                 self._fail(
                     number, Failure.of("deadline", f"its time was over while it was {state}")
                 )
-        copy = scheduler.policy.oldest_copy()
+        copy = scheduler.kv_cache.offload.oldest
         if copy is None or copy != self._oldest_copy[0]:
             self._oldest_copy = copy, now
         if max(self._timings.longest(now), now - self._oldest_copy[1]) > STEP_DEADLINE_S:
@@ -394,7 +355,7 @@ class Head:
         alone = not (self._clients or scored_tokens(submission.task))
         self._timings.submitted(number, prompt, now, alone=alone)
         self._clients[number] = client
-        self._tenants[client.tenant] += 1
+        self._tenants.started(client.tenant)
         self._numbers[ingress, submission.request] = number
         if submission.suspect:
             self._suspect = number
@@ -433,22 +394,21 @@ class Head:
             self.close_session(Failure.of("unreachable", f"lost the connection to {peer}"))
 
     def _open_session(self, state: Readiness) -> None:
-        config = ContinuousConfig(
+        config = SchedulerConfig(
             kv_tokens=state.kv_tokens,
             max_in_flight=len(self.pipeline.stages),
-            admission=self._stages.settings.admission,
             prefix_cache=state.prefix_cache,
             shares_blocks=state.shares_blocks,
             stages=len(self.pipeline.stages),
             offload_slots=state.offload_slots,
             root=" ".join((self.pipeline.id, *state.wire_settings)).encode(),
         )
-        policy, now = Continuous(config), trio.current_time()
+        self._scheduler, now = Scheduler(config), trio.current_time()
+        pressure = self._scheduler.pressure
         # Twice per death: the next death would end the request.
         for _ in range(2 * sum(now - death < CAUTION_S for death in self._deaths)):
-            policy.be_careful()
-        self._scheduler = Scheduler(policy)
-        self._scheduler.greet()
+            pressure.shrink(pressure.max_tokens, 1)
+        self._scheduler.announce_session()
         self._session = secrets.randbits(47)
         self._timings = PipelineTimings()
         self._wake.set()
@@ -489,7 +449,7 @@ class Head:
         scheduler, timings = self._scheduler, self._timings
         if scheduler is None:
             return HeadReport()
-        pool = scheduler.policy.pool
+        pool = scheduler.kv_cache.pool
         return HeadReport(
             running=scheduler.running,
             waiting=scheduler.waiting,

@@ -148,7 +148,7 @@ class LonePasses:
         self._latest.append((draft_tokens, seconds))
 
     @property
-    def guess(self) -> float:
+    def verify(self) -> float:
         """Seconds that each guess adds."""
         return max(median(self._prices), 0.0) if self._prices else 0.0
 
@@ -157,7 +157,7 @@ class LonePasses:
         """Seconds without guesses."""
         if len(self._latest) < LATEST_PASSES // 4:
             return 0.0
-        each = self.guess
+        each = self.verify
         return max(median(took - draft_tokens * each for draft_tokens, took in self._latest), 0.0)
 
 
@@ -183,7 +183,7 @@ class PipelineTimings:
         self._patience = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step: int | None = None
         self._lone_draft_tokens = 0
-        self.num_draft_tokens = 0
+        self.speculative_steps = 0
         """Steps with guesses since the last draw without, which shows how long that takes now."""
         self._lone_prompt: tuple[int, int, float] | None = None
         self.token = _decode_median()
@@ -208,9 +208,9 @@ class PipelineTimings:
         alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens)
         self._lone_step = step if alone else None
         if any(row.num_samples > 1 for row in rows):
-            self.num_draft_tokens += 1
+            self.speculative_steps += 1
         elif any(row.num_samples for row in rows):
-            self.num_draft_tokens = 0
+            self.speculative_steps = 0
         prompts = any(row.count >= PACE_POSITIONS for row in rows)
         self._sent[step] = now, round(work_of(rows)), prompts
 

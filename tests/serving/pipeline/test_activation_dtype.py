@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import PeerLink
 from pxd.serving.data_plane import REPORT_EVERY_S
-from pxd.serving.pipeline import head
+from pxd.serving.pipeline import step_limits
 from pxd.settings import WireDtype
 from pxd.wire import ActivationQuant
 from tests.serving.harness import ServingCluster
@@ -69,7 +69,7 @@ async def test_auto_is_fp8_where_the_link_is_slower_than_the_computing(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The first prompt is one step, from which nothing is learned yet.
-    monkeypatch.setattr(head, "FIRST_PREFILL", 4096)
+    monkeypatch.setattr(step_limits, "FIRST_PREFILL", 4096)
     async with sending_as("auto", "a").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
 

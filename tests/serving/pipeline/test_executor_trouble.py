@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.cluster.member_list import Member
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied
-from pxd.serving.pipeline import head
+from pxd.serving.pipeline import step_limits
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, PAUSES_S
 from pxd.serving.pipeline.head import CAUTION_S
 from pxd.serving.pipeline.stage import SLOW_FOR_S
@@ -114,7 +114,7 @@ async def test_after_a_death_in_a_step_smaller_ones_are_tried(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", 4000)
-    monkeypatch.setattr(head, "FIRST_PREFILL", 4096)
+    monkeypatch.setattr(step_limits, "FIRST_PREFILL", 4096)
     async with ServingCluster("a").running() as cluster:
         node = cluster.nodes["a"]
         node.executor_type = Killed

@@ -16,7 +16,6 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pxd.cluster.plans import PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler import Admission
 from pxd.executors.step_checks import sample_positions
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline import head as head_module
@@ -49,11 +48,11 @@ WAYS = {cause.split(":")[0] for cause in CAUSES} | {
 class Watched:
     """A head, and the books about it. Time only passes when it is told to."""
 
-    def __init__(self, admission: Admission, clock: MockClock) -> None:
+    def __init__(self, clock: MockClock) -> None:
         self.clock = clock
         self.flying: deque[Step] = deque()
         self.waits: list[float] = []
-        self.settings = Settings(data_dir=Path("/nonexistent"), name="a", admission=admission)
+        self.settings = Settings(data_dir=Path("/nonexistent"), name="a")
         self.head = Head(PIPELINE, self, self, self.waits.append)  # type: ignore[arg-type]
         self.members = {
             stage.node: Member(NodeRecord(id=stage.node, name=stage.node, stages=(READY,)))
@@ -224,12 +223,12 @@ events = st.lists(st.one_of(single.map(lambda one: [one]), work), min_size=15, m
 )
 
 
-@given(st.sampled_from(["reserve", "preempt"]), st.sampled_from([4, 100]), events)
+@given(st.sampled_from([4, 100]), events)
 def test_every_request_ends_once_with_a_named_cause(
-    admission: Admission, limit: int, events: list[tuple[str, tuple[Any, ...]]]
+    limit: int, events: list[tuple[str, tuple[Any, ...]]]
 ) -> None:
     async def main() -> None:
-        watched = Watched(admission, clock)
+        watched = Watched(clock)
         watched.head.follow(watched.members)
         await watched.run(events)
 
@@ -245,11 +244,11 @@ def test_every_request_ends_once_with_a_named_cause(
 async def test_blocks_are_shared_where_all_stages_can(
     last: bool, shares: bool, clock: MockClock
 ) -> None:
-    watched = Watched("preempt", clock)
+    watched = Watched(clock)
     for stage, can in zip(STAGES, (True, last), strict=True):
         report = replace(READY, prefix_cache=True, shares_blocks=can)
         record = NodeRecord(id=stage.node, name=stage.node, stages=(report,))
         watched.members[stage.node] = Member(record)
     watched.head.follow(watched.members)
     assert watched.head._scheduler
-    assert watched.head._scheduler.policy.config.shares_blocks == shares
+    assert watched.head._scheduler.config.shares_blocks == shares

@@ -97,7 +97,7 @@ class TierExecutor(ArithmeticExecutor):
 def tier_of(cluster: ServingCluster):
     [head] = cluster.nodes["a"].heads._heads.values()
     assert head._scheduler is not None
-    return head._scheduler.policy
+    return head._scheduler.kv_cache
 
 
 def executors(cluster: ServingCluster, size: int) -> list[TierExecutor]:
@@ -124,9 +124,9 @@ async def test_a_hit_is_loaded_on_all_stages(size: int, clock: MockClock) -> Non
         for text in (LONG, OTHER, LONG):
             assert (await ask(cluster.nodes["c"], text, 5))[0] == expected(text, 5, size)
         assert [executor.loaded for executor in executors(cluster, size)] == [3] * size
-        policy = tier_of(cluster)
-        await cluster.until(lambda: not policy.offload.copying)
-        assert policy.pool.used == policy.offload.slots.used == 0
+        kv_cache = tier_of(cluster)
+        await cluster.until(lambda: not kv_cache.offload.copying)
+        assert kv_cache.pool.used == kv_cache.offload.slots.used == 0
         nursery.cancel_scope.cancel()
 
 

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import StageReport
-from pxd.serving.pipeline import head
+from pxd.serving.pipeline import step_limits
 from pxd.serving.pipeline.stage import MEASURED_EVERY_S
 from tests.serving.harness import FakeTokenizer, ServingCluster, reference
 from tests.serving.test_serving import NAMES, ask, prompt
@@ -58,7 +58,7 @@ async def test_the_head_tells_how_fast_the_pipeline_is(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Pieces of a prompt would be computed by several stages at once.
-    monkeypatch.setattr(head, "FIRST_PREFILL", 4096)
+    monkeypatch.setattr(step_limits, "FIRST_PREFILL", 4096)
     async with measuring(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         whole = sum(PACE.values())

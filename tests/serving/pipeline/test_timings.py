@@ -58,13 +58,13 @@ def test_guesses_are_counted_until_a_pass_without_and_have_their_price() -> None
         run(decode(1), 1.0)
     for _ in range(3):
         run(Row(1, 7, 5, 5), 1.4)
-    assert timings.num_draft_tokens == 3
-    assert (timings.token.value, round(timings.lone.guess, 3)) == (1.0, 0.1)
+    assert timings.speculative_steps == 3
+    assert (timings.token.value, round(timings.lone.verify, 3)) == (1.0, 0.1)
     assert round(timings.lone.plain, 3) == 1.0
     run(prefill(3), 1.0)
-    assert timings.num_draft_tokens == 3
+    assert timings.speculative_steps == 3
     run(decode(1), 1.0)
-    assert timings.num_draft_tokens == 0
+    assert timings.speculative_steps == 0
 
 
 def test_a_figure_forgets() -> None:

@@ -100,10 +100,10 @@ async def test_a_conversation_goes_on_where_it_began(
 ) -> None:
     """The arithmetic model keeps no blocks, so the heads are told that it does not: only the
     ingress believes that there are caches."""
-    config = head_module.ContinuousConfig
+    config = head_module.SchedulerConfig
     monkeypatch.setattr(
         head_module,
-        "ContinuousConfig",
+        "SchedulerConfig",
         lambda **options: config(**{**options, "prefix_cache": False}),
     )
     async with ServingCluster("a", "b", "c").running() as cluster:

@@ -1,0 +1,32 @@
+"""Divides what is left of a step's budget among the prompts in prefill."""
+
+import math
+from collections.abc import Sequence as Items
+
+from pxd.engine.batch import work_at
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.requests import Sequence
+
+
+def prefill_chunks(
+    prompts: Items[Sequence], work: float, tokens: int, max_chunk: int
+) -> list[tuple[Sequence, int]]:
+    """How many tokens of each prompt to run, within a budget of `work` and of `tokens`.
+
+    There is always enough work for one block. The shortest prompts go first, but half of the budget
+    is kept for the oldest, so that new ones never starve it.
+    """
+    if not prompts:
+        return []
+    work = max(work, BLOCK_TOKENS * max(work_at(sequence.num_sent) for sequence in prompts))
+    counts: dict[Sequence, int] = {}
+    oldest = min(prompts, key=lambda sequence: sequence.admission_order)
+    shortest = sorted(prompts, key=lambda sequence: sequence.prompt_left)
+    for sequence, share in ((oldest, 0.5), *((each, 1.0) for each in shortest)):
+        before, per_token = counts.get(sequence, 0), work_at(sequence.num_sent)
+        wanted = min(sequence.prompt_left, max_chunk) - before
+        count = int(min(wanted, math.ceil(tokens * share), work * share / per_token))
+        if count > 0:
+            counts[sequence] = before + count
+            work, tokens = work - count * per_token, tokens - count
+    return list(counts.items())

@@ -1,0 +1,42 @@
+"""Makes steps smaller after a stage has run out of memory, and larger again after a while."""
+
+MIN_STEP_TOKENS = 16
+EASE_STEPS, MAX_EASE_STEPS = 32, 4096
+
+
+class MemoryPressure:
+    """The current limits on the tokens of a step and on the number of running requests."""
+
+    def __init__(self, max_tokens: int, max_running: int) -> None:
+        """Start with the configured limits, which are never exceeded."""
+        self.max_tokens, self.max_running = max_tokens, max_running
+        self._configured = max_tokens, max_running
+        self._good_steps, self._steps_needed = 0, EASE_STEPS
+
+    def shrink(self, tokens: int, running: int) -> bool:
+        """Lower the limits: a step of `tokens` ran out of memory with `running` requests.
+
+        Prefill chunks shrink first because that costs least; then fewer requests run at once.
+        Returns False if the limits cannot get lower.
+        """
+        if tokens > MIN_STEP_TOKENS:
+            self.max_tokens = min(self.max_tokens, max(MIN_STEP_TOKENS, tokens // 4))
+        elif running > 1:
+            self.max_running = min(self.max_running, running // 2)
+        else:
+            return False
+        self._good_steps, self._steps_needed = 0, min(2 * self._steps_needed, MAX_EASE_STEPS)
+        return True
+
+    def ease(self) -> None:
+        """Count a successful step; enough of them in a row raise the limits.
+
+        Every `shrink` doubles that number, so that a full device is tested ever less often.
+        """
+        if (self.max_tokens, self.max_running) == self._configured:
+            return
+        self._good_steps += 1
+        if self._good_steps >= self._steps_needed:
+            self._good_steps = 0
+            self.max_tokens = min(2 * self.max_tokens, self._configured[0])
+            self.max_running = min(2 * self.max_running, self._configured[1])

@@ -1,0 +1,71 @@
+"""Sets the limits of a head's next step from its timings: prefill budget, and whether to
+speculate."""
+
+from collections import Counter
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.scheduler_config import StepLimits
+from pxd.engine.speculation import lookup_pays
+from pxd.serving.pipeline.drafter import Drafter
+from pxd.serving.pipeline.timings import PipelineTimings
+from pxd.serving.readiness import Readiness
+from pxd.wire import MAX_DRAFT_TOKENS
+
+PREFILL_S = 0.5
+"""How long the prompts in one step may occupy all stages together, which delays other requests."""
+FIRST_PREFILL = BLOCK_TOKENS
+"""Prompt tokens per step until the prefill speed is known."""
+SHARED_S = 10.0
+"""Steps stay short for so long after another tenant's request, as its next one often follows."""
+PLAIN_EVERY = 32
+"""After this many steps with draft tokens comes one without, to measure a plain decode again."""
+
+
+class ActiveTenants:
+    """Knows which tenants have requests at a head, or had one just now."""
+
+    def __init__(self) -> None:
+        self._requests: Counter[str] = Counter()
+        self._last_ended: dict[str, float] = {}
+
+    def started(self, tenant: str) -> None:
+        self._requests[tenant] += 1
+
+    def ended(self, tenant: str, now: float) -> None:
+        self._requests -= Counter([tenant])
+        self._last_ended[tenant] = now
+
+    def count(self, now: float) -> int:
+        self._last_ended = {
+            name: at for name, at in self._last_ended.items() if now < at + SHARED_S
+        }
+        return len(self._requests.keys() | self._last_ended.keys())
+
+
+def step_limits(
+    timings: PipelineTimings,
+    state: Readiness,
+    drafter: Drafter,
+    *,
+    stages: int,
+    speculate: str,
+    shared: bool,
+    only_prefills: bool,
+) -> StepLimits:
+    """`speculate` is the value of that option. `shared` says that several tenants are active."""
+    speculates = (
+        state.can_rollback and speculate != "off" and timings.speculative_steps < PLAIN_EVERY
+    )
+    looks_up = speculates and (
+        speculate == "on" or lookup_pays(state.decode_s, timings.token.value)
+    )
+    # Shared, prompts get as much time as a decode, so that they at most halve the others' speed.
+    prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
+    return StepLimits(
+        work_budget=timings.work_within(prefill_s / stages) or FIRST_PREFILL,
+        # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
+        spare_steps=int(stages > 1 and only_prefills),
+        shared=shared,
+        max_lookup_tokens=MAX_DRAFT_TOKENS if looks_up else 0,
+        draft_model=drafter.with_costs(timings.lone) if speculates else None,
+    )
