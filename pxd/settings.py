@@ -97,6 +97,7 @@ class Option(msgspec.Struct, frozen=True):
     flag: str = ""
     default: str = ""
     env: str | None = None
+    hidden: bool = False
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -195,10 +196,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ] = DEFAULT_LEAVE_TIMEOUT_S
     admission: Annotated[
         Literal["reserve", "preempt"],
-        Option(
-            "Let a request in once its longest possible answer has room (reserve), or once its "
-            "prompt has (preempt): then the latest begins again when room runs out."
-        ),
+        Option("Accepted for old command lines: admission is always preempt.", hidden=True),
     ] = "preempt"
     speculate: Annotated[
         Literal["auto", "on", "off"],

@@ -62,7 +62,11 @@ def config(
             kept |= {} if unset else {field: checked}
     elif unset:
         raise UsageError("--unset needs the name of an option")
-    options = {each: option for each, option in config_options().items() if name in (None, each)}
+    options = {
+        each: (field, kind, option)
+        for each, (field, kind, option) in config_options().items()
+        if name == each or (name is None and (field in kept or not option.hidden))
+    }
     if as_json:
         print_json({each: kept[field] for each, (field, *_) in options.items() if field in kept})
         return

@@ -66,6 +66,7 @@ def parameters() -> Iterator[inspect.Parameter]:
             metavar=option.metavar,
             help=option.help + (f"  [default: {option.default}]" if option.default else ""),
             envvar=option.env,
+            hidden=option.hidden,
             show_default=default is not None and kind is not bool and not option.default,
         )
         yield inspect.Parameter(
@@ -206,6 +207,11 @@ def build_settings(**options: Any) -> Settings:
     _checked("--http", parse_endpoint, options.get("http"))
     _checked("--listen", parse_endpoint, options.get("listen"))
     _checked("--join", Ticket.parse, options.get("join"))
+    if options.get("admission") == "reserve":
+        raise UsageError(
+            "--admission reserve was removed: a request is always admitted once its prompt fits. "
+            "Leave the option out, and if it is saved, run `pxd config admission --unset`"
+        )
     if options.get("tls_key") and not options.get("tls_cert"):
         raise UsageError("--tls-key: the certificate is missing, which --tls-cert names")
     settings = Settings(

@@ -9,12 +9,11 @@ from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.engine.draft_model import DraftModel, StepCosts, best_count
 from pxd.engine.requests import Sequence
-from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.block_tables import BlockTables
 from pxd.wire import SampledToken
 
-from .pipeline import EOS, Pipeline, answer, next_token, request
+from .pipeline import EOS, LimitedScheduler, Pipeline, answer, next_token, request
 
 SLOW_LINKS = StepCosts(plain=0.02, verify=0.0001, draft=0.001)
 PROMPT = [1, 2, 3]
@@ -59,7 +58,8 @@ class Run:
         config = SchedulerConfig(kv_tokens=64 * BLOCK_TOKENS, max_in_flight=3)
         self.draft = DraftModel(blocks * BLOCK_TOKENS)
         self.draft.costs = costs
-        self.scheduler, self.pipeline = Scheduler(config), Pipeline()
+        self.scheduler, self.pipeline = LimitedScheduler(config), Pipeline()
+        self.scheduler.limit(draft_model=self.draft)
         self.drafting = Drafting(self.draft, draw, blocks)
         self.waits: list[int] = []
         self.draft_tokens: list[int] = []
@@ -70,7 +70,7 @@ class Run:
         self.waits, self.draft_tokens, said = [], [], []
         while self.scheduler.requests:
             waits = 0
-            while (step := self.scheduler.schedule(StepLimits(draft_model=self.draft))) is None:
+            while (step := self.scheduler.schedule()) is None:
                 assert self.drafting.advance(), "nobody waits for nothing"
                 waits += 1
             drawn = self.pipeline.run(step)
@@ -160,7 +160,7 @@ def test_who_waits_comes_before_others_with_long_texts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rate", "pace", "ready", "count"),
+    ("rate", "costs", "ready", "count"),
     [
         (0.9, StepCosts(0.02, 0.0, 0.0), 0, 16),  # guesses cost nothing
         (0.0, StepCosts(0.02, 0.0, 0.001), 16, 0),  # and gain nothing

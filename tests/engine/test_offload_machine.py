@@ -9,8 +9,8 @@ from hypothesis.stateful import initialize, invariant, rule
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler_config import SchedulerConfig
 
+from .offload_stages import Stages
 from .test_scheduler_machine import SchedulerMachine
-from .tier_stages import Stages
 
 
 class TierMachine(SchedulerMachine):
