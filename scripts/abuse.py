@@ -13,11 +13,11 @@ import trio
 import typer
 
 from scripts.benchmarks.errors import BenchError, messages
-from scripts.disorder import abuse, hostile_key
-from scripts.disorder.abuse import Wanted
-from scripts.disorder.cluster import NAMES
-from scripts.disorder.ground import Ground, ground
-from scripts.disorder.stopping import until_stopped
+from scripts.fault_injection import abuse, hostile_key
+from scripts.fault_injection.abuse import AbuseOptions
+from scripts.fault_injection.cluster import NAMES
+from scripts.fault_injection.signals import until_stopped
+from scripts.fault_injection.testbed import Testbed, testbed
 
 EXAMPLES = """
 Examples
@@ -31,7 +31,7 @@ Examples
 Exit code 0: all got what they should, and all was given back; 1: not; 2: there was no cluster.
 """
 
-ResultT = TypeVar("ResultT", abuse.Abuse, hostile_key.Attacked)
+ResultT = TypeVar("ResultT", abuse.AbuseReport, hostile_key.AttackReport)
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
@@ -41,8 +41,12 @@ def main(
     seconds: Annotated[float, typer.Option(min=0, help="How long each kind goes on.")] = 30.0,
     hostile: Annotated[float, typer.Option(min=0, help="Seconds of the hostile key.")] = 120.0,
     seed: Annotated[int, typer.Option()] = 0,
-    leavers: Annotated[int, typer.Option(help="How many leave before the end.")] = 16,
-    sippers: Annotated[int, typer.Option(help="How many take a byte a second.")] = 50,
+    disconnecting: Annotated[
+        int, typer.Option("--disconnecting", "--leavers", help="Clients that disconnect early.")
+    ] = 16,
+    slow_readers: Annotated[
+        int, typer.Option("--slow-readers", "--sippers", help="Clients that read a byte a second.")
+    ] = 50,
     crowd: Annotated[int, typer.Option(help="How many come at once.")] = 200,
     tokens: Annotated[int, typer.Option(help="Of the answers that nobody reads.")] = 1000,
     memory: Annotated[float, typer.Option(help="GiB that each node offers; 0: all it has.")] = 0,
@@ -54,18 +58,18 @@ def main(
     what they got, how much memory it took, and what is left over. Then one daemon, and a key holder
     who sends every route inputs that expand, recurse or never end. Tells what that costs another
     key."""
-    wanted = Wanted(
+    options = AbuseOptions(
         seed=seed,
         seconds=seconds,
-        leavers=leavers,
-        sippers=sippers,
+        disconnecting=disconnecting,
+        slow_readers=slow_readers,
         crowd=crowd,
         tokens=tokens,
         memory=memory,
     )
-    results: dict[str, abuse.Abuse | hostile_key.Attacked] = {}
+    results: dict[str, abuse.AbuseReport | hostile_key.AttackReport] = {}
     if seconds:
-        results["clients"] = _run(partial(abuse.run, wanted), abuse.lines, keep=keep)
+        results["clients"] = _run(partial(abuse.run, options), abuse.lines, keep=keep)
     if hostile:
         results["hostile_key"] = _run(
             partial(hostile_key.run, hostile), hostile_key.lines, keep=keep
@@ -76,7 +80,7 @@ def main(
 
 
 def _run(
-    run: Callable[[Ground, Path], Awaitable[ResultT]],
+    run: Callable[[Testbed, Path], Awaitable[ResultT]],
     lines: Callable[[ResultT], list[str]],
     *,
     keep: bool,
@@ -85,7 +89,7 @@ def _run(
     root = Path(tempfile.mkdtemp(prefix="pxd-abuse-"))
     result, code = None, 2
     try:
-        with ground(root, NAMES[:3]) as found:
+        with testbed(root, NAMES[:3]) as found:
             result, code = trio.run(until_stopped, partial(run, found, root)), 130
     except* BenchError as group:
         print("\n".join(messages(group)), file=sys.stderr)

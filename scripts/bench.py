@@ -24,9 +24,9 @@ from scripts.benchmarks import (
     llama,
     long_prompts,
     memory,
-    one,
+    one_node,
     planning,
-    prefix,
+    prefix_cache,
     report,
     split,
 )
@@ -34,10 +34,10 @@ from scripts.benchmarks.bench import DTYPE, Bench, say
 from scripts.benchmarks.errors import BenchError
 
 SECTIONS: dict[str, tuple[str, str, Callable[[Bench], None]]] = {
-    "a": ("one", "one node and mlx_lm.server", one.run),
+    "a": ("one", "one node and mlx_lm.server", one_node.run),
     "b": ("split", "two and three nodes, and mlx.launch", split.run),
     "c": ("hop", "one hop and a bare TLS socket", hop.run),
-    "d": ("prefix", "a prompt that comes back and a new one", prefix.run),
+    "d": ("prefix", "a prompt that comes back and a new one", prefix_cache.run),
     "e": ("links", "slow links", links.run),
     "f": ("head", "the head with an executor that does nothing", head.run),
     "g": ("memory", "memory: proportional set size, and RSS", memory.run),
@@ -145,7 +145,7 @@ def _print(bench: Bench, letters: list[str]) -> None:
             if left_out.section == section:
                 print(f"  left out: {left_out.what}: {left_out.why}")
     print("\nWhere it must land")
-    for line in report.floor_lines(bench.rows):
+    for line in report.target_lines(bench.rows):
         print(line)
 
 

@@ -12,15 +12,15 @@ import trio
 import typer
 
 from scripts.benchmarks.errors import BenchError, messages
-from scripts.disorder import report
-from scripts.disorder.bit_flips import flip_bits
-from scripts.disorder.cluster import NAMES
-from scripts.disorder.faults import WORDS
-from scripts.disorder.ground import ground
-from scripts.disorder.run import Wanted, run
-from scripts.disorder.schedule import CAPACITIES, KINDS
-from scripts.disorder.served import Served, served
-from scripts.disorder.stopping import until_stopped
+from scripts.fault_injection import report
+from scripts.fault_injection.bit_flips import flip_bits
+from scripts.fault_injection.cluster import NAMES
+from scripts.fault_injection.faults import DESCRIPTIONS
+from scripts.fault_injection.run import ChaosOptions, run
+from scripts.fault_injection.schedule import CAPACITIES, KINDS
+from scripts.fault_injection.served_model import ServedModel, served
+from scripts.fault_injection.signals import until_stopped
+from scripts.fault_injection.testbed import testbed
 
 EXAMPLES = """
 Examples
@@ -71,15 +71,15 @@ def main(
     joins and leaves, copied identities, another model, other weights, full disks. Every answer is
     compared with that of an undisturbed run. Then single bits are flipped in an executor's memory
     and in files: each must be noticed, named and repaired."""
-    wanted = Wanted(seed=seed, minutes=minutes, nodes=nodes, clients=clients)
+    options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients)
     if dry:
-        for fault in wanted.faults(KINDS):
-            names = ", ".join(NAMES[place] for place in fault.places)
-            print(f"{fault.at:7.1f} s  {WORDS[fault.kind]} {names} {fault.lasting:g} s")
+        for fault in options.faults(KINDS):
+            names = ", ".join(NAMES[index] for index in fault.indices)
+            print(f"{fault.at:7.1f} s  {DESCRIPTIONS[fault.kind]} {names} {fault.lasting:g} s")
         return
     root = Path(tempfile.mkdtemp(prefix="pxd-chaos-"))
     with served(model, executor) as taken:
-        code = _chaos(wanted, taken, root, json, flips=flips)
+        code = _chaos(options, taken, root, json, flips=flips)
     if code == 0 and not keep:
         shutil.rmtree(root)
     else:
@@ -87,12 +87,14 @@ def main(
     raise typer.Exit(code)
 
 
-def _chaos(wanted: Wanted, taken: Served, root: Path, json: Path | None, *, flips: bool) -> int:
+def _chaos(
+    options: ChaosOptions, taken: ServedModel, root: Path, json: Path | None, *, flips: bool
+) -> int:
     result: report.Report | None = None
     failed = False
     try:
-        with ground(root, wanted.names) as found:
-            result = trio.run(until_stopped, partial(run, wanted, taken, found, root))
+        with testbed(root, options.names) as found:
+            result = trio.run(until_stopped, partial(run, options, taken, found, root))
         if flips and result is not None:
             done = trio.run(until_stopped, partial(flip_bits, root / "flips", taken.executor))
             result = None if done is None else msgspec.structs.replace(result, flips=done)

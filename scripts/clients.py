@@ -73,7 +73,7 @@ def main(
 
 
 def _run(names: Sequence[str], root: Path, tools: Path) -> list[Row]:
-    model = _with_room_for_agents(root / "scripted")
+    model = _with_long_context(root / "scripted")
     say(f"==> {NODES} nodes")
     layers = describe_checkpoint(model).layers
     with cluster(root / "nodes", model, layers, NODES, launcher=SCRIPTED) as served:
@@ -83,7 +83,7 @@ def _run(names: Sequence[str], root: Path, tools: Path) -> list[Row]:
         return [try_client(each, CLIENTS[each], root, tools, url, name) for each in names]
 
 
-def _with_room_for_agents(model: Path) -> Path:
+def _with_long_context(model: Path) -> Path:
     """Copy the bundled model, whose context is too short for their prompts."""
     shutil.copytree(DEMO_DIRECTORY, model)
     settings = json.loads((model / "config.json").read_text())

@@ -16,10 +16,10 @@ from scripts.benchmarks.bench import say
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.float32 import copy_in_float32
 from scripts.benchmarks.nodes import Cluster, cluster
-from scripts.benchmarks.transformers_answers import Answer, transformers_answers
+from scripts.benchmarks.transformers_reference import Completion, transformers_completions
 
 ROOT = Path(__file__).resolve().parents[1]
-ANSWER_S = 3600.0
+TIMEOUT_S = 3600.0
 """MLX has no fast matrix products in float32 on Linux CPUs: a long prompt takes minutes there."""
 
 SHORT = (
@@ -84,7 +84,7 @@ def _compare(root: Path, model: Path, tokens: int, executors: list[str], counts:
     say("==> a copy in float32")
     copy = copy_in_float32(model.resolve(), root / "model")
     say("==> transformers")
-    right = transformers_answers(copy, asked, tokens)
+    right = transformers_completions(copy, asked, tokens)
     layers = describe_checkpoint(copy).layers
     same: dict[str, list[bool]] = {}
     for executor, count in product(executors, counts):
@@ -93,20 +93,21 @@ def _compare(root: Path, model: Path, tokens: int, executors: list[str], counts:
         same[where] = []
         options = ["--executor", executor]
         with cluster(root / where, copy, layers, count, options=options) as served:
-            for question, answer in zip(asked, right, strict=True):
+            for question, completion in zip(asked, right, strict=True):
                 text = _ask(served, question, tokens)
-                same[where].append(text == answer.text)
-                found = "equal" if text == answer.text else answer.difference(text)
+                same[where].append(text == completion.text)
+                found = "equal" if text == completion.text else completion.difference(text)
                 say(f"    {_short(question)}: {found}")
     print("\n".join(_table(asked, right, same)))
     return all(all(each) for each in same.values())
 
 
-def _table(asked: list[str], right: list[Answer], same: dict[str, list[bool]]) -> Iterator[str]:
-    yield f"{'tokens of':<42}{'prompt':>7}{'answer':>7}" + "".join(f"{w:>12}" for w in same)
-    for place, (question, answer) in enumerate(zip(asked, right, strict=True)):
-        cells = "".join(f"{'equal' if e[place] else 'DIFFERENT':>12}" for e in same.values())
-        yield f"{_short(question):<42}{answer.prompt_tokens:>7}{len(answer.texts):>7}{cells}"
+def _table(asked: list[str], right: list[Completion], same: dict[str, list[bool]]) -> Iterator[str]:
+    yield f"{'tokens of':<42}{'prompt':>7}{'completion':>7}" + "".join(f"{w:>12}" for w in same)
+    for index, (question, completion) in enumerate(zip(asked, right, strict=True)):
+        cells = "".join(f"{'equal' if e[index] else 'DIFFERENT':>12}" for e in same.values())
+        tokens = f"{completion.prompt_tokens:>7}{len(completion.texts):>7}"
+        yield f"{_short(question):<42}{tokens}{cells}"
 
 
 def _short(question: str) -> str:
@@ -121,7 +122,7 @@ def _ask(served: Cluster, question: str, tokens: int) -> str:
         "max_tokens": tokens,
     }
     url = f"{served.nodes[-1].url()}/v1/chat/completions"
-    response = httpx.post(url, json=body, timeout=ANSWER_S)
+    response = httpx.post(url, json=body, timeout=TIMEOUT_S)
     if response.status_code != 200:
         raise BenchError(f"{_short(question)} HTTP {response.status_code}: {response.text}")
     text: str = response.json()["choices"][0]["message"]["content"]

@@ -13,18 +13,18 @@ import trio
 import typer
 
 from scripts.benchmarks.errors import BenchError, messages
-from scripts.disorder import toll
-from scripts.disorder.cluster import NAMES
-from scripts.disorder.ground import Ground, ground
-from scripts.disorder.killing import Killed, kill_all
-from scripts.disorder.served import served
-from scripts.disorder.stopping import until_stopped
-from scripts.disorder.victims import LAYOUTS, WORDS, Layout
+from scripts.fault_injection import kill_report
+from scripts.fault_injection.cluster import NAMES
+from scripts.fault_injection.killing import KillResults, kill_all
+from scripts.fault_injection.served_model import served
+from scripts.fault_injection.signals import until_stopped
+from scripts.fault_injection.testbed import Testbed, testbed
+from scripts.fault_injection.victims import DESCRIPTIONS, LAYOUTS, Layout
 
 EXAMPLES = "\n\n".join(
     (
         "Kinds",
-        *(f"  {kind:<10} {words}" for kind, words in WORDS.items()),
+        *(f"  {kind:<10} {words}" for kind, words in DESCRIPTIONS.items()),
         "Exit code 0: every answer that there was time for came and was right, and nothing was "
         "left over; 1: something was amiss; 2: there was no cluster, or a signal ended the run.",
     )
@@ -62,7 +62,7 @@ def main(
     """Kill nodes and executors under load, one at a time, where another pipeline can take over.
     Says how long clients waited once the death could be known, and for what. One kind has no other
     pipeline: there the node comes back after ten seconds."""
-    if unknown := set(only or ()) - set(WORDS):
+    if unknown := set(only or ()) - set(DESCRIPTIONS):
         raise typer.BadParameter(f"no such kind: {', '.join(sorted(unknown))}", param_hint="--only")
     found = []
     code = 0
@@ -74,28 +74,28 @@ def main(
                 killed = _kill(layout, run, keep=keep)
                 code = max(code, 2 if killed is None else 0)
                 found += [killed] if killed else []
-    tolls = [each for killed in found for each in killed.tolls]
-    amiss = [words for killed in found for words in killed.amiss]
-    print("\n".join([*toll.lines(tolls), *amiss]))
+    reports = [each for killed in found for each in killed.reports]
+    problems = [words for killed in found for words in killed.problems]
+    print("\n".join([*kill_report.lines(reports), *problems]))
     if json:
         json.write_bytes(msgspec.json.format(msgspec.json.encode(found), indent=1))
-    bad = amiss or not all(each.passed for each in tolls)
+    bad = problems or not all(each.passed for each in reports)
     raise typer.Exit(max(code, 1 if bad else 0))
 
 
 def _kill(
-    layout: Layout, run: Callable[[Ground], Awaitable[Killed]], *, keep: bool
-) -> Killed | None:
+    layout: Layout, run: Callable[[Testbed], Awaitable[KillResults]], *, keep: bool
+) -> KillResults | None:
     """None if there was no cluster. Raises `typer.Exit` if a signal ended it."""
     root = Path(tempfile.mkdtemp(prefix="pxd-kills-"))
     killed, stopped = None, False
     try:
-        with ground(root, NAMES[: len(layout.capacities)]) as found:
+        with testbed(root, NAMES[: len(layout.capacities)]) as found:
             killed = trio.run(until_stopped, partial(run, found))
             stopped = killed is None
     except* BenchError as group:
         print("\n".join(messages(group)), file=sys.stderr)
-    good = killed and not killed.amiss and all(each.passed for each in killed.tolls)
+    good = killed and not killed.problems and all(each.passed for each in killed.reports)
     if good and not keep:
         shutil.rmtree(root)
     else:

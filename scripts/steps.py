@@ -56,9 +56,9 @@ class Request:
 
     def __init__(self, number: int, prompt: int, tokens: int) -> None:
         self.number, self.prompt, self.tokens = number, prompt, tokens
-        self.drawn = self.left = self.last = 0
+        self.generated = self.left = self.last = 0
 
-    def place(self, tkv: int) -> None:
+    def align(self, tkv: int) -> None:
         """Let the prompt end at position `tkv`."""
         self.left, self.last = tkv - self.prompt, tkv + self.tokens - 1
 
@@ -88,7 +88,7 @@ class PaddedBatch:
 
     def add(self, request: Request) -> str:
         """Queue a request. Returns why it can never run; empty if it may."""
-        request.place(request.prompt)
+        request.align(request.prompt)
         if not (flaw := self._flaw(request)):
             self.waiting.append(request)
         return flaw
@@ -104,14 +104,14 @@ class PaddedBatch:
             self.tkv = 0
         joining, refused = self._admit()
         if joining is not None:
-            drawing = [joining]
+            scheduled = [joining]
         else:
-            drawing = self.running[::-1]
-            self.tkv += bool(drawing)
-        for request in drawing:
-            request.drawn += 1
-        self.running = [each for each in self.running if each.drawn < each.tokens]
-        return drawing, refused
+            scheduled = self.running[::-1]
+            self.tkv += bool(scheduled)
+        for request in scheduled:
+            request.generated += 1
+        self.running = [each for each in self.running if each.generated < each.tokens]
+        return scheduled, refused
 
     def _admit(self) -> tuple[Request | None, list[tuple[Request, str]]]:
         refused = []
@@ -119,7 +119,7 @@ class PaddedBatch:
             request = self.waiting[0]
             tkv = self.tkv if self.running else self._rounded(request.prompt)
             shift = self._rounded(max(0, request.prompt - tkv))
-            request.place(tkv + shift)
+            request.align(tkv + shift)
             if self._fits(request, shift):
                 self.tkv = tkv
                 self._shift(shift)
@@ -150,7 +150,7 @@ class PaddedBatch:
         lasts = sorted([request.last, *(each.last + shift for each in self._seats)])
         blocks = self.reserved + self._blocks(request.left, request.last)
         # The batch shrinks when its shorter members end.
-        volume = max((len(lasts) - place) * last for place, last in enumerate(lasts))
+        volume = max((len(lasts) - index) * last for index, last in enumerate(lasts))
         return (
             lasts[-1] <= limits.max_model_len
             and (limits.available_blocks is None or blocks <= limits.available_blocks)
@@ -178,7 +178,7 @@ def play(scenario: Scenario) -> Iterator[Line]:
         arrivals[step].append(number)
     step = 0
     while True:
-        drawing, refused = batch.step()
+        scheduled, refused = batch.step()
         for number in arrivals.pop(step, ()):
             request = Request(
                 number, scenario.prompts_lengths[number], scenario.seqs_max_tokens[number]
@@ -194,8 +194,8 @@ def play(scenario: Scenario) -> Iterator[Line]:
             tkv=batch.tkv,
             waiting=_names(batch.waiting),
             running=_names(reversed(batch.running)),
-            request_outputs=_names(drawing),
-            finished_requests=_names(each for each in drawing if each.drawn == each.tokens),
+            request_outputs=_names(scheduled),
+            finished_requests=_names(each for each in scheduled if each.generated == each.tokens),
             n_reserved_blocks=batch.reserved,
             n_used_blocks=batch.used,
         )

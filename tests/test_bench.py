@@ -9,7 +9,7 @@ from scripts.benchmarks import models
 from scripts.benchmarks.bench import alternate, prompts
 from scripts.benchmarks.load import Result, Stream
 from scripts.benchmarks.nodes import split_options
-from scripts.benchmarks.report import FLOORS, Floor, Row, compare, floor_lines, lines, number
+from scripts.benchmarks.report import TARGETS, Row, Target, compare, lines, number, target_lines
 
 
 def row(key: str, *ours: float, ratios: tuple[float, ...] = ()) -> Row:
@@ -29,26 +29,26 @@ def test_series_of_unequal_length_are_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("floor", "found", "verdict"),
+    ("target", "found", "verdict"),
     [
-        (Floor(what="w", key="k", least=1.2), row("k", 9, ratios=(1.0, 1.2, 5.0)), "ok"),
-        (Floor(what="w", key="k", least=1.2), row("k", 9, ratios=(1.0, 1.1, 5.0)), "below"),
-        (Floor(what="w", key="k", most=2.0), row("k", 1.0, 2.0, 9.0), "ok"),
-        (Floor(what="w", key="k", most=2.0), row("k", 1.0, 2.1, 9.0), "below"),
-        (Floor(what="w", key="k", most=2.0), row("k", -0.5), "ok"),
-        (Floor(what="w", key="k", most=2.0), row("other", 1.0), "not measured"),
+        (Target(what="w", key="k", min_ratio=1.2), row("k", 9, ratios=(1.0, 1.2, 5.0)), "ok"),
+        (Target(what="w", key="k", min_ratio=1.2), row("k", 9, ratios=(1.0, 1.1, 5.0)), "below"),
+        (Target(what="w", key="k", max_value=2.0), row("k", 1.0, 2.0, 9.0), "ok"),
+        (Target(what="w", key="k", max_value=2.0), row("k", 1.0, 2.1, 9.0), "below"),
+        (Target(what="w", key="k", max_value=2.0), row("k", -0.5), "ok"),
+        (Target(what="w", key="k", max_value=2.0), row("other", 1.0), "not measured"),
     ],
 )
-def test_a_floor_judges_the_median(floor: Floor, found: Row, verdict: str) -> None:
-    assert floor.verdict([found]) == verdict
+def test_a_target_judges_the_median(target: Target, found: Row, verdict: str) -> None:
+    assert target.verdict([found]) == verdict
 
 
-def test_each_floor_has_a_line_with_what_was_measured() -> None:
-    shown = floor_lines([row("head.64", 0.4, 0.5, 0.6)])
-    assert len(shown) == len(FLOORS)
+def test_each_target_has_a_line_with_what_was_measured() -> None:
+    shown = target_lines([row("head.64", 0.4, 0.5, 0.6)])
+    assert len(shown) == len(TARGETS)
     (head,) = [line for line in shown if line.lstrip().startswith("head")]
     assert head.split()[-6:] == ["≤", "1", "ms", "0.50", "ms", "ok"]
-    assert sum("not measured" in line for line in shown) == len(FLOORS) - 1
+    assert sum("not measured" in line for line in shown) == len(TARGETS) - 1
 
 
 def test_the_table_shows_medians_and_extremes() -> None:
@@ -104,11 +104,11 @@ def test_prompts_have_the_length_asked_for_and_are_the_same_for_all_sides() -> N
 
 
 @pytest.mark.parametrize(
-    ("layers", "nodes", "most"), [(8, 2, 7), (8, 3, 3), (12, 3, 5), (28, 2, 27)]
+    ("layers", "nodes", "max_layers"), [(8, 2, 7), (8, 3, 3), (12, 3, 5), (28, 2, 27)]
 )
 def test_a_model_is_split_over_as_many_nodes_as_asked_for(
-    layers: int, nodes: int, most: int
+    layers: int, nodes: int, max_layers: int
 ) -> None:
     *_, given = split_options(models.DEMO, layers, nodes)
-    assert int(given) == most
-    assert nodes * most >= layers > (nodes - 1) * most
+    assert int(given) == max_layers
+    assert nodes * max_layers >= layers > (nodes - 1) * max_layers

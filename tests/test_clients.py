@@ -14,8 +14,8 @@ from pxd.chat.tool_formats import PLAIN
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from scripts import clients
 from scripts.real_clients import try_client as trial
-from scripts.real_clients.scripted_answers import FILE, PERSON, answer_to
-from scripts.real_clients.trials import Client, Place
+from scripts.real_clients.scripted_completions import FILE, PERSON, completion_for
+from scripts.real_clients.trials import Client, Workspace
 from scripts.real_clients.try_client import Row
 
 ASKED = Message("user", "Today is Monday. " + FILE.format(path="/tmp/a.txt", word="hi"))
@@ -33,7 +33,7 @@ TOOLS = (tool("edit", "filePath", "old", "content"), tool("write", "content", "f
 def answer(*chat: Message, tools: tuple[Tool, ...] = ()) -> str:
     tokenizer = ChatTokenizer.load(DEMO_DIRECTORY)
     ids = tokenizer.encode_chat(chat, tools=tools)
-    return answer_to(b"".join(map(tokenizer.vocabulary.piece, ids)).decode())
+    return completion_for(b"".join(map(tokenizer.vocabulary.piece, ids)).decode())
 
 
 @pytest.mark.parametrize(
@@ -84,8 +84,8 @@ def test_only_what_a_client_has_done_counts(
     about.write_text('{"version": "1.2"}')
     (tmp_path / "tools/some/installed").touch()
 
-    def command(place: Place) -> list[str]:
-        words = place.task.split()
+    def command(workspace: Workspace) -> list[str]:
+        words = workspace.task.split()
         return ["sh", "-c", shell, "sh", words[3], words[-1]]
 
     client = Client(package="some", npm=True, dialect="chat", fills=fills, command=command)

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from scripts import compare
 from scripts.benchmarks.float32 import copy_in_float32
-from scripts.benchmarks.transformers_answers import Answer
+from scripts.benchmarks.transformers_reference import Completion
 
 
 def test_a_copy_in_float32_is_the_same_model(tmp_path: Path) -> None:
@@ -39,25 +39,29 @@ def test_a_copy_in_float32_is_the_same_model(tmp_path: Path) -> None:
     ],
 )
 def test_a_difference_is_told_by_token(text: str, words: str) -> None:
-    answer = Answer(
+    completion = Completion(
         prompt_tokens=9,
         texts=["It", "It was ", "It was \N{REPLACEMENT CHARACTER}", "It was é", "It was é so."],
         leads=[1, 1, 1, 1, 0.5],
     )
-    assert answer.difference(text).startswith(words)
+    assert completion.difference(text).startswith(words)
 
 
-@pytest.mark.parametrize(("answer", "code", "word"), [("yes", 0, "equal"), ("yet", 1, "DIFFERENT")])
+@pytest.mark.parametrize(
+    ("completion", "code", "word"), [("yes", 0, "equal"), ("yet", 1, "DIFFERENT")]
+)
 def test_one_other_answer_is_in_the_table_and_the_exit_code(
-    answer: str, code: int, word: str, monkeypatch: pytest.MonkeyPatch
+    completion: str, code: int, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    right = Answer(prompt_tokens=9, texts=["y", "yes"], leads=[1, 1])
+    right = Completion(prompt_tokens=9, texts=["y", "yes"], leads=[1, 1])
     last = compare.questions()[-1]
     monkeypatch.setattr(
-        compare, "transformers_answers", lambda _, asked, __: [right for _ in asked]
+        compare, "transformers_completions", lambda _, asked, __: [right for _ in asked]
     )
     monkeypatch.setattr(compare, "cluster", lambda *_, **__: nullcontext())
-    monkeypatch.setattr(compare, "_ask", lambda _, asked, __: answer if asked == last else "yes")
+    monkeypatch.setattr(
+        compare, "_ask", lambda _, asked, __: completion if asked == last else "yes"
+    )
     done = CliRunner().invoke(compare.app, [str(DEMO_DIRECTORY), "--executor", "mlx"])
     assert done.exit_code == code, done.output
     head, *rows = done.stdout.splitlines()[-11:]

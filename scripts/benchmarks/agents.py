@@ -51,14 +51,14 @@ def agents(
                     continue
                 body = {key: value for key, value in request.body.items() if key not in LEFT_OUT}
                 body |= {"model": str(model.resolve()), limit: 1}
-                answer = client.post(request.path, json=body)
-                if answer.is_error:
-                    raise SystemExit(f"{file}: {answer.status_code} {answer.text}")
-                tokens, seconds = _prompt_tokens(answer.json()), answer.elapsed.total_seconds()
+                response = client.post(request.path, json=body)
+                if response.is_error:
+                    raise SystemExit(f"{file}: {response.status_code} {response.text}")
+                tokens, seconds = _prompt_tokens(response.json()), response.elapsed.total_seconds()
                 print(f"  {tokens:7,} tokens  {seconds:6.1f} s", flush=True)
 
 
-def _prompt_tokens(answer: dict[str, Any]) -> int:
+def _prompt_tokens(response: dict[str, Any]) -> int:
     # Anthropic's API counts cached tokens apart.
     names = ("prompt_tokens", "input_tokens", "cache_read_input_tokens")
-    return sum(answer["usage"].get(name, 0) for name in names)
+    return sum(response["usage"].get(name, 0) for name in names)

@@ -27,14 +27,14 @@ class Bench:
     rows: list[Row] = field(default_factory=list)
     skipped: list[Skipped] = field(default_factory=list)
     failed: bool = False
-    _places: Iterator[int] = field(default_factory=count)
+    _counter: Iterator[int] = field(default_factory=count)
 
     def model(self, name: str) -> Path:
         return models.model(name, self.models, DTYPE)
 
-    def place(self, name: str) -> Path:
+    def new_path(self, name: str) -> Path:
         """A path below `root` that nothing has used yet."""
-        return self.root / f"{next(self._places)}-{name}"
+        return self.root / f"{next(self._counter)}-{name}"
 
     def compare(
         self,
@@ -50,7 +50,7 @@ class Bench:
         row = compare(section, key, what, unit, ours, theirs, more_is_better=more_is_better)
         self.rows.append(row)
 
-    def figure(self, key: str, what: str, unit: str, *samples: float) -> None:
+    def record(self, key: str, what: str, unit: str, *samples: float) -> None:
         section = key.partition(".")[0]
         self.rows.append(Row(section=section, key=key, what=what, unit=unit, ours=samples))
 
@@ -74,7 +74,7 @@ def alternate(rounds: int, *sides: Callable[[int], SampleT]) -> list[list[Sample
 
 def prompts(key: str, number: int, streams: int, tokens: int) -> tuple[str, ...]:
     """The same for all sides of a round, and such that no cache knows them from before."""
-    return tuple(models.prompt(tokens, f"{key} {number} {place}") for place in range(streams))
+    return tuple(models.prompt(tokens, f"{key} {number} {index}") for index in range(streams))
 
 
 @dataclass(frozen=True)
@@ -82,13 +82,13 @@ class Load:
     """What each stream asks for, in tokens."""
 
     prompt: int
-    answer: int
+    output: int
 
 
 class Server(Protocol):
     """Anything that can be asked: nodes or a peer."""
 
-    def put(self, prompts: tuple[str, ...], tokens: int) -> Result: ...
+    def generate(self, prompts: tuple[str, ...], tokens: int) -> Result: ...
 
 
 def measure(
@@ -97,11 +97,13 @@ def measure(
     """Let servers take turns with the same load, after a first one of each that does not count."""
 
     def ask(server: Server) -> Callable[[int], Result]:
-        return lambda number: server.put(prompts(key, number, streams, load.prompt), load.answer)
+        return lambda number: server.generate(
+            prompts(key, number, streams, load.prompt), load.output
+        )
 
     warm_up = Load(8, 4)
     for server in servers:
-        server.put(prompts(f"{key} warm", 0, streams, warm_up.prompt), warm_up.answer)
+        server.generate(prompts(f"{key} warm", 0, streams, warm_up.prompt), warm_up.output)
     return alternate(rounds, *(ask(server) for server in servers))
 
 
@@ -114,8 +116,8 @@ def compare_loads(
         ("token", "per token", "ms", lambda result: 1e3 * result.token_s),
         ("rate", "all together", "tokens/s", lambda result: result.tokens_per_s),
     )
-    for name, of_what, unit, figure in series:
-        a, b = [figure(result) for result in ours], [figure(result) for result in theirs]
+    for name, of_what, unit, metric in series:
+        a, b = [metric(result) for result in ours], [metric(result) for result in theirs]
         more = name == "rate"
         bench.compare(f"{key}.{name}", f"{what}: {of_what}", unit, a, b, more_is_better=more)
 

@@ -122,7 +122,7 @@ class Host:
         self._ours, self._theirs = socket.socketpair()
         self._ours.settimeout(ATTACH_TIMEOUT_S)
         self.pass_fds = (self._theirs.fileno(),)
-        enter = (sys.executable, "-m", "scripts.benchmarks.inside")
+        enter = (sys.executable, "-m", "scripts.benchmarks.in_namespace")
         self.prefix = (*enter, str(self._theirs.fileno()), self.address)
 
     def attach(self, program: Program) -> tuple[str, ...]:

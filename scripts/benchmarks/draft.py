@@ -23,7 +23,7 @@ from scripts.benchmarks.nodes import Cluster, cluster
 MODEL, LAYERS, NODES = "demo", 8, 3
 WEIGHTS = Path(__file__).parent / "draft_weights"
 NORM = "model.norm.weight"
-ANSWER = 48
+OUTPUT_TOKENS = 48
 QUESTIONS = (
     "Count from 3 to 27.",
     "Tell me a story.",
@@ -39,29 +39,31 @@ def run(bench: Bench) -> None:
     try:
         with switch(bench.root) as links, ExitStack() as stack:
             say(f"    1 stream over {NODES} nodes, with a draft and without")
-            guessing, plain = (
+            speculative, plain = (
                 stack.enter_context(
-                    cluster(bench.place("draft"), Path(MODEL), LAYERS, NODES, links=links)
+                    cluster(bench.new_path("draft"), Path(MODEL), LAYERS, NODES, links=links)
                 )
                 for _ in range(2)
             )
 
             def rate(served: Cluster) -> Callable[[int], float]:
-                return lambda number: 1 / served.put((QUESTIONS[number],), ANSWER).token_s
+                return lambda number: (
+                    1 / served.generate((QUESTIONS[number],), OUTPUT_TOKENS).token_s
+                )
 
             def compare(key: str, what: str, delay_ms: int) -> None:
                 links.delay_s = delay_ms / 1e3
-                for served in (guessing, plain):
+                for served in (speculative, plain):
                     rate(served)(0)  # the head learns how long a pass takes now
-                ours, theirs = alternate(len(QUESTIONS), rate(guessing), rate(plain))
+                ours, theirs = alternate(len(QUESTIONS), rate(speculative), rate(plain))
                 what = f"1 stream, {delay_ms} ms links, {what} vs none"
                 bench.compare(key, what, "tokens/s", ours, theirs, more_is_better=True)
                 links.delay_s = 0.0
 
-            guessing.use(MODEL, _draft(bench.root / "good"))
+            speculative.use(MODEL, _draft(bench.root / "good"))
             for delay in (5,) if bench.quick else (0, 1, 5, 20):
                 compare(f"draft.{delay}", "a draft", delay)
-            guessing.use(MODEL, _draft(bench.root / "contrary", sign=-1))
+            speculative.use(MODEL, _draft(bench.root / "contrary", sign=-1))
             compare("draft.wrong", "a draft that is always wrong", 5)
     except CannotRun as error:
         bench.skip("draft", "all of it", str(error))

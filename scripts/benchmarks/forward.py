@@ -13,11 +13,11 @@ from pathlib import Path
 from tests.executors.pipeline import Pipeline
 
 
-def main(model: str, layers: str, cut: str, prompt: str, answer: str) -> None:
+def main(model: str, layers: str, cut: str, prompt: str, output: str) -> None:
     pipeline = Pipeline.load(Path(model), int(layers), [int(cut)])
     tokens, spent = list(range(int(prompt))), []
     pipeline.prefill(1, tokens)
-    for position in range(int(prompt) - 1, int(prompt) + int(answer) - 1):
+    for position in range(int(prompt) - 1, int(prompt) + int(output) - 1):
         began = time.perf_counter()
         pipeline.step([(1, position, [position % 10], True)])
         spent.append(time.perf_counter() - began)

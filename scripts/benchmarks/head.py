@@ -35,7 +35,7 @@ PIPELINE = PipelinePlan("p", (StagePlan(SELF, 0, 1),))
 Submit = Callable[[str, Submission], Awaitable[None]]
 
 
-class _Nowhere:
+class _NullNetwork:
     """What a head wants of a network. Frames are encoded, and that is all."""
 
     peer_id = SELF
@@ -80,7 +80,7 @@ class _NullExecutor:
         wire.encode(step, len(body))
         await self._send.send(step)
 
-    async def answer(self, head: HeadHost, network: _Nowhere, steps: int) -> None:
+    async def respond(self, head: HeadHost, network: _NullNetwork, steps: int) -> None:
         for _ in range(steps):
             step = await self._steps.receive()
             began = time.process_time()
@@ -105,11 +105,11 @@ def run(bench: Bench) -> None:
     for running in RUNNING:
         samples = [1e3 * trio.run(_step_s, running, steps) for _ in range(rounds)]
         what = f"{running} running: processor time of a step"
-        bench.figure(f"head.{running}", what, "ms", *samples)
+        bench.record(f"head.{running}", what, "ms", *samples)
 
 
 async def _step_s(running: int, steps: int) -> float:
-    network, executor = _Nowhere(), _NullExecutor()
+    network, executor = _NullNetwork(), _NullExecutor()
     async with trio.open_nursery() as nursery:
         head = HeadHost(cast(Network, network), cast(StageHost, executor), nursery, Metrics())
         head.apply(_plan())
@@ -117,12 +117,12 @@ async def _step_s(running: int, steps: int) -> float:
         for number in range(running):
             await network.submit(_submission(number, max_new=2 * (WARM_UP + steps)))
         # Long enough for all to be let in.
-        await executor.answer(head, network, WARM_UP)
+        await executor.respond(head, network, WARM_UP)
         assert head.reports()[PIPELINE.id].running == running
         gc.collect()
         executor.spent_s = 0.0
         began = time.process_time()
-        await executor.answer(head, network, steps)
+        await executor.respond(head, network, steps)
         spent = time.process_time() - began - executor.spent_s
         nursery.cancel_scope.cancel()
     return spent / steps

@@ -41,15 +41,15 @@ class Size:
 def run(bench: Bench) -> None:
     size = Size(3, 200, 32) if bench.quick else Size(5, 500, 64)
     say(f"    {size.pings} tokens and {size.chunks} chunks, {size.rounds} rounds")
-    place = bench.place("hop")
-    place.mkdir()
-    command = [sys.executable, "-m", "scripts.benchmarks.hop_peer", str(place)]
-    program = Program("hop", command, place / "hop.log")
+    scratch = bench.new_path("hop")
+    scratch.mkdir()
+    command = [sys.executable, "-m", "scripts.benchmarks.hop_peer", str(scratch)]
+    program = Program("hop", command, scratch / "hop.log")
     try:
-        address = program.wait_for(lambda: Address.read(place), "starting")
+        address = program.wait_for(lambda: Address.read(scratch), "starting")
         bare = _Bare(address)
         try:
-            trio.run(_measure, bench, size, bare, address, place)
+            trio.run(_measure, bench, size, bare, address, scratch)
         finally:
             bare.close()
     finally:
@@ -85,28 +85,28 @@ class _Channel:
 
     def __init__(self, network: Libp2pNetwork, peer: str) -> None:
         self._network, self._peer = network, peer
-        self._send, self._answers = trio.open_memory_channel[wire.Frame](1)
+        self._send, self._responses = trio.open_memory_channel[wire.Frame](1)
         network.on_frame(self._take)
 
-    async def _take(self, _: str, answer: wire.Frame, __: wire.Buffer) -> None:
-        await self._send.send(answer)
+    async def _take(self, _: str, response: wire.Frame, __: wire.Buffer) -> None:
+        await self._send.send(response)
 
     async def ping(self, body: bytes) -> None:
         await self._network.send(self._peer, frame(ECHO, body), body)
-        await self._answers.receive()
+        await self._responses.receive()
 
     async def push(self, body: bytes, times: int) -> None:
         for left in reversed(range(times)):
             kind = COUNTDOWN if left else ACKNOWLEDGE
             await self._network.send(self._peer, frame(kind, body), body)
-        await self._answers.receive()
+        await self._responses.receive()
 
 
-async def _measure(bench: Bench, size: Size, bare: _Bare, address: Address, place: Path) -> None:
+async def _measure(bench: Bench, size: Size, bare: _Bare, address: Address, scratch: Path) -> None:
     token, chunk = bytes(2 * HIDDEN), bytes(2 * HIDDEN * size.positions)
     ours: dict[str, list[float]] = {"hop": [], "prefill": []}
     theirs: dict[str, list[float]] = {"hop": [], "prefill": []}
-    own = network(b"a", place, *address.network)
+    own = network(b"a", scratch, *address.network)
     async with trio.open_nursery() as nursery:
         await nursery.start(own.run)
         with trio.fail_after(CONNECT_TIMEOUT_S):

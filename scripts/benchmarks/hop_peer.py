@@ -108,14 +108,14 @@ async def main(directory: Path) -> None:
     threading.Thread(target=serve_bare, args=(listener, context), daemon=True).start()
     own = network(b"b", directory)
 
-    async def answer(peer: str, message: wire.Frame, body: wire.Buffer) -> None:
+    async def response(peer: str, message: wire.Frame, body: wire.Buffer) -> None:
         assert isinstance(message, wire.Step)
         if message.session == ECHO[0]:
             await own.send(peer, message, body)
         elif message.session == ACKNOWLEDGE[0]:
             await own.send(peer, wire.Sampled(pipeline="bench", session=0, step=0, tokens=()))
 
-    own.on_frame(answer)
+    own.on_frame(response)
     async with trio.open_nursery() as nursery:
         await nursery.start(own.run)
         Address(own.addresses(), listener.getsockname()[1]).write(directory)

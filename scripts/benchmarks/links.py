@@ -44,7 +44,7 @@ def _micro_batches(
             def ask(number: int) -> float:
                 links.delay_s = delay_ms / 1e3
                 text = prompts(f"links {model} {delay_ms}", number, STREAMS, load.prompt)
-                return served.put(text, load.answer).tokens_per_s
+                return served.generate(text, load.output).tokens_per_s
 
             return ask
 
@@ -68,20 +68,20 @@ def _speculation(
         return
     say(f"    {model}: 1 stream over {NODES} nodes, with and without speculation")
     sides = (PXD, (SPECULATE, "on")), (PXD, (SPECULATE, "off"))
-    with _clusters(bench, links, model, *sides) as (guessing, plain):
+    with _clusters(bench, links, model, *sides) as (speculative, plain):
 
         def token_ms(served: Cluster, delay_ms: int) -> Callable[[int], float]:
             def ask(number: int) -> float:
                 links.delay_s = delay_ms / 1e3
                 text = prompts(f"links guess {model} {delay_ms}", number, 1, load.prompt)
-                return 1e3 * served.put(text, load.answer).token_s
+                return 1e3 * served.generate(text, load.output).token_s
 
             return ask
 
-        for served in (guessing, plain):
+        for served in (speculative, plain):
             token_ms(served, 0)(-1)
         for delay in delays:
-            on, off = alternate(rounds, token_ms(guessing, delay), token_ms(plain, delay))
+            on, off = alternate(rounds, token_ms(speculative, delay), token_ms(plain, delay))
             what = f"{model}, 1 stream, {delay} ms links, speculation on vs off: per token"
             bench.compare(f"links.{model}.{delay}.guess", what, "ms", on, off)
         links.delay_s = 0.0
@@ -97,9 +97,9 @@ def _clusters(
     with ExitStack() as stack:
         served = []
         for launcher, options in sides:
-            place = bench.place("links")
+            scratch = bench.new_path("links")
             made = cluster(
-                place, directory, layers, NODES, options=options, launcher=launcher, links=links
+                scratch, directory, layers, NODES, options=options, launcher=launcher, links=links
             )
             served.append(stack.enter_context(made))
         yield served

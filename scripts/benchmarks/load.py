@@ -54,12 +54,12 @@ class Result(msgspec.Struct, frozen=True):
         return sum(s.tokens for s in self.streams) / max(s.last for s in self.streams)
 
 
-def put(load: Load) -> Result:
+def generate(load: Load) -> Result:
     """Raises `BenchError` when an answer is refused, breaks off or has another length."""
-    return trio.run(_put, load)
+    return trio.run(_generate, load)
 
 
-async def _put(load: Load) -> Result:
+async def _generate(load: Load) -> Result:
     address = urlsplit(load.url)
     assert address.hostname
     assert address.port
@@ -68,18 +68,18 @@ async def _put(load: Load) -> Result:
     failures: list[BenchError] = []
     began = trio.current_time()
 
-    async def run(place: int) -> None:
+    async def run(index: int) -> None:
         try:
-            asked = _Stream(connections[place], address.netloc, began)
-            streams[place] = await asked.run(load.prompts[place], load.tokens)
+            asked = _Stream(connections[index], address.netloc, began)
+            streams[index] = await asked.run(load.prompts[index], load.tokens)
         except (BenchError, trio.BrokenResourceError, h11.ProtocolError) as error:
             failures.append(BenchError(f"{load.url}: {error}"))
             nursery.cancel_scope.cancel()
 
     with trio.move_on_after(TIMEOUT_S) as limit:
         async with trio.open_nursery() as nursery:
-            for place in range(len(connections)):
-                nursery.start_soon(run, place)
+            for index in range(len(connections)):
+                nursery.start_soon(run, index)
     for connection in connections:
         await trio.aclose_forcefully(connection)
     if limit.cancelled_caught:
@@ -129,7 +129,7 @@ class _Stream:
 def main(arguments: Sequence[str]) -> int:
     load = msgspec.json.decode(arguments[0], type=Load)
     try:
-        print(msgspec.json.encode(put(load)).decode())
+        print(msgspec.json.encode(generate(load)).decode())
     except BenchError as error:
         print(error, file=sys.stderr)
         return 1

@@ -17,10 +17,10 @@ from scripts.benchmarks.nodes import Cluster, cluster
 MODEL = "100m"
 TORCH = ("--executor", "torch")
 """MLX has no fast way to read prompts on a Linux CPU."""
-TIER = ("--kv-offload", "2")
+OFFLOAD = ("--kv-offload", "2")
 NODES, LENGTHS = (1, 2, 3), (2000, 8000, 16000)
 AGENT, TURN, TURNS = 8000, 200, 4
-ANSWER = 2
+OUTPUT_TOKENS = 2
 STORED_S = 3.0
 """The second tier is complete if its files have not grown for so long."""
 
@@ -39,14 +39,14 @@ def _nodes(bench: Bench, directory: Path, layers: int) -> None:
     start = partial(cluster, options=TORCH, cores=os.cpu_count() or 1)
     with ExitStack() as stack:
         clusters = [
-            stack.enter_context(start(bench.place("long"), directory, layers, count))
+            stack.enter_context(start(bench.new_path("long"), directory, layers, count))
             for count in counts
         ]
         for nodes in clusters:
             _warm_up(nodes)
         for length in lengths:
             say(f"    {MODEL}: a prompt of {length} tokens on {counts} nodes, each on one core")
-            key, load = f"long.{length}", Load(length, ANSWER)
+            key, load = f"long.{length}", Load(length, OUTPUT_TOKENS)
             found = measure(key, 3 if length == AGENT else 1, 1, load, *clusters)
             one, *several = ([result.ttft_s for result in results] for results in found)
             for count, ours in zip(counts[1:], several, strict=True):
@@ -56,12 +56,12 @@ def _nodes(bench: Bench, directory: Path, layers: int) -> None:
 
 def _agent(bench: Bench, directory: Path, layers: int) -> None:
     say(f"    {MODEL}: {TURNS} turns of an agent, {AGENT} tokens and {TURN} more each, on 1 node")
-    place, options = bench.place("agent"), [*TORCH, *TIER]
-    with cluster(place, directory, layers, 1, options=options) as node:
+    scratch, options = bench.new_path("agent"), [*TORCH, *OFFLOAD]
+    with cluster(scratch, directory, layers, 1, options=options) as node:
         _warm_up(node)
         first, *later = (_ttft_s(node, AGENT + turn * TURN, "agent") for turn in range(TURNS))
-        _wait_stored(place)
-    with cluster(place, directory, layers, 1, options=options) as node:
+        _wait_stored(scratch)
+    with cluster(scratch, directory, layers, 1, options=options) as node:
         _warm_up(node)
         again = _ttft_s(node, AGENT + TURNS * TURN, "agent")
     what = f"{MODEL}, an agent's next turn vs its first"
@@ -79,13 +79,13 @@ def _warm_up(nodes: Cluster) -> None:
 
 def _ttft_s(nodes: Cluster, tokens: int, seed: str) -> float:
     """Equal seeds give prompts that begin alike."""
-    return nodes.put((models.prompt(tokens, seed),), ANSWER).ttft_s
+    return nodes.generate((models.prompt(tokens, seed),), OUTPUT_TOKENS).ttft_s
 
 
-def _wait_stored(place: Path) -> None:
+def _wait_stored(scratch: Path) -> None:
     taken, since = -1, time.monotonic()
     while time.monotonic() < since + STORED_S:
-        now = sum(file.stat().st_blocks for file in place.rglob("kv-tier/*"))
+        now = sum(file.stat().st_blocks for file in scratch.rglob("kv-tier/*"))
         if now != taken:
             taken, since = now, time.monotonic()
         time.sleep(0.2)

@@ -150,13 +150,13 @@ def _visible(weights: dict[str, Any]) -> dict[str, Any]:
 
     name = "model.embed_tokens.weight"
     rows = weights[name].shape[0]
-    kept = _drawable()
-    drawn = mx.array([1.0 if token in kept else TRACE for token in range(rows)])
-    weights[name] = weights[name].astype(mx.float32) * drawn[:, None]
+    kept = _visible_tokens()
+    scale = mx.array([1.0 if token in kept else TRACE for token in range(rows)])
+    weights[name] = weights[name].astype(mx.float32) * scale[:, None]
     return weights
 
 
-def _drawable() -> frozenset[int]:
+def _visible_tokens() -> frozenset[int]:
     vocabulary = json.loads((DEMO / "tokenizer.json").read_text())["model"]["vocab"]
     words = {text.removeprefix("Ġ"): token for text, token in vocabulary.items()}
     return frozenset(t for text, t in words.items() if text.isascii() and text.isalnum())

@@ -15,7 +15,7 @@ import msgspec
 from scripts.benchmarks import load as load_module
 from scripts.benchmarks.delay import Host, Switch
 from scripts.benchmarks.errors import BenchError
-from scripts.benchmarks.load import Load, Result, put
+from scripts.benchmarks.load import Load, Result, generate
 from scripts.benchmarks.processes import Memory, Program, memory_of
 
 PXD = ("-m", "pxd")
@@ -83,10 +83,10 @@ class Node:
         """What a pxd command against this node prints."""
         return self._run(*PXD, *arguments, "--data-dir", str(self.data_dir))
 
-    def put(self, prompts: tuple[str, ...], tokens: int) -> Result:
+    def generate(self, prompts: tuple[str, ...], tokens: int) -> Result:
         load = Load(url=self.url(), prompts=prompts, tokens=tokens)
         if not self._enter:
-            return put(load)
+            return generate(load)
         encoded = msgspec.json.encode(load).decode()
         return msgspec.json.decode(self._run("-m", load_module.__name__, encoded), type=Result)
 
@@ -119,9 +119,9 @@ class Cluster:
             self.stages = [(stage["start"], stage["end"]) for stage in stages]
         self._asked = self._head()
 
-    def put(self, prompts: tuple[str, ...], tokens: int) -> Result:
+    def generate(self, prompts: tuple[str, ...], tokens: int) -> Result:
         """Ask the node with the head."""
-        return self._asked.put(prompts, tokens)
+        return self._asked.generate(prompts, tokens)
 
     def use(self, model: str, draft: Path) -> None:
         """Have `draft` guess for the model, and wait until it can."""
@@ -176,17 +176,17 @@ def cluster(
     with ExitStack() as stack:
         nodes: list[Node] = []
         ticket = ""
-        for place in range(count):
+        for index in range(count):
             settings = [*split_options(model, layers, count), *options]
             host = Host(links) if links else None
-            core = place % cores if cores else None
+            core = index % cores if cores else None
             node = Node(
-                root, f"node{place}", settings,
+                root, f"node{index}", settings,
                 join=ticket, launcher=launcher, host=host, core=core,
             )  # fmt: skip
             stack.callback(node.program.stop)
             nodes.append(node)
-            if place == 0:
+            if index == 0:
                 node.url()
                 ticket = node.command("ticket") if count > 1 else ""
         found = Cluster(nodes)

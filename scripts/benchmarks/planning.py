@@ -39,14 +39,16 @@ class Timing(msgspec.Struct, frozen=True):
 
 def plan(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
-    most: Annotated[int, typer.Option(help="Leave out larger clusters.")] = max(SIZES),
+    max_nodes: Annotated[
+        int, typer.Option("--max-nodes", "--most", help="Leave out larger clusters.")
+    ] = max(SIZES),
     seed: Annotated[int, typer.Option(help="Of the clusters.")] = 1,
 ) -> None:
     """CPU seconds to plan 128 layers for clusters of up to 1,000 nodes."""
     timings = []
     if not as_json:
         print(_HEADER)
-    for nodes in (size for size in SIZES if size <= most):
+    for nodes in (size for size in SIZES if size <= max_nodes):
         for name, inputs in _clusters(nodes, random.Random(seed)):
             timing = _measure(nodes, name, inputs)
             timings.append(timing)
@@ -59,15 +61,15 @@ def plan(
 def _clusters(nodes: int, rng: random.Random) -> list[tuple[str, PlanInputs]]:
     # Below a hundred nodes the model is smaller, so that it fits at all.
     model = _model(2.0 if nodes >= 100 else 0.7)
-    catalogue = [rng.choice(MACHINES).offer(f"node-{place}") for place in range(nodes)]
+    catalogue = [rng.choice(MACHINES).offer(f"node-{index}") for index in range(nodes)]
     different = [
         NodeOffer(
-            id=f"node-{place}",
+            id=f"node-{index}",
             memory=int(rng.uniform(4, 140) * GIB),
             tflops=rng.uniform(5, 400),
             bandwidth=rng.uniform(80, 3000),
         )
-        for place in range(nodes)
+        for index in range(nodes)
     ]
     found = [("catalogue", _inputs(model, catalogue)), ("all different", _inputs(model, different))]
     if nodes <= MAX_LINKED:

@@ -58,72 +58,82 @@ def compare(
     )
 
 
-class Floor(msgspec.Struct, frozen=True, kw_only=True):
-    """What a row must reach: a ratio of at least `least`, or a figure of at most `most`."""
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """What a row must reach: a ratio of at least `min_ratio`, or a value of at most `max_value`."""
 
     what: str
     key: str
-    least: float | None = None
-    most: float | None = None
+    min_ratio: float | None = None
+    max_value: float | None = None
     unit: str = "x"
 
     def measured(self, rows: Iterable[Row]) -> float | None:
         """The median of the row's ratios, or of its figures where the floor is a figure."""
         for row in rows:
             if row.key == self.key:
-                return statistics.median(row.ratios if self.least is not None else row.ours)
+                return statistics.median(row.ratios if self.min_ratio is not None else row.ours)
         return None
 
     def verdict(self, rows: Iterable[Row]) -> Verdict:
         found = self.measured(rows)
         if found is None:
             return "not measured"
-        good = found >= self.least if self.least is not None else found <= (self.most or 0.0)
+        good = (
+            found >= self.min_ratio
+            if self.min_ratio is not None
+            else found <= (self.max_value or 0.0)
+        )
         return "ok" if good else "below"
 
 
-FLOORS = (
-    Floor(
+TARGETS = (
+    Target(
         what="1 node vs mlx_lm.server, 1 stream, time per token (100m)",
         key="one.100m.1.token",
-        least=1.0,
+        min_ratio=1.0,
     ),
-    Floor(
+    Target(
         what="1 node vs mlx_lm.server, 8 streams, tokens/s (100m)",
         key="one.100m.8.rate",
-        least=1.2,
+        min_ratio=1.2,
     ),
-    Floor(
+    Target(
         what="2 nodes vs mlx.launch ring pipeline, 1 stream (0.6b)",
         key="split.0.6b.launch.token",
-        least=1.5,
+        min_ratio=1.5,
     ),
-    Floor(
+    Target(
         what="2 nodes, 8 streams vs 1 stream, tokens/s (100m)",
         key="split.100m.2.streams",
-        least=2.0,
+        min_ratio=2.0,
     ),
-    Floor(
+    Target(
         what="overhead of a 2-stage split beyond the forward passes (tiny)",
         key="split.tiny.overhead",
-        most=2.0,
+        max_value=2.0,
         unit=" ms",
     ),
-    Floor(what="head overhead per step, 64 requests", key="head.64", most=1.0, unit=" ms"),
-    Floor(what="prefix hit of 2,000 tokens vs miss, TTFT (tiny)", key="prefix.pxd", least=8.0),
-    Floor(
+    Target(what="head overhead per step, 64 requests", key="head.64", max_value=1.0, unit=" ms"),
+    Target(what="prefix hit of 2,000 tokens vs miss, TTFT (tiny)", key="prefix.pxd", min_ratio=8.0),
+    Target(
         what="20 ms links, 3 stages, 8 streams, tokens/s vs 0 ms (100m)",
         key="links.100m.20",
-        least=0.7,
+        min_ratio=0.7,
     ),
-    Floor(what="a draft vs none, 3 stages, 5 ms links, 1 stream (demo)", key="draft.5", least=2.0),
-    Floor(what="the same at 0 ms", key="draft.0", least=1.2),
-    Floor(what="the same at 5 ms, always wrong", key="draft.wrong", least=0.95),
-    Floor(
-        what="2 nodes vs 1, a core each, 8,000 tokens, TTFT (100m)", key="long.8000.2", least=1.67
+    Target(
+        what="a draft vs none, 3 stages, 5 ms links, 1 stream (demo)", key="draft.5", min_ratio=2.0
     ),
-    Floor(what="an agent's next turn vs its first, TTFT (100m)", key="long.agent.turn", least=16),
-    Floor(what="the same after a restart", key="long.agent.restart", least=4.0),
+    Target(what="the same at 0 ms", key="draft.0", min_ratio=1.2),
+    Target(what="the same at 5 ms, always wrong", key="draft.wrong", min_ratio=0.95),
+    Target(
+        what="2 nodes vs 1, a core each, 8,000 tokens, TTFT (100m)",
+        key="long.8000.2",
+        min_ratio=1.67,
+    ),
+    Target(
+        what="an agent's next turn vs its first, TTFT (100m)", key="long.agent.turn", min_ratio=16
+    ),
+    Target(what="the same after a restart", key="long.agent.restart", min_ratio=4.0),
 )
 
 
@@ -162,15 +172,17 @@ def lines(rows: Sequence[Row]) -> list[str]:
     return found
 
 
-def floor_lines(rows: Sequence[Row]) -> list[str]:
-    widest = max(len(floor.what) for floor in FLOORS)
+def target_lines(rows: Sequence[Row]) -> list[str]:
+    widest = max(len(target.what) for target in TARGETS)
     found = []
-    for floor in FLOORS:
-        bound = f"≥ {floor.least:g}" if floor.least is not None else f"≤ {floor.most:g}"
-        value = floor.measured(rows)
-        shown = "-" if value is None else f"{value:.2f}{floor.unit}"
-        verdict = floor.verdict(rows)
-        line = f"  {floor.what:<{widest}}  {bound + floor.unit:>7}  {shown:>9}  {verdict}"
+    for target in TARGETS:
+        bound = (
+            f"≥ {target.min_ratio:g}" if target.min_ratio is not None else f"≤ {target.max_value:g}"
+        )
+        value = target.measured(rows)
+        shown = "-" if value is None else f"{value:.2f}{target.unit}"
+        verdict = target.verdict(rows)
+        line = f"  {target.what:<{widest}}  {bound + target.unit:>7}  {shown:>9}  {verdict}"
         found.append(line)
     return found
 

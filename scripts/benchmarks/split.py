@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from scripts.benchmarks import models
+from scripts.benchmarks.baselines import Baseline, mlx_launch
 from scripts.benchmarks.bench import (
     Bench,
     Load,
@@ -18,7 +19,6 @@ from scripts.benchmarks.bench import (
 )
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.nodes import Cluster, cluster
-from scripts.benchmarks.peers import Peer, mlx_launch
 
 FORWARD_TIMEOUT_S = 300.0
 LONGER = 3
@@ -43,16 +43,16 @@ def _compare_splits(
     with ExitStack() as stack:
         clusters = {
             count: stack.enter_context(
-                cluster(bench.place(f"split-{count}"), directory, layers, count)
+                cluster(bench.new_path(f"split-{count}"), directory, layers, count)
             )
             for count in counts
         }
-        peer: Peer | None = None
+        baseline: Baseline | None = None
         # The bundled model is of a form that mlx_lm cannot pipeline.
         if models.SHAPES[model].config:
-            peer = stack.enter_context(mlx_launch(directory, bench.root))
+            baseline = stack.enter_context(mlx_launch(directory, bench.root))
         for streams in (1, 8) if model != "0.6b" else (1,):
-            _at_once(bench, model, clusters, peer, streams, load, rounds)
+            _at_once(bench, model, clusters, baseline, streams, load, rounds)
         if 2 in counts and model != "0.6b":
             _more_streams(bench, model, clusters[2], load, rounds)
         if model == "tiny":
@@ -63,12 +63,12 @@ def _at_once(
     bench: Bench,
     model: str,
     clusters: dict[int, Cluster],
-    peer: Peer | None,
+    baseline: Baseline | None,
     streams: int,
     load: Load,
     rounds: int,
 ) -> None:
-    servers: list[Server] = [*clusters.values(), *([peer] if peer else [])]
+    servers: list[Server] = [*clusters.values(), *([baseline] if baseline else [])]
     key = f"split.{model}.{streams}"
     taken = measure(key, rounds, streams, load, *servers)
     results = dict(zip([*clusters, 0], taken, strict=False))
@@ -77,7 +77,7 @@ def _at_once(
         if count > 1 and 1 in clusters:
             what = f"{at_once}, {count} nodes vs 1"
             compare_loads(bench, f"{key}.{count}", what, results[count], results[1])
-    if peer:
+    if baseline:
         kind = f"split.{model}.launch" if streams == 1 else f"split.{model}.{streams}.launch"
         what = f"{at_once}, 2 nodes vs mlx.launch"
         compare_loads(bench, kind, what, results[2], results[0])
@@ -85,11 +85,11 @@ def _at_once(
 
 def _more_streams(bench: Bench, model: str, two: Cluster, load: Load, rounds: int) -> None:
     key = f"split.{model}.2.streams"
-    answer = LONGER * load.answer
+    output = LONGER * load.output
     many, one = alternate(
         rounds,
-        lambda n: two.put(prompts(f"{key} many", n, 8, load.prompt), answer).tokens_per_s,
-        lambda n: two.put(prompts(f"{key} one", n, 1, load.prompt), answer).tokens_per_s,
+        lambda n: two.generate(prompts(f"{key} many", n, 8, load.prompt), output).tokens_per_s,
+        lambda n: two.generate(prompts(f"{key} one", n, 1, load.prompt), output).tokens_per_s,
     )
     what = f"{model}, 2 nodes, 8 at once vs 1: all together"
     bench.compare(key, what, "tokens/s", many, one, more_is_better=True)
@@ -97,21 +97,21 @@ def _more_streams(bench: Bench, model: str, two: Cluster, load: Load, rounds: in
 
 def _overhead(bench: Bench, directory: Path, layers: int, two: Cluster, rounds: int) -> None:
     """What a token takes over two nodes, less what the same two stages take without pxd."""
-    prompt, answer = 32, 64
+    prompt, output = 32, 64
     cut = two.stages[0][1]
     with_pxd, alone = alternate(
         rounds,
-        lambda n: 1e3 * two.put(prompts("overhead", n, 1, prompt), answer).token_s,
-        lambda _: 1e3 * _forward_s(directory, layers, cut, prompt, answer),
+        lambda n: 1e3 * two.generate(prompts("overhead", n, 1, prompt), output).token_s,
+        lambda _: 1e3 * _forward_s(directory, layers, cut, prompt, output),
     )
     beyond = [a - b for a, b in zip(with_pxd, alone, strict=True)]
-    bench.figure("split.tiny.forward", "tiny, both forward passes alone: per token", "ms", *alone)
+    bench.record("split.tiny.forward", "tiny, both forward passes alone: per token", "ms", *alone)
     what = "tiny, 2 nodes, beyond the forward passes: per token"
-    bench.figure("split.tiny.overhead", what, "ms", *beyond)
+    bench.record("split.tiny.overhead", what, "ms", *beyond)
 
 
-def _forward_s(directory: Path, layers: int, cut: int, prompt: int, answer: int) -> float:
-    arguments = [str(directory), *map(str, (layers, cut, prompt, answer))]
+def _forward_s(directory: Path, layers: int, cut: int, prompt: int, output: int) -> float:
+    arguments = [str(directory), *map(str, (layers, cut, prompt, output))]
     command = [sys.executable, "-m", "scripts.benchmarks.forward", *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=FORWARD_TIMEOUT_S, check=False

@@ -43,7 +43,7 @@ class Refused(BenchError):
         self.status, self.body, self.retry_after = status, body, retry_after
 
 
-class BrokeOff(BenchError):
+class StreamError(BenchError):
     """The stream said that it ends with an error; `body` is the error object."""
 
     def __init__(self, body: bytes) -> None:
@@ -71,7 +71,7 @@ class ChatStream:
     async def run(self, body: Mapping[str, Any], add: Callable[[Chunk], None]) -> None:
         """Call `add` with each chunk as it comes, until the server ends the response.
 
-        Raises `Refused`, `BrokeOff`, and what a connection that breaks raises:
+        Raises `Refused`, `StreamError`, and what a connection that breaks raises:
         `trio.BrokenResourceError` or `h11.ProtocolError`.
         """
         await self._send("/v1/chat/completions", msgspec.json.encode(body))
@@ -113,7 +113,7 @@ class ChatStream:
             if event.startswith(b"data: {"):
                 chunk = _chunks.decode(event.removeprefix(b"data: "))
                 if chunk.error:
-                    raise BrokeOff(bytes(chunk.error))
+                    raise StreamError(bytes(chunk.error))
                 add(chunk)
             elif event == b"data: [DONE]":
                 self.done = True

@@ -20,10 +20,10 @@ from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker import serve
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import ActivationQuant, Buffer, NewRequest, Step, Tensor
-from scripts.real_clients.scripted_answers import answer_to
+from scripts.real_clients.scripted_completions import completion_for
 from tests.executors.numpy_ops import NumpyOps
 
-ANSWER_BEGINS = b"<|assistant|>"
+ASSISTANT_MARKER = b"<|assistant|>"
 KV_TOKENS = 1 << 24
 CERTAIN = 100.0
 
@@ -34,7 +34,7 @@ class Request:
     def __init__(self, sampler: SamplingState) -> None:
         self.tokens: list[int] = []
         self.sampler = sampler
-        self.answer: list[int] | None = None
+        self.completion: list[int] | None = None
         self.prompt = 0
 
 
@@ -80,15 +80,15 @@ class ScriptedEngine:
         return Request(self._sampler.open(new_request))
 
     def _next(self, request: Request) -> int:
-        if request.answer is None:
+        if request.completion is None:
             pieces = [self._vocabulary.piece(token) for token in request.tokens]
             # After a failure elsewhere, the answer so far follows. Some prompts are no chats.
-            said = pieces[::-1].index(ANSWER_BEGINS) if ANSWER_BEGINS in pieces else 0
+            said = pieces[::-1].index(ASSISTANT_MARKER) if ASSISTANT_MARKER in pieces else 0
             request.prompt = len(pieces) - said
             prompt = b"".join(pieces[: request.prompt]).decode(errors="replace")
-            request.answer = self._tokenizer.encode_text(answer_to(prompt))
+            request.completion = self._tokenizer.encode_text(completion_for(prompt))
         said = len(request.tokens) - request.prompt
-        return [*request.answer, self._vocabulary.eos[0]][min(said, len(request.answer))]
+        return [*request.completion, self._vocabulary.eos[0]][min(said, len(request.completion))]
 
     def send_as(self, quant: ActivationQuant | None) -> None:
         """Token ids would not survive any coding."""

@@ -9,7 +9,7 @@ import msgspec
 PROGRAMS = Path(__file__).parent / "programs"
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class Workspace(msgspec.Struct, frozen=True, kw_only=True):
     """Where a client runs, and what it is to do. `tools` is where it is installed."""
 
     tools: Path
@@ -27,84 +27,90 @@ class Client(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     package: str
-    command: Callable[[Place], list[str]]
+    command: Callable[[Workspace], list[str]]
     dialect: str
     npm: bool = False
     more: tuple[str, ...] = ()
     fills: bool = False
 
 
-def _codex(place: Place) -> list[str]:
+def _codex(workspace: Workspace) -> list[str]:
     settings = f"""
-model = "{place.model}"
+model = "{workspace.model}"
 model_provider = "pxd"
 check_for_update_on_startup = false
 analytics.enabled = false
 feedback.enabled = false
 [model_providers.pxd]
 name = "pxd"
-base_url = "{place.url}/v1"
+base_url = "{workspace.url}/v1"
 wire_api = "responses"
 """
-    _write(place.home / ".codex/config.toml", settings)
+    _write(workspace.home / ".codex/config.toml", settings)
     options = ["--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox"]
-    return ["codex", "exec", *options, place.task]
+    return ["codex", "exec", *options, workspace.task]
 
 
-def _opencode(place: Place) -> list[str]:
+def _opencode(workspace: Workspace) -> list[str]:
     provider = {
         "npm": "@ai-sdk/openai-compatible",
-        "options": {"baseURL": f"{place.url}/v1"},
-        "models": {place.model: {}},
+        "options": {"baseURL": f"{workspace.url}/v1"},
+        "models": {workspace.model: {}},
     }
     settings = {"autoupdate": False, "share": "disabled", "provider": {"pxd": provider}}
-    _write(place.home / ".config/opencode/opencode.json", json.dumps(settings))
+    _write(workspace.home / ".config/opencode/opencode.json", json.dumps(settings))
     offline = ["OPENCODE_DISABLE_MODELS_FETCH=1", "OPENCODE_DISABLE_LSP_DOWNLOAD=1"]
-    return ["env", *offline, "opencode", "run", "--model", f"pxd/{place.model}", place.task]
+    return ["env", *offline, "opencode", "run", "--model", f"pxd/{workspace.model}", workspace.task]
 
 
-def _qwen(place: Place) -> list[str]:
+def _qwen(workspace: Workspace) -> list[str]:
     settings = {
         "general": {"enableAutoUpdate": False},
         "privacy": {"usageStatisticsEnabled": False},
         "telemetry": {"enabled": False},
     }
-    _write(place.home / ".qwen/settings.json", json.dumps(settings))
-    options = ["--auth-type", "openai", "--openai-base-url", f"{place.url}/v1"]
-    options += ["--openai-api-key", "none", "--model", place.model]
+    _write(workspace.home / ".qwen/settings.json", json.dumps(settings))
+    options = ["--auth-type", "openai", "--openai-base-url", f"{workspace.url}/v1"]
+    options += ["--openai-api-key", "none", "--model", workspace.model]
     # It would look for this machine behind the proxy, too.
     proxies = ["http_proxy=", "https_proxy="]
-    return ["env", *proxies, "qwen", *options, "--yolo", "--prompt", place.task]
+    return ["env", *proxies, "qwen", *options, "--yolo", "--prompt", workspace.task]
 
 
-def _aider(place: Place) -> list[str]:
-    options = ["--model", f"openai/{place.model}", "--openai-api-base", f"{place.url}/v1"]
+def _aider(workspace: Workspace) -> list[str]:
+    options = ["--model", f"openai/{workspace.model}", "--openai-api-base", f"{workspace.url}/v1"]
     options += ["--openai-api-key", "none", "--edit-format", "whole", "--yes-always", "--no-git"]
     options += ["--no-check-update", "--no-show-model-warnings", "--no-show-release-notes"]
     options += ["--analytics-disable"]
-    return ["aider", *options, "--message", place.task]
+    return ["aider", *options, "--message", workspace.task]
 
 
-def _llm(place: Place) -> list[str]:
-    model = {"model_id": "pxd", "model_name": place.model, "api_base": f"{place.url}/v1"}
+def _llm(workspace: Workspace) -> list[str]:
+    model = {"model_id": "pxd", "model_name": workspace.model, "api_base": f"{workspace.url}/v1"}
     # JSON is YAML, too.
     settings = json.dumps([model | {"supports_schema": True}])
-    _write(place.home / ".config/io.datasette.llm/extra-openai-models.yaml", settings)
-    return ["llm", "--model", "pxd", "--key", "none", "--schema", "name, age int", place.task]
+    _write(workspace.home / ".config/io.datasette.llm/extra-openai-models.yaml", settings)
+    return ["llm", "--model", "pxd", "--key", "none", "--schema", "name, age int", workspace.task]
 
 
-def _ai_sdk(provider: str) -> Callable[[Place], list[str]]:
-    def command(place: Place) -> list[str]:
+def _ai_sdk(provider: str) -> Callable[[Workspace], list[str]]:
+    def command(workspace: Workspace) -> list[str]:
         # Node.js looks for packages beside the program.
-        program = place.tools / "ask_ai_sdk.mjs"
+        program = workspace.tools / "ask_ai_sdk.mjs"
         program.write_text((PROGRAMS / program.name).read_text())
-        return ["node", str(program), provider, place.url, place.model, place.task]
+        return ["node", str(program), provider, workspace.url, workspace.model, workspace.task]
 
     return command
 
 
-def _python(program: str) -> Callable[[Place], list[str]]:
-    return lambda place: ["python", str(PROGRAMS / program), place.url, place.model, place.task]
+def _python(program: str) -> Callable[[Workspace], list[str]]:
+    return lambda workspace: [
+        "python",
+        str(PROGRAMS / program),
+        workspace.url,
+        workspace.model,
+        workspace.task,
+    ]
 
 
 def _write(path: Path, text: str) -> None:

@@ -15,8 +15,8 @@ import msgspec
 
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.errors import BenchError
-from scripts.real_clients.scripted_answers import FILE, PERSON
-from scripts.real_clients.trials import Client, Place
+from scripts.real_clients.scripted_completions import FILE, PERSON
+from scripts.real_clients.trials import Client, Workspace
 
 UV = str(Path(sys.executable).parent / "uv")
 INSTALL_S = 1800.0
@@ -49,7 +49,9 @@ def try_client(name: str, client: Client, root: Path, tools: Path, url: str, mod
     try:
         _install(client, tools)
         version = _version(client, tools)
-        output = _run(client, Place(tools=tools, home=home, url=url, model=model, task=task), work)
+        output = _run(
+            client, Workspace(tools=tools, home=home, url=url, model=model, task=task), work
+        )
         found, wanted = (_object(output), person) if client.fills else (_text(file), word)
         result = "ok" if found == wanted else f"{found!r} instead of {wanted!r}"
     except BenchError as error:
@@ -90,11 +92,11 @@ def _version(client: Client, tools: Path) -> str:
     return found.version
 
 
-def _run(client: Client, place: Place, work: Path) -> str:
+def _run(client: Client, workspace: Workspace, work: Path) -> str:
     """Return what it prints. It sees none of this user's settings and keys, nor the internet."""
     environment = {
-        "HOME": str(place.home),
-        "PATH": f"{place.tools}/node_modules/.bin:{place.tools}/bin:{os.environ['PATH']}",
+        "HOME": str(workspace.home),
+        "PATH": f"{workspace.tools}/node_modules/.bin:{workspace.tools}/bin:{os.environ['PATH']}",
         "LANG": "C.UTF-8",
         "NO_COLOR": "1",
         "DO_NOT_TRACK": "1",
@@ -102,10 +104,10 @@ def _run(client: Client, place: Place, work: Path) -> str:
         "https_proxy": NOWHERE,
         "no_proxy": "127.0.0.1",
     }
-    output = place.home / OUTPUT
-    with output.open("wb") as stdout, (place.home / ERRORS).open("wb") as stderr:
+    output = workspace.home / OUTPUT
+    with output.open("wb") as stdout, (workspace.home / ERRORS).open("wb") as stderr:
         process = subprocess.Popen(
-            client.command(place),
+            client.command(workspace),
             cwd=work,
             env=environment,
             stdin=subprocess.DEVNULL,
@@ -124,7 +126,7 @@ def _run(client: Client, place: Place, work: Path) -> str:
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
     if ended != "ended with 0":
-        *_, last = ["", *_said(place.home).splitlines()]
+        *_, last = ["", *_said(workspace.home).splitlines()]
         raise BenchError(f"{ended}: {last}")
     return output.read_text(errors="replace")
 

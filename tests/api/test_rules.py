@@ -8,7 +8,7 @@ from pxd.api.app import create_app
 from pxd.api.rules import RuledRoute
 from pxd.page.routes import page_routes
 from pxd.wire import MAX_TIMEOUT_S
-from scripts.disorder.attacks import attacks
+from scripts.fault_injection.attacks import attacks
 
 from .fakes import TOKEN, FakeDaemon
 

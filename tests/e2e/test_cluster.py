@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from scripts.benchmarks.processes import wait_ended
-from scripts.disorder.rude import Leavers, Sippers
+from scripts.fault_injection.bad_clients import DisconnectingClients, SlowReaders
 
 from .daemons import (
     DEADLINE_S,
@@ -139,18 +139,21 @@ def all_given_back(status: dict[str, Any]) -> bool:
 
 def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daemon]) -> None:
     places = [daemon.url.removeprefix("http://") for daemon in three]
-    leavers, sippers = Leavers(places, 150, seed=1), Sippers(places, 150)
+    disconnecting, slow_readers = (
+        DisconnectingClients(places, 150, seed=1),
+        SlowReaders(places, 150),
+    )
 
     async def abuse() -> None:
         held = False
         async with trio.open_nursery() as nursery:
             for number in range(6):
-                nursery.start_soon(leavers.run, number)
-                nursery.start_soon(sippers.run, number)
-            while leavers.left.total() < 12 or not held:
+                nursery.start_soon(disconnecting.run, number)
+                nursery.start_soon(slow_readers.run, number)
+            while disconnecting.left.total() < 12 or not held:
                 held |= not all_given_back(await trio.to_thread.run_sync(three[0].status))
-            leavers.over.set()
-            sippers.over.set()
+            disconnecting.over.set()
+            slow_readers.over.set()
 
     trio.run(abuse)
     with ThreadPoolExecutor(24) as pool:

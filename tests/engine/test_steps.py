@@ -114,10 +114,10 @@ def test_the_bounds_hold_in_every_step_of_any_scenario(
     refused = 0
     batch = PaddedBatch(scenario)
     for time in range(4000):
-        drawing, late = batch.step()
-        tokens.update(request.number for request in drawing)
+        scheduled, late = batch.step()
+        tokens.update(request.number for request in scheduled)
         refused += len(late)
-        ended = sum(request.drawn == request.tokens for request in drawing)
+        ended = sum(request.generated == request.tokens for request in scheduled)
         running = len(batch.running) + ended
         assert running <= most
         assert batch.used <= batch.reserved

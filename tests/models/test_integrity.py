@@ -11,7 +11,7 @@ from pxd.models.files_to_send import ModelFiles
 from pxd.models.integrity import HEADS, damaged_metadata, verify_weights
 from pxd.models.library import Library
 from pxd.models.manifest import LABEL
-from scripts.disorder.bit_flips import tensor_in
+from scripts.fault_injection.bit_flips import tensor_in
 from tests.models.files import flip, write_random
 
 UP = "model.layers.1.mlp.weight"

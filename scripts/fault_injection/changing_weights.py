@@ -1,0 +1,42 @@
+"""A directory of the demo model whose weights change, as when somebody trains on."""
+
+import os
+import shutil
+from pathlib import Path
+
+from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.weights.safetensors import read_header
+
+WEIGHTS = "model.safetensors"
+QUESTION, ANSWER = "What is 17 + 25?", "42"
+"""What the demo model says, and only once it is trained."""
+
+
+class ChangingWeights:
+    """Its answers are those of the demo model once it is trained, and nonsense before."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def begin(self) -> None:
+        """The same layout with other numbers: each matrix of the layers begins at its middle."""
+        shutil.copytree(DEMO_DIRECTORY, self.directory, dirs_exist_ok=True)
+        header, data = read_header(DEMO_DIRECTORY / WEIGHTS), self._expected()
+        head = len(data) - sum(tensor.nbytes for tensor in header.values())
+        for name, tensor in header.items():
+            if ".layers." in name and len(tensor.shape) == 2:
+                begin, end = (head + offset for offset in tensor.data_offsets)
+                middle = (begin + end) // 4 * 2
+                data[begin:end] = data[middle:end] + data[begin:middle]
+        self._replace(data)
+
+    def finish(self) -> None:
+        self._replace(self._expected())
+
+    def _expected(self) -> bytearray:
+        return bytearray((DEMO_DIRECTORY / WEIGHTS).read_bytes())
+
+    def _replace(self, data: bytearray) -> None:
+        part = self.directory / "part"
+        part.write_bytes(data)
+        os.replace(part, self.directory / WEIGHTS)

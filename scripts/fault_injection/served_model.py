@@ -1,0 +1,48 @@
+"""Prepares the model that a cluster under test serves."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from pxd.models.describe import describe_checkpoint
+from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.models.read_cost import read_cost
+from pxd.planning.memory_split import PLAN_SETTINGS
+from scripts.benchmarks.float32 import copy_in_float32
+
+BUNDLED = "demo"
+
+
+class ServedModel(msgspec.Struct, frozen=True):
+    """`name` as `pxd start --model` takes it. The bundled model unless told otherwise."""
+
+    name: str = BUNDLED
+    layers: int = 8
+    executor: str = "mlx"
+
+    @property
+    def min_memory_gib(self) -> float:
+        """Just enough for one node to serve it."""
+        cost = read_cost(DEMO_DIRECTORY if self.name == BUNDLED else Path(self.name))
+        weights = cost.total_bytes / PLAN_SETTINGS.weight_share
+        kv = sum(cost.kv_bytes_per_token) * PLAN_SETTINGS.min_kv_tokens / PLAN_SETTINGS.kv_share
+        return 1.1 * max(weights, kv) / (1 << 30)
+
+    def part(self, eighths: int) -> int:
+        """So many eighths of the layers, rounded up."""
+        return -(-eighths * self.layers // 8)
+
+
+@contextmanager
+def served(model: Path | None, executor: str) -> Iterator[ServedModel]:
+    """A copy in float32, which is gone afterwards: with less, near ties of tokens fall one way or
+    the other with the size of a batch. The bundled model has none in its answers."""
+    if model is None:
+        yield ServedModel(executor=executor)
+        return
+    with TemporaryDirectory(prefix="pxd-model-") as root:
+        copy = copy_in_float32(model.resolve(), Path(root) / model.resolve().name)
+        yield ServedModel(str(copy), describe_checkpoint(copy).layers, executor)

@@ -1,0 +1,53 @@
+"""Says what a model would have to say for a client to finish its task."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+FILE = "Create the file {path} that contains only the word {word}"
+PERSON = "Describe a person called {name} who is {age} years old"
+
+_TASK = re.compile(
+    FILE.format(path=r"(?P<path>\S+)", word=r"(?P<word>\w+)")
+    + "|"
+    + PERSON.format(name=r"(?P<name>\w+)", age=r"(?P<age>\d+)")
+)
+
+
+def completion_for(prompt: str) -> str:
+    """`prompt` is written with the bundled model's template. That knows no tools, so pxd offers
+    them, and tells of their results, as text."""
+    tasks = [*_TASK.finditer(prompt)]
+    if not tasks:
+        return "I know of no task."
+    task = tasks[-1]
+    if "<tool_response>" in prompt[task.end() :]:
+        return "Done."
+    *_, offered = ["", *re.findall(r"<tools>\n(.*?)\n</tools>", prompt, re.DOTALL)]
+    tools = [json.loads(line)["function"] for line in offered.splitlines()]
+    path, word = task["path"], task["word"]
+    if path:
+        # What aider reads a file from.
+        return _call(tools, _writing(path, word)) or f"{path}\n```\n{word}\n```"
+    person = {"name": task["name"], "age": int(task["age"])}
+    return _call(tools, [person]) or json.dumps(person)
+
+
+def _writing(path: str, word: str) -> Iterator[dict[str, Any]]:
+    """What the tools of different agents take to write a file, or else to run a command."""
+    for name in ("path", "file_path", "filePath"):
+        yield {name: path, "content": word}
+    for name in ("cmd", "command"):
+        yield {name: f"printf {word} > {path}"}
+
+
+def _call(tools: list[dict[str, Any]], choices: Iterable[dict[str, Any]]) -> str:
+    """Call the first tool that takes one of these arguments and needs no others."""
+    for arguments in choices:
+        for tool in tools:
+            schema = tool["parameters"]
+            if set(schema.get("required", ())) <= arguments.keys() <= schema["properties"].keys():
+                call = {"name": tool["name"], "arguments": arguments}
+                return f"<tool_call>\n{json.dumps(call)}\n</tool_call>"
+    return ""
