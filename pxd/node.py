@@ -36,7 +36,7 @@ from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.leave import ActiveRequests, GracefulShutdown
 from pxd.serving.operations.served_models import ServedModels, from_state
-from pxd.serving.pipeline.drafts import Drafts
+from pxd.serving.pipeline.choose_draft_model import DraftModelChooser
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.sync import PlanSync
 from pxd.serving.plan.verify import audit
@@ -124,7 +124,7 @@ class Node:
             self.network, cluster, self.models, executors.open, settings, nursery
         )
         self._selftest = SelfTest(cluster, self.data_plane, self.models)
-        self._drafts = Drafts(cluster, self.models, self.data_plane.stages)
+        self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self.planner = Planner(cluster, self.models, self.plans)
         self.served_models = ServedModels(cluster, self._shelf, settings.model)
@@ -310,7 +310,7 @@ class Node:
         self.network.use_relays(frozenset(relays))
         self.plans.on_change()
         self.access.on_change()
-        self.data_plane.follow()
+        self.data_plane.on_change()
         self.cluster.changed.notify()
 
     async def _on_access(self, ring: identity.Keyring, banned: frozenset[str]) -> None:

@@ -24,20 +24,20 @@ HeaderT = TypeVar("HeaderT")
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """All exceptions that msgspec's decoders raise for invalid bytes. `DecodeError` alone does not
 cover strings that are not UTF-8 and values that are nested too deeply."""
-LAST_COUNT = (1 << 48) - 1
+MAX_COUNT = (1 << 48) - 1
 """The greatest `Count`."""
 
 _COUNTS_AHEAD_S = 86400.0
 
 
-def greatest_count(now: float) -> int:
+def max_count(now: float) -> int:
     """The greatest count that this node accepts from others at `now`, in seconds since the epoch.
 
     It is the number of milliseconds from 1970 to one day from now. It limits counters that every
     member may raise, such as key generations, so that a malicious member cannot use them up: a
     change every millisecond remains possible. Clocks matter only if there is such a member.
     """
-    return max(0, min(LAST_COUNT - 1, int((now + _COUNTS_AHEAD_S) * 1000)))
+    return max(0, min(MAX_COUNT - 1, int((now + _COUNTS_AHEAD_S) * 1000)))
 
 
 class WireError(Exception):
@@ -51,7 +51,7 @@ class Limits(msgspec.Struct, frozen=True):
     body: int = 256 << 20
 
 
-Count = Annotated[int, msgspec.Meta(ge=0, le=LAST_COUNT)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
 Seed = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 TokenId = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
 Name = Annotated[str, msgspec.Meta(max_length=512)]
@@ -102,7 +102,7 @@ Penalty = Annotated[float, msgspec.Meta(ge=-2, le=2)]
 MAX_LOGPROBS = 20
 MIN_LOGPROB = -9999.0
 MAX_BIASES = 1024
-MAX_ENDS = 256
+MAX_EOS_TOKENS = 256
 MAX_GRAMMAR = 1 << 17
 MAX_CONTEXT = 1 << 20
 """The max tokens of a request, so that its `History` fits in a header."""
@@ -170,7 +170,7 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     penalty_window: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTEXT)] = 0
     logit_bias: Annotated[tuple[LogitBias, ...], msgspec.Meta(max_length=MAX_BIASES)] = ()
     min_length: Count = 0
-    suppressed: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)] = ()
+    suppressed: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_EOS_TOKENS)] = ()
     logprobs: Annotated[int, msgspec.Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     grammar: Annotated[bytes, msgspec.Meta(max_length=MAX_GRAMMAR)] = b""
 
@@ -389,7 +389,7 @@ class CopyDone(msgspec.Struct, frozen=True, tag="copy-done", kw_only=True):
     failed: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_COPY_BLOCKS)] = ()
 
 
-MAX_STORED = 32768
+MAX_OFFLOADED_BLOCKS = 32768
 
 
 class OffloadedBlocks(msgspec.Struct, frozen=True, tag="offloaded-blocks", kw_only=True):
@@ -400,7 +400,7 @@ class OffloadedBlocks(msgspec.Struct, frozen=True, tag="offloaded-blocks", kw_on
 
     pipeline: Identifier
     session: Count
-    blocks: Annotated[dict[Count, BlockHash], msgspec.Meta(max_length=MAX_STORED)]
+    blocks: Annotated[dict[Count, BlockHash], msgspec.Meta(max_length=MAX_OFFLOADED_BLOCKS)]
 
 
 class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):

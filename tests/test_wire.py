@@ -131,7 +131,7 @@ def test_headers_out_of_bounds_are_refused(header: object) -> None:
         {"logit_bias": [[-5, 1]]},
         {"logit_bias": [[5]]},
         {"logit_bias": [[5, 1]] * (wire.MAX_BIASES + 1)},
-        {"suppressed": [1] * (wire.MAX_ENDS + 1)},
+        {"suppressed": [1] * (wire.MAX_EOS_TOKENS + 1)},
         {"min_length": -1},
         {"logprobs": wire.MAX_LOGPROBS + 1},
     ],

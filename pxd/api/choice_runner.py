@@ -114,7 +114,7 @@ class ChoiceRunner:
                 generation, timeout=min(generation.timeout, math.ceil(left))
             )
         tenant = self._caller.tenant(generation.cache_salt)
-        return await self._daemon.ingress.answer(
+        return await self._daemon.ingress.generate(
             parsed.model, parsed.prompts[prompt], generation, self._client, parsed.session, tenant
         )
 

@@ -12,7 +12,7 @@ from pxd.chat.python_calls import Unfinished
 from pxd.chat.tool_formats import FORMATS, NEVER, PLAIN
 
 MAX_CALL_LENGTH = 1 << 20
-MAX_ENDS = 64
+MAX_EOS_TOKENS = 64
 """A longer call is text, and so is one with more end markers in its arguments."""
 
 _MAX_MARKER_LENGTH = 256
@@ -80,7 +80,7 @@ class ToolCallParser:
             if not self._calling:
                 return content, tuple(calls)
             found = regex.compile(self._format.end).search(self._held, self._searched)
-            too_long = len(self._held) > MAX_CALL_LENGTH or self._ends == MAX_ENDS
+            too_long = len(self._held) > MAX_CALL_LENGTH or self._ends == MAX_EOS_TOKENS
             if found is None and not final and not too_long:
                 self._searched = max(self._searched, len(self._held) - _MAX_MARKER_LENGTH)
                 return content, tuple(calls)

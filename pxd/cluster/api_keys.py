@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.wire import LAST_COUNT, Count, Identifier
+from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
 MAX_KEY_MODELS = 8
@@ -80,11 +80,11 @@ class ApiKeyTable:
     def next_stamp(self, now: float) -> int:
         """The value of `created` for a key made at `now`."""
         latest = max((key.created for key in self._keys.values()), default=0)
-        return min(max(int(now * 1000), latest + 1), LAST_COUNT)
+        return min(max(int(now * 1000), latest + 1), MAX_COUNT)
 
-    def merge(self, others: Iterable[ApiKey], ceiling: int = LAST_COUNT) -> "ApiKeyTable":
+    def merge(self, others: Iterable[ApiKey], ceiling: int = MAX_COUNT) -> "ApiKeyTable":
         """Return a new table with the keys of both. Ignores keys made after `ceiling`, for which
-        see `greatest_count`."""
+        see `max_count`."""
         merged = dict(self._keys)
         for key in others:
             if key.created <= ceiling:

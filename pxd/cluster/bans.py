@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.wire import LAST_COUNT, Count, Identifier
+from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_BANS = 1024
 
@@ -64,11 +64,11 @@ class BanTable:
 
     def next(self, peer: str, *, banned: bool, by: str, name: str = "") -> Ban:
         """Make an entry that replaces the present one about `peer`."""
-        return Ban(peer, min(self._greatest() + 1, LAST_COUNT), banned, by, name)
+        return Ban(peer, min(self._greatest() + 1, MAX_COUNT), banned, by, name)
 
-    def merge(self, others: Iterable[Ban], ceiling: int = LAST_COUNT) -> "BanTable":
+    def merge(self, others: Iterable[Ban], ceiling: int = MAX_COUNT) -> "BanTable":
         """Return a new table with the entries of both. Ignores stamps above `ceiling`, for which
-        see `greatest_count`."""
+        see `max_count`."""
         merged = dict(self._bans)
         for ban in others:
             held = merged.get(ban.peer)

@@ -9,7 +9,7 @@ import msgspec
 from pxd.cluster.messages import MAX_MESSAGE, Claim, SignedRecord, Updates
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.token_bucket import TokenBucket
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 
 UPDATES_BUDGET = MAX_MESSAGE - 512
 """Bytes of news in one message. The rest is for the message's other fields."""
@@ -138,12 +138,12 @@ class OwnUpdates:
         """A record that contradicts the report, if there is one and it is time to."""
         if self._reported < own.incarnation or not self._denials.take(now):
             return None
-        incarnation = min(self._reported + 1, LAST_COUNT)
+        incarnation = min(self._reported + 1, MAX_COUNT)
         # After the last possible incarnation, a later version must do.
         version = own.version if incarnation > own.incarnation else own.version + 1
         self._reported = -1
         return msgspec.structs.replace(
-            own, incarnation=incarnation, version=min(version, LAST_COUNT)
+            own, incarnation=incarnation, version=min(version, MAX_COUNT)
         )
 
     def next_wakeup(self, own: NodeRecord) -> float:

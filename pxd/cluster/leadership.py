@@ -18,7 +18,7 @@ import msgspec
 
 from pxd.cluster.member_list import Member
 from pxd.cluster.records import NodeRecord
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 
 SETTLE_ALONE_S = 0.3
 """A node that expects no others takes its place in join order this long after its start."""
@@ -98,11 +98,11 @@ class Leadership:
         members: Mapping[str, Member],
         *,
         synced: bool,
-        max_term: int = LAST_COUNT,
+        max_term: int = MAX_COUNT,
     ) -> list[LeadershipEvent]:
         """Update the leader from a view; `synced` as in `Membership`.
 
-        Ignores terms above `max_term`, see `greatest_count`: one absurd record must not use up all
+        Ignores terms above `max_term`, see `max_count`: one absurd record must not use up all
         terms, nor make this node count up to them.
         """
         terms = (term for member in members.values() for term in _terms(member.record))
@@ -118,7 +118,7 @@ class Leadership:
             self._synced_at = now
         if self.seniority == 0 and now >= self._settle_at:
             last = max(member.record.seniority for member in members.values())
-            self.seniority = min(1 + last, LAST_COUNT)
+            self.seniority = min(1 + last, MAX_COUNT)
 
     @property
     def _settle_at(self) -> float:
@@ -180,7 +180,7 @@ class Leadership:
                 return []
         if now < self._office_at:
             return []
-        self.term = min(self.term + 1, LAST_COUNT)
+        self.term = min(self.term + 1, MAX_COUNT)
         self.leads, self._contested = self.term, False
         # If views differ for long, terms must not race each other.
         self._office_at = now + STABLE_S

@@ -38,7 +38,7 @@ from pxd.cluster.probing import PROBE_TIMEOUT_S, Prober, sample
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import Signer, goodbye, seal
 from pxd.cluster.suspicion import Suspicion
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 
 GOSSIP_EVERY_S = 0.1
 GOSSIP_FANOUT = 3
@@ -166,7 +166,7 @@ class Membership:
         if changed:
             # TypeError if `changes` names one of these, too.
             fixed = {"id": old.id, "incarnation": old.incarnation}
-            version = min(old.version + 1, LAST_COUNT)
+            version = min(old.version + 1, MAX_COUNT)
             record = msgspec.structs.replace(old, **changes, **fixed, version=version)
             self._set_own(record, "updated")
             self._own_updates.changed(changed, record, self._live)

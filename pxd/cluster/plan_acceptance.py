@@ -12,7 +12,7 @@ Members = Mapping[str, Member]
 def is_credible(epoch: Epoch, own_id: str, leads: int, max_term: int) -> bool:
     """Whether a plan of that epoch can come from another member. `leads` as in `NodeRecord`.
 
-    A plan of a term above `max_term`, see `greatest_count`, could never be replaced. While this
+    A plan of a term above `max_term`, see `max_count`, could never be replaced. While this
     node leads, no other node writes plans in its name.
     """
     made_up = epoch.leader == own_id and 0 < leads <= epoch.term

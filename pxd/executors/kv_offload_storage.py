@@ -23,7 +23,7 @@ from typing import IO, NamedTuple
 import msgspec
 
 from pxd.engine.blocks import BlockHash
-from pxd.wire import MAX_STORED, Buffer, CopyDone, OffloadedBlocks
+from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer, CopyDone, OffloadedBlocks
 
 log = logging.getLogger("pxd.executors")
 
@@ -255,7 +255,7 @@ class Copier:
             log.warning("cannot write to the KV tier: %r", error)
 
     def _tell(self, pipeline: str, session: int) -> None:
-        newest = dict(list(self._file.blocks.items())[-MAX_STORED:])
+        newest = dict(list(self._file.blocks.items())[-MAX_OFFLOADED_BLOCKS:])
         self._report(OffloadedBlocks(pipeline=pipeline, session=session, blocks=newest))
 
     def _store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:

@@ -21,7 +21,7 @@ from pxd.cluster.messages import MAX_MESSAGE, GossipMessage
 from pxd.cluster.records import NodeRecord, RecordChanges
 from pxd.cluster.signing import Signer
 from pxd.p2p.network import Method, Network, NetworkError
-from pxd.wire import greatest_count
+from pxd.wire import max_count
 
 log = logging.getLogger("pxd.p2p.gossip")
 
@@ -270,7 +270,7 @@ class Gossip:
         now = trio.current_time()
         if events or now >= leadership.next_wakeup or self._synced != membership.synced:
             self._synced = membership.synced
-            max_term = greatest_count(time.time())
+            max_term = max_count(time.time())
             events += leadership.observe(
                 now, membership.members, synced=self._synced, max_term=max_term
             )

@@ -18,7 +18,7 @@ from pxd.p2p.gossip import Gossip
 from pxd.serving.default_model import choice_or_default
 from pxd.serving.fault_log import FaultLog
 from pxd.settings import DataFiles
-from pxd.wire import greatest_count
+from pxd.wire import max_count
 
 SAVE_AGAIN_S = 30.0
 
@@ -122,8 +122,8 @@ class Cluster:
 
     @property
     def greatest_stamp(self) -> int:
-        """The greatest stamp accepted now; see `greatest_count`."""
-        return greatest_count(self.now())
+        """The greatest stamp accepted now; see `max_count`."""
+        return max_count(self.now())
 
     def name_of(self, peer: str) -> str:
         member = self.members.get(peer)

@@ -7,8 +7,9 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.head import HeadHost
-from pxd.serving.pipeline.stage import OpenExecutor, StageHost
+from pxd.serving.pipeline.head_host import HeadHost
+from pxd.serving.pipeline.stage import OpenExecutor
+from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.requests.choose_pipeline import pressure_level
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.settings import Settings
@@ -18,7 +19,7 @@ REPORT_EVERY_S = 1.0
 
 
 class DataPlane:
-    """Runs this node's stages, heads and ingress. The owner calls `apply` and `follow` promptly.
+    """Runs this node's stages, heads and ingress. The owner calls `apply` and `on_change` promptly.
 
     Tasks for plans and requests run in `nursery`.
     """
@@ -63,7 +64,7 @@ class DataPlane:
                 (pressure_level(kv.total - kv.free, kv.total) for kv in caches), default=0
             ),
         )
-        self.stages.tell(heads)
+        self.stages.publish(heads)
 
     def metrics(self) -> bytes:
         """This node's figures as Prometheus reads them."""
@@ -81,7 +82,7 @@ class DataPlane:
         self.heads.apply(plan)
         self.ingress.apply(plan)
 
-    def follow(self) -> None:
+    def on_change(self) -> None:
         """React to changes of members. Call it whenever a record or a state has changed."""
         members = self._cluster.members
         lives = {
@@ -94,15 +95,15 @@ class DataPlane:
                 self.heads.peer_gone(peer)
                 self.ingress.dispatch.head_lost(peer, "its head is gone")
         self._lives = lives
-        self.heads.follow(members)
-        self.ingress.follow()
+        self.heads.on_change(members)
+        self.ingress.on_change()
 
     def _on_peer(self, peer: str, up: bool) -> None:
         if not up:
             reason = "unreachable: lost the connection to the head"
             self.ingress.dispatch.head_lost(peer, reason)
             self.heads.connection_lost(peer)
-            self.heads.follow(self._cluster.members)
+            self.heads.on_change(self._cluster.members)
 
     async def on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         match frame:

@@ -19,7 +19,7 @@ def choice_or_default(records: Sequence[NodeRecord], max_stamp: int) -> ModelCho
 
 def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
     """Return the latest choice whose stamp is at most `max_stamp`, or the bundled demo model at
-    stamp 0 if there is none. See `greatest_count`."""
+    stamp 0 if there is none. See `max_count`."""
     default = ModelChoice(0, "", (DEFAULT_MODEL,))
     found = (choice for choice in choices if choice and choice.stamp <= max_stamp)
     return with_names(max(found, default=default))

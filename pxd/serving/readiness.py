@@ -113,7 +113,7 @@ def is_loaded(pipeline: PipelinePlan, members: Members) -> bool:
     return {"ready", "restarting"} >= set(readiness(pipeline, members).states)
 
 
-def is_coming(pipeline: PipelinePlan, members: Members) -> bool:
+def is_starting(pipeline: PipelinePlan, members: Members) -> bool:
     """Whether a stage still has to be loaded or tested."""
     return not {"planned", "loading", "testing"}.isdisjoint(readiness(pipeline, members).states)
 

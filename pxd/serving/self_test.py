@@ -19,8 +19,8 @@ from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.head import Submission
-from pxd.serving.requests.dispatch import Attempt
+from pxd.serving.pipeline.submission import Submission
+from pxd.serving.requests.attempt import RequestAttempt
 from pxd.wire import SamplingParams
 
 log = logging.getLogger("pxd.serving.selftest")
@@ -69,7 +69,7 @@ class SelfTest:
         self._heads, self._stages, self._models = plane.heads, plane.stages, models
         self._dispatch = plane.ingress.dispatch
         self._known: set[str] = set()
-        plane.stages.tests = True
+        plane.stages.requires_self_test = True
 
     async def run(self) -> None:
         """Test each pipeline once all its stages are loaded, until cancelled."""
@@ -103,12 +103,12 @@ class SelfTest:
                 if failures > 1:
                     log.error("pipeline %s cannot serve %s: %s", key, model.name, error)
                     reason = f"did not pass its test: {error}"
-                    self._stages.tell_test(key, passed=False, warning=reason)
+                    self._stages.publish_test(key, passed=False, warning=reason)
                     await trio.sleep(AGAIN_S)
                 continue
             if warning:
                 log.warning("%s is served, but %s", model.name, warning)
-            self._stages.tell_test(key, passed=True, warning=warning)
+            self._stages.publish_test(key, passed=True, warning=warning)
             return
 
     async def _likeliest(
@@ -139,7 +139,7 @@ class SelfTest:
                 self._dispatch.close(attempt, cancel=True)
 
 
-async def _answer(attempt: Attempt) -> Likeliest:
+async def _answer(attempt: RequestAttempt) -> Likeliest:
     while True:
         output = await attempt.get()
         if output.failure is not None:

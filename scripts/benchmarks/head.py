@@ -20,8 +20,9 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.p2p.network import Method, Network
 from pxd.serving.metrics import Metrics
-from pxd.serving.pipeline.head import HeadHost, Submission
-from pxd.serving.pipeline.stage import StageHost
+from pxd.serving.pipeline.head_host import HeadHost
+from pxd.serving.pipeline.stage_host import StageHost
+from pxd.serving.pipeline.submission import Submission
 from pxd.settings import Settings
 from scripts.benchmarks.bench import Bench, say
 
@@ -113,7 +114,7 @@ async def _step_s(running: int, steps: int) -> float:
     async with trio.open_nursery() as nursery:
         head = HeadHost(cast(Network, network), cast(StageHost, executor), nursery, Metrics())
         head.apply(_plan())
-        head.follow(_members())
+        head.on_change(_members())
         for number in range(running):
             await network.submit(_submission(number, max_new=2 * (WARM_UP + steps)))
         # Long enough for all to be let in.

@@ -135,9 +135,9 @@ class FakeIngress:
     async def count(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant
     ) -> int:
-        return len((await self.answer(model, prompt, generation)).prompt.split())
+        return len((await self.generate(model, prompt, generation)).prompt.split())
 
-    async def answer(
+    async def generate(
         self,
         model: str | None,
         prompt: Prompt,
@@ -162,11 +162,11 @@ class FakeIngress:
             if self.scripts
             else echo(text if isinstance(prompt, str) else texts[-1])
         )
-        answer = FakeAnswer(len(self.answers), "demo", len(text.split()), script)
-        answer.prompt, answer.cached = text, self.cached
-        answer.prompt_logprobs = self.prompt_logprobs
-        self.answers.append(answer)
-        return answer
+        generate = FakeAnswer(len(self.answers), "demo", len(text.split()), script)
+        generate.prompt, generate.cached = text, self.cached
+        generate.prompt_logprobs = self.prompt_logprobs
+        self.answers.append(generate)
+        return generate
 
 
 def stage(start: int, end: int, state: str = "ready", **more: object) -> StageReport:

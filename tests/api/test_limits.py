@@ -14,7 +14,8 @@ ROWS = {name: value for value, name in re.findall(r"\| ([^|]+) \|[^|]+\| `([\w.]
 UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
 
 ON_THE_WAY = (
-    *("api/**/*.py", "serving/requests/*.py", "serving/pipeline/head.py", "wire.py"),
+    *("api/**/*.py", "serving/requests/*.py", "wire.py"),
+    *("serving/pipeline/head*.py", "serving/pipeline/submission.py"),
     *("chat/tokenizer*.py", "chat/tool*.py", "chat/grammars.py", "chat/templates.py"),
     *("chat/schemas.py", "chat/argument_types.py", "chat/reasoning.py"),
 )
@@ -30,17 +31,17 @@ UNNOTICED = {
         "MAX_VECTORS",
         "MAX_SAMPLES",
         "MAX_COPY_BLOCKS",
-        "MAX_STORED",
+        "MAX_OFFLOADED_BLOCKS",
     ),
-    *("MAX_WEIGHTS_BYTES", "MAX_CAUTION"),
+    *("MAX_WEIGHTS_BYTES", "MAX_CAUTION", "MAX_REASON", "MAX_COUNT"),
     # They choose a pipeline, or when to try another.
-    *("MAX_PREFIXES", "LONGEST_PREFIX", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
+    *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
     "SUBMIT_TIMEOUT_S",
     # Another way gives the same result.
     *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
     *("MAX_SHORT", "_MAX_ERROR", "MAX_REASON", "MAX_KEPT"),
     # Nothing real comes near them.
-    *("MAX_ENDS", "_MAX_MARKER_LENGTH", "MAX_EXPIRES_S"),
+    *("MAX_EOS_TOKENS", "_MAX_MARKER_LENGTH", "MAX_EXPIRES_S"),
 }
 """Bounds that do not change what a client gets."""
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.chat.tool_calls import MAX_CALL_LENGTH, MAX_ENDS, ToolCallParser, format_of
+from pxd.chat.tool_calls import MAX_CALL_LENGTH, MAX_EOS_TOKENS, ToolCallParser, format_of
 from pxd.chat.tool_formats import FORMATS, PLAIN
 from pxd.serving.requests.generation import Tool
 
@@ -217,7 +217,7 @@ def test_a_broken_call_does_not_spoil_the_next() -> None:
 
 def test_too_much_is_text_and_so_is_all_after_it() -> None:
     call = '<tool_call>{"name": "get_time"}</tool_call>'
-    for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_ENDS + 1)):
+    for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_EOS_TOKENS + 1)):
         text = '<tool_call>{"name": "' + begun
         assert divide(PLAIN, [text, call]) == (text + call, [])
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
-from pxd.wire import LAST_COUNT, greatest_count
+from pxd.wire import MAX_COUNT, max_count
 
 BANS = st.lists(
     st.builds(
@@ -71,19 +71,17 @@ def test_the_table_is_bounded_and_pardons_go_first() -> None:
 def test_stamps_cannot_be_used_up() -> None:
     now = 1.8e9
     table = BanTable().merge([Ban("a", 1, True, "x")])
-    jam = Ban("a", LAST_COUNT, True, "mallory")
-    assert table.merge([jam], greatest_count(now)) == table
+    jam = Ban("a", MAX_COUNT, True, "mallory")
+    assert table.merge([jam], max_count(now)) == table
     # As far as it can be driven, each millisecond still has a stamp.
-    driven = table.merge([Ban("b", greatest_count(now), False, "mallory")], greatest_count(now))
+    driven = table.merge([Ban("b", max_count(now), False, "mallory")], max_count(now))
     kick = driven.next("b", banned=True, by="x")
-    assert "b" in driven.merge([kick], greatest_count(now + 0.001)).banned
+    assert "b" in driven.merge([kick], max_count(now + 0.001)).banned
     # Whoever comes later, or was away, takes it all the same.
-    assert BanTable().merge([kick], greatest_count(now + 0.001)).banned == {"b"}
-    assert table.next("a", banned=True, by="x").stamp <= greatest_count(0.0), (
-        "a clock that is not set"
-    )
+    assert BanTable().merge([kick], max_count(now + 0.001)).banned == {"b"}
+    assert table.next("a", banned=True, by="x").stamp <= max_count(0.0), "a clock that is not set"
 
 
 def test_at_the_end_of_all_numbers_a_ban_still_counts() -> None:
-    table = BanTable([Ban("a", LAST_COUNT, False, "mallory")])
+    table = BanTable([Ban("a", MAX_COUNT, False, "mallory")])
     assert "a" in table.merge([table.next("a", banned=True, by="x")]).banned

@@ -18,7 +18,7 @@ from pxd.cluster.member_list import Member
 from pxd.cluster.messages import MemberState
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import NodeRecord
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 
 
 class View:
@@ -274,7 +274,7 @@ def test_a_leader_that_restarts_is_believed_its_new_term() -> None:
 
 
 @pytest.mark.parametrize(
-    "absurd", [{"term": LAST_COUNT}, {"leads": LAST_COUNT}, {"plan": Epoch(LAST_COUNT, "z", 1)}]
+    "absurd", [{"term": MAX_COUNT}, {"leads": MAX_COUNT}, {"plan": Epoch(MAX_COUNT, "z", 1)}]
 )
 def test_one_absurd_record_does_not_use_up_all_terms(absurd: dict[str, object]) -> None:
     machine, view, max_term = leadership(), View(), 1 << 40
@@ -295,16 +295,16 @@ def test_a_plan_made_up_in_the_leader_s_name_is_outbid() -> None:
     view.put("me", plan=Epoch(machine.leads, "me", 3), seniority=1)
     drive(machine, view, 4.0, since=3.0)
     assert machine.leads == 1
-    view.put("z", seniority=5, plan=Epoch(1, "me", LAST_COUNT))
+    view.put("z", seniority=5, plan=Epoch(1, "me", MAX_COUNT))
     drive(machine, view, 7.0, since=5.0)
     assert machine.leads == machine.term == 2
 
 
 def test_at_the_end_of_all_terms_and_places_nothing_breaks() -> None:
-    machine, view = leadership(LAST_COUNT), View()
-    view.put("z", seniority=LAST_COUNT)
+    machine, view = leadership(MAX_COUNT), View()
+    view.put("z", seniority=MAX_COUNT)
     drive(machine, view, 10.0)
-    assert (machine.term, machine.seniority) == (LAST_COUNT, LAST_COUNT)
+    assert (machine.term, machine.seniority) == (MAX_COUNT, MAX_COUNT)
     assert machine.leader == "me"
 
 

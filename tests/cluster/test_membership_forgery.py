@@ -11,7 +11,7 @@ from pxd.cluster.membership import Membership
 from pxd.cluster.messages import Claim, Digest, DigestEntry, GossipDelta, SignedRecord, Updates
 from pxd.cluster.records import NodeRecord
 from pxd.cluster.signing import seal
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 from tests.cluster.single import (
     kinds,
     left,
@@ -181,7 +181,7 @@ def test_a_goodbye_is_passed_on_with_its_proof() -> None:
 
 def test_claims_about_lives_nobody_has_shown_are_void() -> None:
     membership = member(record("a", 3))
-    for incarnation in (4, LAST_COUNT):
+    for incarnation in (4, MAX_COUNT):
         tell(membership, Claim("a", "suspect", incarnation, "bad"), by="bad")
         tell(membership, Claim("a", "dead", incarnation, "bad"), by="bad")
     assert membership.members["a"].state == "alive"
@@ -189,7 +189,7 @@ def test_claims_about_lives_nobody_has_shown_are_void() -> None:
 
 
 @pytest.mark.parametrize("state", ["suspect", "dead", "left"])
-@pytest.mark.parametrize("incarnation", [2, LAST_COUNT])
+@pytest.mark.parametrize("incarnation", [2, MAX_COUNT])
 def test_a_node_does_not_outbid_claims_about_lives_it_never_had(
     state: str, incarnation: int
 ) -> None:
@@ -206,13 +206,13 @@ def test_a_node_does_not_outbid_claims_about_lives_it_never_had(
 
 
 def test_at_the_end_of_all_numbers_nothing_breaks() -> None:
-    membership = membership_of(record("me", LAST_COUNT))
-    tell(membership, Claim("me", "suspect", LAST_COUNT, "a"))
-    assert membership.record.order == (LAST_COUNT, 1)
-    last = membership_of(record("me", LAST_COUNT, LAST_COUNT))
-    tell(last, Claim("me", "suspect", LAST_COUNT, "a"))
+    membership = membership_of(record("me", MAX_COUNT))
+    tell(membership, Claim("me", "suspect", MAX_COUNT, "a"))
+    assert membership.record.order == (MAX_COUNT, 1)
+    last = membership_of(record("me", MAX_COUNT, MAX_COUNT))
+    tell(last, Claim("me", "suspect", MAX_COUNT, "a"))
     last.update(memory=7)
-    assert last.record.order == (LAST_COUNT, LAST_COUNT)
+    assert last.record.order == (MAX_COUNT, MAX_COUNT)
     assert run(last, 5.0) == [], "there is nobody to talk to, and nothing to be done"
 
 

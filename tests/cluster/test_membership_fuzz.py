@@ -18,13 +18,13 @@ from pxd.cluster.messages import (
     SignedRecord,
     Updates,
 )
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 from tests.cluster.single import left, member, record
 from tests.signers import signed
 
 nodes = st.sampled_from(["me", "a", "b", "bad", "ghost", "\u00e9" * 128])
-counts = st.sampled_from([0, 1, 2, 3, LAST_COUNT - 1, LAST_COUNT]) | st.integers(0, LAST_COUNT)
-lives = st.integers(0, 4) | st.sampled_from([LAST_COUNT - 1, LAST_COUNT])
+counts = st.sampled_from([0, 1, 2, 3, MAX_COUNT - 1, MAX_COUNT]) | st.integers(0, MAX_COUNT)
+lives = st.integers(0, 4) | st.sampled_from([MAX_COUNT - 1, MAX_COUNT])
 proofs = st.binary(max_size=128) | st.builds(lambda n, i: left(n, i).proof, nodes, lives)
 forged = st.builds(
     SignedRecord, nodes, counts, counts, st.binary(max_size=40), st.binary(min_size=64, max_size=64)

@@ -7,7 +7,7 @@ from pxd.cluster.plan_acceptance import flaw, is_credible, later_source, may_pus
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.planning.result import Basis
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 from tests.planning.clusters import inputs_of, model_of
 
 
@@ -56,8 +56,8 @@ MOST = 1 << 40
         (Epoch(7, "a", 1), 0, True),
         (Epoch(MOST, "a", 1), 0, True),
         (Epoch(MOST + 1, "a", 1), 0, False),
-        (Epoch(LAST_COUNT, "a", 1), 0, False),
-        (Epoch(7, "me", LAST_COUNT), 0, True),
+        (Epoch(MAX_COUNT, "a", 1), 0, False),
+        (Epoch(7, "me", MAX_COUNT), 0, True),
         (Epoch(7, "me", 1), 7, False),
         (Epoch(8, "me", 1), 7, False),
         (Epoch(6, "me", 1), 7, True),

@@ -97,7 +97,7 @@ def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None
     half = (1 << 30,) * (MAX_CONTEXT // 2)
     sampling = SamplingParams(
         logit_bias=tuple((token, 0.5) for token in range(1 << 30, (1 << 30) + wire.MAX_BIASES)),
-        suppressed=tuple(range(1 << 30, (1 << 30) + wire.MAX_ENDS)),
+        suppressed=tuple(range(1 << 30, (1 << 30) + wire.MAX_EOS_TOKENS)),
         grammar=bytes(wire.MAX_GRAMMAR),
     )
     task = wire.Score(half[: wire.MAX_PROMPT_LOGPROBS])

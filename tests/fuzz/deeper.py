@@ -43,7 +43,7 @@ from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message
 from pxd.serving.status_types import ClusterStatus
-from pxd.wire import DECODE_ERRORS, greatest_count
+from pxd.wire import DECODE_ERRORS, max_count
 from tests.chat.test_reasoning import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
@@ -198,15 +198,15 @@ def _judge(data: bytes) -> object:
 
 def _access(data: bytes) -> None:
     state = msgspec.msgpack.decode(data, type=AccessState)
-    table = BanTable().merge(state.bans, greatest_count(_NOW))
+    table = BanTable().merge(state.bans, max_count(_NOW))
     for banned in (True, False):
         ban = table.next(PEER, banned=banned, by=PEER)
-        after = table.merge((ban,), greatest_count(_NOW + 1))
+        after = table.merge((ban,), max_count(_NOW + 1))
         if (PEER in after.banned) is not banned:
             raise AssertionError("a ban that does not count")
-    keys = ApiKeyTable().merge(state.api_keys, greatest_count(_NOW))
+    keys = ApiKeyTable().merge(state.api_keys, max_count(_NOW))
     new = ApiKey(False, keys.next_stamp(_NOW), hash_of("new"), "new", PEER)
-    if keys.merge((new,), greatest_count(_NOW + 1)).find("new", _NOW) is None:
+    if keys.merge((new,), max_count(_NOW + 1)).find("new", _NOW) is None:
         raise AssertionError("an API key that does not count")
     ring = Keyring(key=state.key, generation=state.generation, previous=state.previous)
     if Keyring.first(KEY).accepts(ring):

@@ -18,7 +18,7 @@ from pxd.p2p.gossip import GOSSIP, Gossip
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 from tests.p2p.data_channel.test_channels import Collector, step
 from tests.p2p.nodes import ECHO, Nodes, Text, eventually
 
@@ -184,11 +184,11 @@ async def test_a_node_does_not_count_up_to_an_absurd_term(three: Trio) -> None:
     record = NodeRecord(
         id=three.bad.peer_id,
         name="bad",
-        seniority=LAST_COUNT,
-        term=LAST_COUNT,
-        leads=LAST_COUNT,
-        plan=Epoch(LAST_COUNT, three.bad.peer_id, LAST_COUNT),
-        choice=ModelChoice(LAST_COUNT, "zzz", ("bad",)),
+        seniority=MAX_COUNT,
+        term=MAX_COUNT,
+        leads=MAX_COUNT,
+        plan=Epoch(MAX_COUNT, three.bad.peer_id, MAX_COUNT),
+        choice=ModelChoice(MAX_COUNT, "zzz", ("bad",)),
     )
     with trio.fail_after(10):
         await three.say(seal(record, signer(3)))
@@ -199,8 +199,7 @@ async def test_a_node_does_not_count_up_to_an_absurd_term(three: Trio) -> None:
 
 async def test_nobody_is_made_to_count_to_the_end(three: Trio) -> None:
     claims = tuple(
-        Claim(three.a, state, LAST_COUNT, three.bad.peer_id)
-        for state in ("suspect", "dead", "left")
+        Claim(three.a, state, MAX_COUNT, three.bad.peer_id) for state in ("suspect", "dead", "left")
     )
     await three.say(claims=claims)
     assert three.at_a.record.incarnation == 1

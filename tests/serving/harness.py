@@ -424,10 +424,10 @@ class ServingNode:
     def take(self, plan: Plan) -> None:
         self.view.plan = plan
         self.plane.apply(plan)
-        self.follow()
+        self.on_change()
 
-    def follow(self) -> None:
-        self.plane.follow()
+    def on_change(self) -> None:
+        self.plane.on_change()
         self.view.changed.notify()
 
 
@@ -452,11 +452,11 @@ class ServingCluster:
     def update(self, name: str, **changes: object) -> None:
         member = self.members[name]
         member.record = msgspec.structs.replace(member.record, **changes)
-        self.follow()
+        self.on_change()
 
-    def follow(self) -> None:
+    def on_change(self) -> None:
         for node in self.nodes.values():
-            node.follow()
+            node.on_change()
 
     def make_plan(self, *names: str) -> Plan:
         """One pipeline over the named nodes, in order, with equal ranges."""
@@ -502,4 +502,4 @@ class ServingCluster:
         """The node's process is gone, and everybody has noticed."""
         self.nodes[name].scope.cancel()
         self.members[name].state = "dead"
-        self.follow()
+        self.on_change()

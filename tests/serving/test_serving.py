@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.cluster.plans import StagePlan
 from pxd.p2p.network import CallFailed
 from pxd.serving.data_plane import REPORT_EVERY_S
-from pxd.serving.pipeline.head import SUBMIT, Submission
+from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.generation import (
     Generation,
     GenerationFailed,
@@ -37,7 +37,7 @@ async def ask(
     node: ServingNode, text: str, count: int | None = 20, **options: object
 ) -> tuple[str, str | None]:
     generation = Generation(max_tokens=count, temperature=0, **options)
-    async with await node.ingress.answer("sums", prompt(text), generation) as answer:
+    async with await node.ingress.generate("sums", prompt(text), generation) as answer:
         pieces, finish = [], None
         async for delta in answer:
             pieces.append(delta.text)
@@ -77,7 +77,9 @@ async def test_a_client_that_leaves_frees_its_request_on_every_stage(
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         generation = Generation(max_tokens=400, temperature=0)
-        async with await cluster.nodes["b"].ingress.answer(None, prompt("x"), generation) as answer:
+        async with await cluster.nodes["b"].ingress.generate(
+            None, prompt("x"), generation
+        ) as answer:
             async for delta in answer:
                 if delta.tokens:
                     break
@@ -100,7 +102,9 @@ async def test_the_cluster_hears_of_kv_blocks_held_and_given_back(clock: MockClo
 
         await cluster.until(lambda: told(0))
         generation = Generation(max_tokens=400, temperature=0)
-        async with await cluster.nodes["b"].ingress.answer(None, prompt("x"), generation) as answer:
+        async with await cluster.nodes["b"].ingress.generate(
+            None, prompt("x"), generation
+        ) as answer:
             async for delta in answer:
                 if delta.tokens:
                     cluster.nodes["c"].gate = trio.Event()
@@ -112,7 +116,7 @@ async def test_the_cluster_hears_of_kv_blocks_held_and_given_back(clock: MockClo
 
 async def leave_amid_an_answer(node: ServingNode) -> None:
     generation = Generation(max_tokens=400, temperature=0)
-    async with await node.ingress.answer(None, prompt("x"), generation) as answer:
+    async with await node.ingress.generate(None, prompt("x"), generation) as answer:
         async for delta in answer:
             if delta.tokens:
                 return
@@ -140,7 +144,9 @@ async def test_a_stage_that_becomes_a_spare_forgets_its_requests(clock: MockCloc
         node = cluster.nodes["a"]
         [executor] = node.executors
         generation = Generation(max_tokens=400, temperature=0)
-        async with await cluster.nodes["b"].ingress.answer(None, prompt("x"), generation) as answer:
+        async with await cluster.nodes["b"].ingress.generate(
+            None, prompt("x"), generation
+        ) as answer:
             async for delta in answer:
                 if delta.tokens:
                     node.gate = trio.Event()
@@ -162,7 +168,7 @@ async def test_an_executor_that_dies_costs_a_pause(clock: MockClock) -> None:
         for victim in NAMES:
             node = cluster.nodes["c"]
             generation = Generation(max_tokens=30, temperature=0)
-            async with await node.ingress.answer(None, prompt("bang"), generation) as answer:
+            async with await node.ingress.generate(None, prompt("bang"), generation) as answer:
                 text = ""
                 async for delta in answer:
                     text += delta.text
@@ -191,7 +197,7 @@ async def test_a_dead_node_costs_a_pause(victim: str, clock: MockClock) -> None:
         await cluster.ready(cluster.publish("a", "b"))
         generation = Generation(max_tokens=30, temperature=0)
         node = cluster.nodes["c"]
-        async with await node.ingress.answer(None, prompt("bye"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("bye"), generation) as answer:
             tokens = 0
             async for delta in answer:
                 tokens += delta.tokens
@@ -212,7 +218,7 @@ async def test_a_plan_that_keeps_a_pipeline_leaves_its_requests_alone(
         await cluster.ready(cluster.publish(*NAMES))
         generation = Generation(max_tokens=30, temperature=0)
         node = cluster.nodes["b"]
-        async with await node.ingress.answer(None, prompt("same"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("same"), generation) as answer:
             text = ""
             async for delta in answer:
                 text += delta.text
@@ -286,7 +292,7 @@ async def test_requests_that_cannot_be(clock: MockClock) -> None:
             await ask(node, "x")
         await cluster.ready(cluster.publish("a"))
         with pytest.raises(UnknownModel, match="there is sums"):
-            await node.ingress.answer("other", prompt("x"), Generation())
+            await node.ingress.generate("other", prompt("x"), Generation())
         with pytest.raises(InvalidRequest, match="context length is 512"):
             await ask(node, "x" * 512)
         text, finish = await ask(node, "x" * 510, 50)
@@ -360,7 +366,9 @@ async def test_requests_ride_a_retiring_pipeline_until_another_one_is_ready(
         [model] = plan.models
         plan = replace(plan, models=(replace(model, retiring=old),))
         generation = Generation(max_tokens=300, temperature=0)
-        async with await cluster.nodes["b"].ingress.answer(None, prompt("x"), generation) as answer:
+        async with await cluster.nodes["b"].ingress.generate(
+            None, prompt("x"), generation
+        ) as answer:
             tokens = 0
             async for delta in answer:
                 if not tokens:
@@ -395,7 +403,7 @@ async def test_a_retiring_head_tells_how_many_requests_it_has(clock: MockClock) 
         node.take(replace(plan, models=(replace(model, retiring=retiring),)))
         generation = Generation(max_tokens=300, temperature=0)
         node.pace = 0.1
-        async with await node.ingress.answer(None, prompt("x"), generation):
+        async with await node.ingress.generate(None, prompt("x"), generation):
             await trio.sleep(REPORT_EVERY_S)
             assert cluster.members["a"].record.stages[0].requests == 1
         await cluster.until(lambda: cluster.members["a"].record.stages[0].requests == 0)
@@ -408,7 +416,7 @@ async def test_a_stopped_model_takes_no_new_requests(clock: MockClock) -> None:
         node = cluster.nodes["a"]
         [model] = first.models
         generation = Generation(max_tokens=200, temperature=0)
-        async with await node.ingress.answer(None, prompt("x"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("x"), generation) as answer:
             stopped = replace(model, state="stopped", pipelines=(), retiring=model.pipelines)
             node.take(replace(first, epoch=replace(first.epoch, version=9), models=(stopped,)))
             with pytest.raises(UnknownModel, match="was stopped"):

@@ -17,7 +17,7 @@ from pxd.api.request_body import read_json_body
 from pxd.api.rules import READ, RuledRoute
 from pxd.cluster.model_names import split_adapter
 from pxd.models.catalogue import asked_for
-from pxd.serving.requests.dispatch import not_served
+from pxd.serving.requests.find_model import not_served
 from pxd.serving.status_types import ModelView
 from pxd.wire import Name
 

@@ -33,7 +33,7 @@ from pxd.serving.operations.types import (
     nothing_changed,
 )
 from pxd.settings import DataFiles
-from pxd.wire import DECODE_ERRORS, LAST_COUNT, Count
+from pxd.wire import DECODE_ERRORS, MAX_COUNT, Count
 
 log = logging.getLogger("pxd.serving.access")
 
@@ -172,7 +172,7 @@ class AccessControl:
         revokes = any(key.revoked for key in keys)
         async with self._changing:
             if not revokes:
-                merged = self.api_keys.merge(keys, LAST_COUNT)
+                merged = self.api_keys.merge(keys, MAX_COUNT)
                 await _store_first(partial(write_api_keys, self._files.api_keys, merged))
             await self._learn((), keys, self._network.peer_id)
         confirmations = await self._publish()
@@ -272,7 +272,7 @@ class AccessControl:
         ban = self.bans.next(node.id, banned=banned, by=self._network.peer_id, name=node.name)
         async with self._changing:
             if not banned:
-                merged = self.bans.merge((ban,), LAST_COUNT)
+                merged = self.bans.merge((ban,), MAX_COUNT)
                 await _store_first(partial(write_bans, self._files.bans, merged))
             await self._learn((ban,), (), self._network.peer_id)
         return await self._publish()
@@ -374,7 +374,7 @@ class AccessControl:
         bans: tuple[Ban, ...],
         api_keys: tuple[ApiKey, ...],
         source: str,
-        max_stamp: int = LAST_COUNT,
+        max_stamp: int = MAX_COUNT,
     ) -> None:
         merged, merged_keys = (
             self.bans.merge(bans, max_stamp),

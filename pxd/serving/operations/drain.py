@@ -10,7 +10,7 @@ from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import resolve
 from pxd.serving.operations.types import DrainResult
-from pxd.serving.pipeline.stage import StageHost
+from pxd.serving.pipeline.stage_host import StageHost
 
 log = logging.getLogger("pxd.serving.drain")
 
@@ -83,5 +83,5 @@ class Drains:
             raise CallFailed("storage", "it cannot write to its disk") from error
         self._cluster.update(drained=request.drained)
         if not request.drained:
-            self._stages.forgive()
+            self._stages.reset_failures()
         return before

@@ -54,7 +54,7 @@ class CrashLoopBackoff:
         again, case.failed_check = now - case.failed_check <= SOUND_AFTER_S, now
         self.failed(model, now, why, 1 if again else FAILURES)
 
-    def forgive(self) -> None:
+    def reset(self) -> None:
         """Forget all failures, because a person asked for another try."""
         self._cases.clear()
 

@@ -10,49 +10,36 @@ import math
 import secrets
 from collections import deque
 from collections.abc import Callable
-from typing import Annotated
 
-import msgspec
 import trio
 
-from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan, Plan
+from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import NeverFits, Scheduler
 from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
-from pxd.p2p.network import CallFailed, Method, Network
-from pxd.serving.metrics import Metrics
-from pxd.serving.pipeline.drafter import Drafter
+from pxd.p2p.network import CallFailed
+from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
-from pxd.serving.pipeline.stage import HeadReport, StageHost
+from pxd.serving.pipeline.stage import HeadReport
+from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.step_limits import ActiveTenants, step_limits
+from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.serving.readiness import Members, Readiness, readiness, stage_report
 from pxd.wire import (
-    MAX_CONTEXT,
-    MAX_ENDS,
     MAX_REASON,
-    MAX_TIMEOUT_S,
     Buffer,
-    Cancel,
     CopyDone,
-    Count,
     Failure,
-    Generate,
-    Identifier,
     Nack,
     OffloadedBlocks,
     Output,
-    Priority,
     Sampled,
-    SamplingParams,
     Step,
-    Task,
-    Timeout,
     ToHead,
-    TokenId,
     scored_tokens,
 )
 
@@ -70,34 +57,6 @@ MAX_TOKENS = 1 << 23
 """The most tokens of all requests together, as submitted. A token takes about 36 bytes."""
 MIN_TOKENS = 1 << 10
 """The least that a request counts for."""
-
-ONE_AT_A_TIME = "one-at-a-time"
-
-HEARTBEAT_S = 5.0
-
-
-class Submission(msgspec.Struct, frozen=True, kw_only=True):
-    """A request for the head of a pipeline."""
-
-    pipeline: Identifier
-    request: Identifier
-    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT)]
-    generated: Count
-    """How many of the last `tokens` already belong to the answer."""
-    max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
-    sampling: SamplingParams
-    task: Task = Generate()
-    eos: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_ENDS)]
-    priority: Priority = 0
-    timeout: Timeout = MAX_TIMEOUT_S
-    """In seconds from now, since the nodes' clocks differ."""
-    tenant: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """Whose share of the pipeline it uses: that of an API key, or if empty that of its ingress."""
-    client: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """Clients take turns within a share."""
-    cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    suspect: bool = False
-    """Whether an executor died during this request before its first token: it may be the cause."""
 
 
 class _Client:
@@ -133,7 +92,7 @@ class Head:
         self._outbox = outbox
         self._state: Readiness | None = None
         self._scheduler: Scheduler | None = None
-        self._drafter = Drafter(pipeline, stages)
+        self._drafter = DraftRunner(pipeline, stages)
         self._session = 0
         self._timings = PipelineTimings()
         self._frames: deque[tuple[str, ToHead]] = deque()
@@ -373,7 +332,7 @@ class Head:
         for owner, request in [key for key in self._numbers if key[0] == ingress]:
             self.cancel(owner, request)
 
-    def follow(self, members: Members) -> None:
+    def on_change(self, members: Members) -> None:
         """Open or close the session as the stages' reports demand."""
         self._state = state = readiness(self.pipeline, members, tested=False)
         if state.ready and self._scheduler is None:
@@ -384,7 +343,7 @@ class Head:
             else:
                 self.close_session(Failure("session-closed", state.reason[:MAX_REASON]))
         head, draft = members.get(self.pipeline.head), self._drafter.draft
-        self._drafter.follow(stage_report(head.record, self._drafter.pipeline) if head else None)
+        self._drafter.on_change(stage_report(head.record, self._drafter.pipeline) if head else None)
         if self._drafter.draft is not draft:
             self._wake.set()
 
@@ -457,87 +416,3 @@ class Head:
             kv=KvUsage(pool.capacity, pool.free, pool.idle),
             metrics=timings.metrics,
         )
-
-
-SUBMIT: Method[Submission, None] = Method("head.submit", Submission, type(None))
-
-
-class HeadHost:
-    """Keeps this node's heads, which run and send tokens in `nursery`."""
-
-    def __init__(
-        self, network: Network, stages: StageHost, nursery: trio.Nursery, metrics: Metrics
-    ) -> None:
-        self._network = network
-        self._stages = stages
-        self._heads: dict[str, Head] = {}
-        self._outbox = Outbox(network, nursery)
-        self._nursery = nursery
-        self._metrics = metrics
-        network.serve(SUBMIT, self._submit)
-
-    def reports(self) -> dict[str, HeadReport]:
-        """Return the load and speed of each pipeline, by its id."""
-        return {key: head.report() for key, head in self._heads.items()}
-
-    async def run(self) -> None:
-        """Send heartbeats to ingresses, until cancelled."""
-        while True:
-            await trio.sleep(HEARTBEAT_S)
-            for head in list(self._heads.values()):
-                head.heartbeat()
-
-    def apply(self, plan: Plan) -> None:
-        """Follow a new plan: keep the heads that it still needs, close others, start new ones."""
-        wanted = {
-            pipeline.id: (pipeline, model.name)
-            for model in plan.models
-            for pipeline in model.all_pipelines
-            if pipeline.head == self._network.peer_id
-        }
-        for key in self._heads.keys() - wanted.keys():
-            self._heads.pop(key).cancel_scope.cancel()
-        for key in wanted.keys() - self._heads.keys():
-            pipeline, model_name = wanted[key]
-            waited = self._metrics.queue.labels(model_name).observe
-            head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited)
-            self._nursery.start_soon(head.run)
-
-    def follow(self, members: Members) -> None:
-        """Update the heads. Call it whenever a record or a member's state has changed."""
-        for head in self._heads.values():
-            head.follow(members)
-
-    def connection_lost(self, peer: str) -> None:
-        """Note a lost connection. Call `follow` afterwards to open new sessions."""
-        for head in self._heads.values():
-            head.connection_lost(peer)
-
-    def peer_gone(self, peer: str) -> None:
-        """Note that `peer` is dead, has left or has restarted, so nobody waits for its tokens."""
-        self._outbox.forget(peer)
-        for head in self._heads.values():
-            head.cancel_all_of(peer)
-
-    async def _submit(self, peer: str, submission: Submission) -> None:
-        head = self._heads.get(submission.pipeline)
-        if head is None:
-            raise CallFailed("unknown-pipeline", "this node does not head that pipeline (any more)")
-        head.submit(peer, submission)
-
-    def cancel(self, peer: str, frame: Cancel) -> None:
-        for head in self._heads.values():
-            head.cancel(peer, frame.request)
-
-    def take(self, peer: str, frame: ToHead) -> None:
-        """Hand a frame to its head, if it comes from a stage of that pipeline."""
-        head = self._heads.get(frame.pipeline.removeprefix(DRAFT_PREFIX))
-        if head is None:
-            return
-        if frame.pipeline.startswith(DRAFT_PREFIX):
-            if peer == self._network.peer_id:
-                head.take_draft(frame)
-            return
-        stages = [stage.node for stage in head.pipeline.stages]
-        if peer in (stages[-1:] if isinstance(frame, Sampled) else stages):
-            head.take(peer, frame)

@@ -1,17 +1,18 @@
-"""Runs the stages of this node, each in an executor process of its own."""
+"""Runs one stage of a pipeline in an executor process of its own, and restarts that if it dies."""
 
 import contextlib
 import logging
 import math
+from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import msgspec
 import trio
 
-from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
+from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import FETCH_SHARE, KvUsage, StageReport
 from pxd.executors.protocol import (
     Baseline,
@@ -27,25 +28,22 @@ from pxd.models.errors import ModelError
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
+from pxd.serving.pipeline.activation_quant import choose_quant
 from pxd.serving.pipeline.check_schedule import CheckSchedule
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, CrashLoopBackoff
 from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
 from pxd.settings import Settings
-from pxd.wire import ActivationQuant, Buffer, Frame, Nack, NackCode, Sampled, Step, Tensor, ToHead
+from pxd.wire import ActivationQuant, Buffer, Nack, NackCode, Sampled, Step, Tensor, ToHead
 
 log = logging.getLogger("pxd.serving.stage")
 
-MAX_UNDER_WAY = 64
+MAX_IN_FLIGHT = 64
 RETRY_FAILED_S = 30.0
 BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
 STABLE_AFTER_S = 60.0
-COMMIT_TIMEOUT_S = 10.0
 FAILED_CHECK = "its executor failed a self-check: "
 MEASURED_EVERY_S = 5.0
 """Measurements are published this rarely because a record travels to every node."""
-SLOW_FOR_S = 3600.0
-"""How long a node still counts as slow after the slow stage is gone. Otherwise the next plan would
-return the layers that the last one took away."""
 
 
 class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,13 +58,57 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
-Weights = tuple[str, str, int, int]
+WeightsKey = tuple[str, str, int, int]
 """A stage's model name and fingerprint, its first layer, and the layer after its last."""
 OpenExecutor = Callable[[Path], AbstractAsyncContextManager[WorkerExecutor]]
 
 
-def _weights_of(model: ModelPlan, stage: StagePlan) -> Weights:
+def weights_of(model: ModelPlan, stage: StagePlan) -> WeightsKey:
     return model.name, model.fingerprint, stage.start, stage.end
+
+
+class StageContext(ABC):
+    """What the stages of one node share."""
+
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        models: ModelSource,
+        open_executor: OpenExecutor,
+        settings: Settings,
+    ) -> None:
+        self.network = network
+        self.cluster = cluster
+        self.models = models
+        self.open_executor = open_executor
+        self.settings = settings
+        self.requires_self_test = False
+        """Whether new pipelines that begin here take no requests until they pass a self-test."""
+        self.backoff = CrashLoopBackoff()
+        self.baselines: dict[WeightsKey, Baseline] = {}
+        """The baselines of stages that have failed a self-check. A new process on a device that is
+        still faulty would agree with itself."""
+
+    @abstractmethod
+    def report_changed(self) -> None:
+        """Publish the reports of all stages."""
+
+    async def nack(
+        self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
+    ) -> None:
+        frame = Nack(
+            pipeline=step.pipeline,
+            session=step.session,
+            step=step.step,
+            code=code,
+            reason=f"{self.settings.name}: {reason}"[:2000],
+            requests=requests,
+        )
+        try:
+            await self.network.send(head, frame)
+        except NetworkError as error:
+            log.warning("cannot tell the head %s that a step failed (%s): %s", head, code, error)
 
 
 class StageRunner:
@@ -77,7 +119,7 @@ class StageRunner:
     """
 
     def __init__(
-        self, host: "StageHost", model: ModelPlan, pipeline: PipelinePlan, stage: StagePlan
+        self, host: StageContext, model: ModelPlan, pipeline: PipelinePlan, stage: StagePlan
     ) -> None:
         self._host = host
         self.stage = stage
@@ -85,7 +127,7 @@ class StageRunner:
         self.finished = trio.Event()
         self.timings = StageTimings()
         self._executor: WorkerExecutor | None = None
-        self._room = trio.Semaphore(MAX_UNDER_WAY)
+        self._room = trio.Semaphore(MAX_IN_FLIGHT)
         self._running: deque[tuple[Step, float]] = deque()
         # Unbounded, but `_room` limits how many results there can be.
         self._send_result, self._results = trio.open_memory_channel[_Result](math.inf)
@@ -114,9 +156,9 @@ class StageRunner:
         return self.pipeline.id.startswith(DRAFT_PREFIX)
 
     @property
-    def weights(self) -> Weights:
+    def weights(self) -> WeightsKey:
         """Identifies what is loaded. Runners with equal weights differ only in their pipeline."""
-        return _weights_of(self.model, self.stage)
+        return weights_of(self.model, self.stage)
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
@@ -127,7 +169,7 @@ class StageRunner:
         self._next = nodes[index + 1] if index + 1 < len(nodes) else None
         self._quant = self._choose_quant()
         self._skip(pipeline.stages[index - 1].end - self.stage.start if index else 0)
-        untested = self._host.tests and self.stage.start == 0 and not model.resumes
+        untested = self._host.requires_self_test and self.stage.start == 0 and not model.resumes
         # Figures of the whole pipeline say nothing about another pipeline.
         self.set(
             pipeline=pipeline.id,
@@ -159,20 +201,12 @@ class StageRunner:
                 self._executor.skip_to(self.stage.start + skipped)
 
     def _choose_quant(self) -> ActivationQuant | None:
-        """Choose the coding of hidden states. `auto` is fp8 if the link is the bottleneck.
-
-        The stage computes the next step while it sends this one. A link that is faster per position
-        than the computing delays nothing, so inexact answers would gain nothing.
-        """
-        setting = self._host.settings.wire_dtype
-        if self._next is None or setting == "native":
+        if self._next is None:
             return None
-        if setting != "auto":
-            return setting
         links = self._host.cluster.record.links
-        speed = 1e9 * next((link.bandwidth for link in links if link.peer == self._next), 0.0)
-        position_s = self.timings.prefill_s or self.timings.decode_s
-        return "fp8" if 0 < speed * position_s < self._hidden_bytes else None
+        bandwidth = next((link.bandwidth for link in links if link.peer == self._next), 0.0)
+        token_s = self.timings.prefill_s or self.timings.decode_s
+        return choose_quant(self._host.settings.wire_dtype, bandwidth, token_s, self._hidden_bytes)
 
     def set(self, **changes: object) -> None:
         """Change fields of the stage's report."""
@@ -181,7 +215,7 @@ class StageRunner:
             self.report = report
             self._host.report_changed()
 
-    def tell(self, head: HeadReport, *, retires: bool) -> None:
+    def publish(self, head: HeadReport, *, retires: bool) -> None:
         """Report the stage's state and, if its pipeline begins here, that of `head`. Call it about
         once a second."""
         self._quant = self._choose_quant()
@@ -206,13 +240,13 @@ class StageRunner:
         # A figure not measured (again) yet keeps its last reported value.
         self.set(kv=head.kv, **{name: value for name, value in measured.items() if value})
 
-    def tell_test(self, *, passed: bool, warning: str) -> None:
+    def publish_test(self, *, passed: bool, warning: str) -> None:
         """Report the result of the pipeline's test; see `StageReport`."""
         found = "; ".join(filter(None, (warning, self._warning if passed else "")))
         self.set(untested=not passed, warning=found[:2000])
 
     async def feed(self, step: Step, body: Buffer) -> None:
-        """Have the executor run a step; waits while `MAX_UNDER_WAY` steps are already in flight."""
+        """Have the executor run a step; waits while `MAX_IN_FLIGHT` steps are already in flight."""
         try:
             # `acquire` would let all other tasks run before each step.
             self._room.acquire_nowait()
@@ -485,181 +519,3 @@ class StageRunner:
 
     def _label(self) -> str:
         return f"{self.model.name} [{self.stage.start}, {self.stage.end})"
-
-
-class StageHost:
-    """Runs all stages of this node and reports them in its record."""
-
-    def __init__(
-        self,
-        network: Network,
-        cluster: Cluster,
-        models: ModelSource,
-        open_executor: OpenExecutor,
-        settings: Settings,
-    ) -> None:
-        self.tests = False
-        """Whether new pipelines that begin here take no requests until they pass a test."""
-        self.network = network
-        self.cluster = cluster
-        self.models = models
-        self.open_executor = open_executor
-        self.settings = settings
-        self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
-        """The drafts that this node runs beside its stages of a plan, where memory is left."""
-        self.backoff = CrashLoopBackoff()
-        self.baselines: dict[Weights, Baseline] = {}
-        """Of stages that have failed a self-check. A new process on a device that is still faulty
-        would agree with itself."""
-        self._slow, self._slow_until = 0.0, -math.inf
-        self._slow_stages: set[Weights] = set()
-        self._runners: dict[str, StageRunner] = {}
-        self._plan: Plan | None = None
-        self._plan_changed = trio.Event()
-
-    def apply(self, plan: Plan) -> None:
-        """Follow a new plan. Returns at once; `run` loads the stages, and reports show progress."""
-        self._plan = plan
-        self._plan_changed.set()
-
-    def follow_again(self) -> None:
-        """Follow the same plan with other drafts."""
-        self._plan_changed.set()
-
-    def tell_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
-        """Report the test result of a pipeline that begins here."""
-        if (runner := self._runners.get(pipeline)) is not None:
-            runner.tell_test(passed=passed, warning=warning)
-
-    def tell(self, heads: Mapping[str, HeadReport]) -> None:
-        """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
-        it about once a second."""
-        models = self._plan.models if self._plan else ()
-        retiring = {pipeline.id for model in models for pipeline in model.retiring}
-        for key, runner in self._runners.items():
-            runner.tell(heads.get(key, HeadReport()), retires=key in retiring)
-        now = trio.current_time()
-        faults = self.cluster.faults.recent(now)
-        self.cluster.update(
-            quarantined=self.backoff.quarantined(now), faults=faults, slow=self._slowness()
-        )
-
-    def _slowness(self) -> float:
-        """How many times slower than usual this node works; 0 if it is normal."""
-        now = trio.current_time()
-        # A draft is slow whenever the stages beside it have much to do.
-        stages = [runner for runner in self._runners.values() if not runner.drafts]
-        factors = {runner.weights: runner.report.slow for runner in stages}
-        slow = {weights for weights, factor in factors.items() if factor}
-        if slow:
-            self._slow, self._slow_until = max(factors.values()), now + SLOW_FOR_S
-        elif self._slow_stages & factors.keys() or now >= self._slow_until:
-            # The slow stage has recovered, or was removed long ago.
-            self._slow = 0.0
-        self._slow_stages = slow
-        return self._slow
-
-    def report_changed(self) -> None:
-        self.cluster.update(stages=tuple(runner.report for runner in self._runners.values()))
-
-    async def commit_offloaded(self) -> None:
-        """Before the node stops: let the next start find what its stages have offloaded."""
-        with trio.move_on_after(COMMIT_TIMEOUT_S):
-            for runner in list(self._runners.values()):
-                await runner.commit_offloaded()
-
-    def forgive(self) -> None:
-        """Forget past failures and slowness, because a person has dealt with them."""
-        self.backoff.forgive()
-        self.baselines.clear()
-        self.cluster.faults.clear()
-        self._slow, self._slow_until = 0.0, -math.inf
-
-    async def run(self) -> None:
-        async with trio.open_nursery() as nursery:
-            while True:
-                await self._plan_changed.wait()
-                self._plan_changed = trio.Event()
-                if self._plan is not None:
-                    await self._follow(self._plan, nursery)
-
-    async def _follow(self, plan: Plan, nursery: trio.Nursery) -> None:
-        wanted = {
-            pipeline.id: (model, pipeline, stage)
-            for model in plan.models
-            for pipeline in (*model.all_pipelines, *spare_stages(model))
-            for stage in pipeline.stages
-            if stage.node == self.network.peer_id
-        }
-        wanted |= {line.id: (model, line, line.stages[0]) for model, line in self.drafts(plan)}
-        needed = {key: _weights_of(model, stage) for key, (model, _, stage) in wanted.items()}
-        # A pipeline keeps the id of its draft's stage when another model becomes its draft.
-        spare = [
-            self._runners.pop(key)
-            for key, runner in [*self._runners.items()]
-            if runner.weights != needed.get(key)
-        ]
-        missing = []
-        for key, (model, pipeline, stage) in wanted.items():
-            if key in self._runners:
-                continue
-            # A draft has less room for KV.
-            alike = (runner for runner in spare if runner.drafts == key.startswith(DRAFT_PREFIX))
-            reusable = next((runner for runner in alike if runner.weights == needed[key]), None)
-            if reusable is None:
-                missing.append((model, pipeline, stage))
-            else:
-                spare.remove(reusable)
-                # `bind` publishes the reports of all runners.
-                self._runners[key] = reusable
-                reusable.bind(model, pipeline)
-        # Free old stages before loading new ones: the plan counts on their memory.
-        for runner in spare:
-            runner.cancel_scope.cancel()
-        for runner in spare:
-            await runner.finished.wait()
-        for model, pipeline, stage in missing:
-            runner = self._runners[pipeline.id] = StageRunner(self, model, pipeline, stage)
-            nursery.start_soon(runner.run)
-        self.report_changed()
-
-    def expects(self, peer: str, frame: Frame) -> bool:
-        """Whether to read the frame's body, which may be large and must come from the previous
-        stage."""
-        runner = self._runners.get(frame.pipeline) if isinstance(frame, Step) else None
-        return runner is not None and runner.sender == peer
-
-    async def feed(self, peer: str, step: Step, body: Buffer) -> None:
-        """Take a step from `peer`: the previous stage's node, or this node itself at the head."""
-        runner = self._runners.get(step.pipeline)
-        planned = self._plan.pipeline(step.pipeline) if self._plan else None
-        if runner is not None and peer != runner.sender:
-            log.warning("dropped a step from %s, which is not the stage before this one", peer)
-        elif runner is not None and memoryview(body).nbytes == step.tensor.nbytes:
-            await runner.feed(step, body)
-        elif planned is None:
-            log.info("dropped a step of an unknown pipeline from %s", peer)
-        else:
-            # Or the stage was set up a moment ago, after the frame's body had been skipped.
-            await self.nack(planned[1].head, step, "not-ready", "the stage is not set up yet")
-
-    async def frames_lost(self, peer: str) -> None:
-        """Tell the heads whose steps may have been lost on the way to `peer`."""
-        for runner in tuple(self._runners.values()):
-            await runner.frames_lost(peer)
-
-    async def nack(
-        self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
-    ) -> None:
-        frame = Nack(
-            pipeline=step.pipeline,
-            session=step.session,
-            step=step.step,
-            code=code,
-            reason=f"{self.settings.name}: {reason}"[:2000],
-            requests=requests,
-        )
-        try:
-            await self.network.send(head, frame)
-        except NetworkError as error:
-            log.warning("cannot tell the head %s that a step failed (%s): %s", head, code, error)

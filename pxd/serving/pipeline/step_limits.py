@@ -6,7 +6,7 @@ from collections import Counter
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler_config import StepLimits
 from pxd.engine.speculation import lookup_pays
-from pxd.serving.pipeline.drafter import Drafter
+from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.serving.readiness import Readiness
 from pxd.wire import MAX_DRAFT_TOKENS
@@ -45,7 +45,7 @@ class ActiveTenants:
 def step_limits(
     timings: PipelineTimings,
     state: Readiness,
-    drafter: Drafter,
+    drafter: DraftRunner,
     *,
     stages: int,
     speculate: str,

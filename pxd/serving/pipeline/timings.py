@@ -134,7 +134,7 @@ class StageTimings:
             self._ratios, self._worked = [], 0.0
 
 
-class LonePasses:
+class LoneDecodes:
     """Measures how long passes for a single request take now, with and without guesses."""
 
     def __init__(self) -> None:
@@ -188,7 +188,7 @@ class PipelineTimings:
         self._lone_prompt: tuple[int, int, float] | None = None
         self.token = _decode_median()
         """Seconds per token for a single request."""
-        self.lone = LonePasses()
+        self.lone = LoneDecodes()
         self._ttft = _prompt_median()
         self._prompt = _prompt_median()
         self._pace = RunningMedian(warm_up=1, needed=3, window=5)

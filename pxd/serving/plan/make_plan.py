@@ -32,7 +32,7 @@ from pxd.serving.plan.inputs import (
 from pxd.serving.plan.rollout import Rollout, end_unwanted
 from pxd.serving.plan.several_models import PlanRequest, plan_beside
 from pxd.serving.plan.sync import PlanSync
-from pxd.serving.readiness import is_coming, is_stranded, readiness, resumes
+from pxd.serving.readiness import is_starting, is_stranded, readiness, resumes
 
 log = logging.getLogger("pxd.serving.planner")
 
@@ -300,7 +300,7 @@ class Planner:
         before = chains_before(current) if current else ()
         if any(node not in there for chain in before for node, *_ in chain):
             return False, False
-        if any(is_coming(pipeline, self._cluster.members) for pipeline in pipelines):
+        if any(is_starting(pipeline, self._cluster.members) for pipeline in pipelines):
             return False, False
         if missed and now < again:
             return False, False

@@ -9,92 +9,14 @@ that fails again and again. No clock: callers bring the times, in seconds.
 
 import hashlib
 from bisect import bisect_right
-from collections import OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 
 import msgspec
 
-FAILURES_TO_OPEN = 3
-PAUSES_S = (1.0, 2.0, 5.0, 10.0, 30.0)
-
-
-class Circuit:
-    """One pipeline's. Once open, it takes no requests for a pause.
-
-    Then it takes one as a probe, and another one only after the next pause, so that a probe whose
-    outcome nobody hears of blocks nothing. A success closes it.
-    """
-
-    def __init__(self) -> None:
-        self._failures = 0
-        self._latest = self._probe_at = float("-inf")
-
-    def is_open(self, now: float) -> bool:
-        return self._failures >= FAILURES_TO_OPEN and now < self._probe_at
-
-    def taken(self, now: float) -> None:
-        """A request is sent there."""
-        if not self.is_open(now):
-            self._pause(now)
-
-    def failed(self, began: float, now: float) -> None:
-        """A request failed that was sent at `began`.
-
-        What many requests lose at once is one failure: who was sent before the latest one that
-        counted says nothing new.
-        """
-        if began >= self._latest:
-            self._failures += 1
-            self._latest = now
-            self._pause(now)
-
-    def succeeded(self, began: float) -> None:
-        """A request got what it wanted that was sent at `began`."""
-        if began >= self._latest:
-            self._failures = 0
-
-    def _pause(self, now: float) -> None:
-        """Before there are enough failures this has no effect."""
-        step = min(max(0, self._failures - FAILURES_TO_OPEN), len(PAUSES_S) - 1)
-        self._probe_at = now + PAUSES_S[step]
-
-
-MAX_PREFIXES = 16_384
-"""One takes some 200 bytes."""
-
-LONGEST_PREFIX = 1024
-"""Blocks of one request that are looked at. A request must not push out all others."""
-
-Prefix = Sequence[bytes]
-"""Names of a prompt's full blocks. Each covers all before it, as in `pxd.engine.blocks`."""
-
-
-class PrefixMemory:
-    """At most `limit` block names; those that were used longest ago are forgotten first."""
-
-    def __init__(self, limit: int = MAX_PREFIXES) -> None:
-        self._limit = limit
-        self._homes: OrderedDict[bytes, str] = OrderedDict()
-
-    def remember(self, prefix: Prefix, pipeline: str) -> None:
-        """`pipeline` has computed all of `prefix`.
-
-        Of one prefix the end is forgotten first: without its beginning it is not in a cache either.
-        """
-        for name in reversed(prefix[:LONGEST_PREFIX]):
-            self._homes[name] = pipeline
-            self._homes.move_to_end(name)
-        while len(self._homes) > self._limit:
-            self._homes.popitem(last=False)
-
-    def find(self, prefix: Prefix) -> Iterator[tuple[int, str]]:
-        """Lengths in blocks of known beginnings, the longest first, and who served them last."""
-        for length in range(min(len(prefix), LONGEST_PREFIX), 0, -1):
-            home = self._homes.get(prefix[length - 1])
-            if home is not None:
-                yield length, home
-
+from pxd.serving.requests.circuit_breaker import CircuitBreaker
+from pxd.serving.requests.prefix_affinity import Prefix, PrefixAffinity
 
 PRESSURE_LEVELS = (700, 850, 950)
 """Thousandths of its KV blocks in use from which a pipeline is in the next worse tier."""
@@ -119,7 +41,7 @@ class NoPipeline(Exception):
     """No pipeline can take the request now."""
 
 
-class Candidate(msgspec.Struct, frozen=True, kw_only=True):
+class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
     """A pipeline of the plan. `load` is the number of requests that its head told last, and `told`
     names that word, so that a repeated one is not taken for a new one. For `tier` see
     `pressure_level`.
@@ -157,7 +79,7 @@ class _Pipeline(msgspec.Struct):
     told: tuple[int, ...] | None = None
     held_then: int = 0
     """`held` when the head told its load last."""
-    circuit: Circuit = msgspec.field(default_factory=Circuit)
+    circuit: CircuitBreaker = msgspec.field(default_factory=CircuitBreaker)
 
 
 class Router:
@@ -168,10 +90,12 @@ class Router:
     """
 
     def __init__(self) -> None:
-        self._prefixes = PrefixMemory()
+        self._prefixes = PrefixAffinity()
         self._pipelines: defaultdict[str, _Pipeline] = defaultdict(_Pipeline)
 
-    def choose(self, candidates: Sequence[Candidate], wish: RoutingHints, now: float) -> str:
+    def choose(
+        self, candidates: Sequence[PipelineCandidate], wish: RoutingHints, now: float
+    ) -> str:
         """The pipeline to send a request to; `ended` has to follow once it is no longer there.
 
         A circuit that is open, and one that failed the request more often, come after all others.
@@ -216,7 +140,7 @@ class Router:
         """Whether the pipeline fails again and again, so that it gets no requests for a while."""
         return self._pipelines[pipeline].circuit.is_open(now)
 
-    def _follow(self, candidates: Sequence[Candidate]) -> None:
+    def _follow(self, candidates: Sequence[PipelineCandidate]) -> None:
         for gone in self._pipelines.keys() - {each.id for each in candidates}:
             # Its requests may still be there when it comes back.
             if held := self._pipelines.pop(gone).held:
@@ -226,14 +150,14 @@ class Router:
             if known.told != each.told:
                 known.told, known.held_then = each.told, known.held
 
-    def _load(self, candidate: Candidate) -> int:
+    def _load(self, candidate: PipelineCandidate) -> int:
         """The load that the head told, and the requests sent there from here since."""
         known = self._pipelines[candidate.id]
         return max(known.held, candidate.load + max(0, known.held - known.held_then))
 
     def _best_state(
-        self, candidates: Sequence[Candidate], wish: RoutingHints, now: float
-    ) -> list[Candidate]:
+        self, candidates: Sequence[PipelineCandidate], wish: RoutingHints, now: float
+    ) -> list[PipelineCandidate]:
         """The healthy ones that share the best state."""
         states = {
             each: (
@@ -266,7 +190,7 @@ class Router:
         return rendezvous(prefix[min(len(prefix), DRAFT_BLOCKS) - 1].hex(), near)
 
 
-def _excess(candidates: Sequence[Candidate], loads: Mapping[str, int]) -> dict[str, int]:
+def _excess(candidates: Sequence[PipelineCandidate], loads: Mapping[str, int]) -> dict[str, int]:
     """By how many requests each is more loaded than the least; those short of KV blocks are left
     out where others are not. Never empty."""
     most = max(TIGHT_PRESSURE - 1, min(each.tier for each in candidates))

@@ -2,12 +2,9 @@
 
 import logging
 import math
-import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
 
-import msgspec
 import trio
 
 from pxd.chat.detokenizer import Vocabulary
@@ -15,7 +12,6 @@ from pxd.chat.grammars import ToolConstraint
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.models.config import Defaults
 from pxd.models.errors import ModelError
 from pxd.models.pooling import Embedding
 from pxd.p2p.network import Network
@@ -23,7 +19,11 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
 from pxd.serving.readiness import Members, context_of, readiness
-from pxd.serving.requests.dispatch import Dispatch, find_model, pipeline_states, refuse_stopped
+from pxd.serving.requests.candidates import pipeline_states
+from pxd.serving.requests.deadline import RequestContext
+from pxd.serving.requests.dispatch import Dispatch
+from pxd.serving.requests.failover import Failover
+from pxd.serving.requests.find_model import find_model, refuse_stopped
 from pxd.serving.requests.generation import (
     NO_KEY,
     ContextExceeded,
@@ -35,22 +35,19 @@ from pxd.serving.requests.generation import (
     Prompt,
     Tenant,
 )
-from pxd.serving.requests.recovery import PATIENCE_S, RequestContext, RequestStream
+from pxd.serving.requests.recovery import PIPELINE_WAIT_S, RequestStream
+from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults
 from pxd.serving.requests.validation import Validation
 from pxd.wire import (
-    MAX_CONTEXT,
     MAX_PROMPT_LOGPROBS,
     MAX_TIMEOUT_S,
     Embed,
     Generate,
-    SamplingParams,
     Score,
     Task,
 )
 
 log = logging.getLogger("pxd.serving.ingress")
-
-Number = TypeVar("Number", int, float)
 
 RECENTLY_S = 60.0
 
@@ -77,7 +74,7 @@ class ChatIngress:
 
     async def run(self) -> None:
         """Move requests away from nodes that do not answer, until cancelled."""
-        await self.dispatch.leave_silent()
+        await Failover(self.dispatch).run()
 
     def apply(self, plan: Plan) -> None:
         """Follow a new plan, and prepare its models' tokenizers before the first request."""
@@ -91,7 +88,7 @@ class ChatIngress:
         except ModelError as error:
             log.warning("this node cannot take requests for %s: %s", name, error)
 
-    async def answer(
+    async def generate(
         self,
         model: str | None,
         prompt: Prompt,
@@ -132,7 +129,7 @@ class ChatIngress:
         vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
         if is_chat and generation.constraint is None:
             vocabulary = vocabulary.with_think_tags()
-        generation = _with_defaults(generation, vocabulary.defaults)
+        generation = with_defaults(generation, vocabulary.defaults)
         _check_tokens(planned.name, vocabulary, "stop_token_ids", generation.stop_token_ids)
         biased = [token for token, _ in generation.logit_bias]
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)
@@ -153,7 +150,7 @@ class ChatIngress:
         endless = generation.ignore_eos or (generation.score_prompt and generation.max_tokens == 1)
         ends = () if generation.embeds or (endless and not grammar) else vocabulary.eos
         eos = tuple(dict.fromkeys((*ends, *generation.stop_token_ids)))
-        sampling = _sampling(generation, vocabulary, tokens, eos, grammar)
+        sampling = sampling_params(generation, vocabulary, tokens, eos, grammar)
         task = _task(generation, vocabulary, tokens)
         text = prompt if isinstance(prompt, str) else None
         answer = RequestStream(
@@ -162,7 +159,7 @@ class ChatIngress:
         if grammar:
             answer.check = Validation(chat, generation, tenant).check
         try:
-            await answer.place(PATIENCE_S if self._worth_waiting(planned) else 0.0, first=True)
+            await answer.place(PIPELINE_WAIT_S if self._worth_waiting(planned) else 0.0, first=True)
         except BaseException as error:
             # The metrics count refused requests, too.
             await answer.__aexit__(type(error), error, None)
@@ -224,7 +221,7 @@ class ChatIngress:
             return True
         return trio.current_time() - self._ready_until.get(model.name, -math.inf) < RECENTLY_S
 
-    def follow(self) -> None:
+    def on_change(self) -> None:
         """Note which models serve now."""
         members = self.cluster.members
         plan = self.cluster.plan
@@ -247,11 +244,6 @@ def _is_hopeless(plan: Plan | None, name: str | None, members: Members) -> bool:
     model = find_model(plan, name)
     states = [readiness(pipeline, members).states for pipeline in model.all_pipelines]
     return model.state == "failed" or (bool(states) and all("failed" in each for each in states))
-
-
-def _with_defaults(generation: Generation, defaults: Defaults) -> Generation:
-    unset = (name for name in defaults.__struct_fields__ if getattr(generation, name) in (None, ()))
-    return msgspec.structs.replace(generation, **{name: getattr(defaults, name) for name in unset})
 
 
 def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
@@ -337,51 +329,3 @@ def _task(generation: Generation, vocabulary: Vocabulary, prompt: list[int]) -> 
     if generation.embeds:
         return Embed(vocabulary.embedding.pooling)
     return Score(tuple(prompt[1:])) if generation.score_prompt else Generate()
-
-
-def _sampling(
-    generation: Generation,
-    vocabulary: Vocabulary,
-    prompt: list[int],
-    eos: tuple[int, ...],
-    grammar: bytes,
-) -> SamplingParams:
-    seed = secrets.randbits(63) if generation.seed is None else generation.seed
-    return SamplingParams(
-        temperature=_or(
-            generation.temperature,
-            _or(vocabulary.temperature, generation.default_temperature),
-        ),
-        top_p=_or(generation.top_p, vocabulary.top_p),
-        top_k=_or(generation.top_k, vocabulary.top_k),
-        min_p=_or(generation.min_p, vocabulary.min_p),
-        seed=seed & ((1 << 63) - 1),
-        **_penalties(generation, vocabulary),
-        logit_bias=generation.logit_bias,
-        min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
-        suppressed=eos if generation.min_tokens else (),
-        logprobs=generation.logprobs,
-        grammar=grammar,
-    )
-
-
-def _penalties(generation: Generation, vocabulary: Vocabulary) -> dict[str, Any]:
-    """The fields of `SamplingParams` for penalties."""
-    windows = (
-        generation.penalty_window,
-        vocabulary.penalty_window,
-        generation.default_penalty_window,
-    )
-    window = next((each for each in windows if each is not None), None)
-    if window == 0:
-        return {}
-    return {
-        "repetition_penalty": _or(generation.repetition_penalty, vocabulary.repetition_penalty),
-        "presence_penalty": generation.presence_penalty,
-        "frequency_penalty": generation.frequency_penalty,
-        "penalty_window": MAX_CONTEXT if window == -1 else min(window or 0, MAX_CONTEXT),
-    }
-
-
-def _or(value: Number | None, default: Number) -> Number:
-    return default if value is None else value

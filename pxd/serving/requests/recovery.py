@@ -20,19 +20,15 @@ from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
-from pxd.serving.pipeline.head import ONE_AT_A_TIME, Submission
+from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.readiness import context_of, readiness
-from pxd.serving.requests.choose_pipeline import LONGEST_PREFIX, RoutingHints
-from pxd.serving.requests.dispatch import (
-    Attempt,
-    Dispatch,
-    Lives,
-    find_model,
-    size_of,
-)
+from pxd.serving.requests.attempt import Lives, RequestAttempt, size_of
+from pxd.serving.requests.choose_pipeline import RoutingHints
+from pxd.serving.requests.deadline import RequestContext
+from pxd.serving.requests.dispatch import Dispatch
+from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     ContextExceeded,
-    DeadlineExceeded,
     Delta,
     Generation,
     GenerationFailed,
@@ -41,10 +37,10 @@ from pxd.serving.requests.generation import (
     Overloaded,
     RequestError,
     ScoredPiece,
-    Tenant,
     TokenLogprobs,
 )
 from pxd.serving.requests.output_text import OutputText, named
+from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS
 from pxd.wire import (
     MAX_TIMEOUT_S,
     Failure,
@@ -60,48 +56,21 @@ log = logging.getLogger("pxd.serving.ingress")
 
 # Four heartbeats of the head.
 STALL_S = 20.0
-PATIENCE_S = 120.0
+PIPELINE_WAIT_S = 120.0
 """How long a request waits for a pipeline. One that recovers does not count the time of loading."""
-HOPELESS_S = 30.0
+LOST_NODES_WAIT_S = 30.0
 """How long a request without a token waits if all pipelines have lost nodes. A killed node that
 restarts may be back by then; in a part of the network that is cut off, waiting changes nothing."""
-WORD_S = 1.0
+DEADLINE_GRACE_S = 1.0
 """How long after the deadline the head may still say why it missed it."""
 
 RETRY_S = (0.05, 0.2, 0.5, 1.0)
 MAX_EXECUTOR_DEATHS = 2
-MAX_FRUITLESS = 15
+MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
 MAX_MOVES = 3
 """How often a request may leave silent nodes between two tokens. Then it waits."""
 FAILED_GRAMMAR_S = 0.25
 """About how long a step has waited for a grammar that turned out to be too expensive."""
-
-
-class RequestContext:
-    """Holds the priority, client and deadline of a request."""
-
-    def __init__(
-        self, generation: Generation, client: str, limit: float, session: str, tenant: Tenant
-    ) -> None:
-        self.priority = generation.priority
-        self.client = client
-        self.session = session
-        self.tenant = tenant
-        self.patient = generation.timeout is not None
-        """Whether the client set its own time limit. Then it waits that long for a pipeline."""
-        self.obstacle = "no pipeline had taken it"
-        """Why the request is still waiting."""
-        self._seconds = limit if generation.timeout is None else min(generation.timeout, limit)
-        self.began = trio.current_time()
-        self.deadline = self.began + self._seconds
-
-    @property
-    def left(self) -> float:
-        """Seconds until the deadline; 0 or less once it has passed."""
-        return self.deadline - trio.current_time()
-
-    def over(self, reason: str) -> DeadlineExceeded:
-        return DeadlineExceeded(f"the request was not done within {self._seconds:g} s: {reason}")
 
 
 class RequestStream:
@@ -167,7 +136,7 @@ class RequestStream:
             generation.tools,
             one_call=generation.one_call,
         )
-        self._attempt: Attempt | None = None
+        self._attempt: RequestAttempt | None = None
         self._attempts = 0
         self._pipeline = ""
         self._failures: Counter[str] = Counter()
@@ -190,7 +159,7 @@ class RequestStream:
 
     @property
     def _prefix(self) -> list[bytes]:
-        blocks = min(len(self._tokens) // BLOCK_TOKENS, LONGEST_PREFIX)
+        blocks = min(len(self._tokens) // BLOCK_TOKENS, MAX_PREFIX_BLOCKS)
         return self._hashes.of(self._tokens, blocks)
 
     async def __aenter__(self) -> "RequestStream":
@@ -269,9 +238,11 @@ class RequestStream:
             return math.inf
         model, members = self._dispatch.cluster.planned(self.model), self._dispatch.cluster.members
         lines = model.all_pipelines if model else ()
-        return HOPELESS_S if all(readiness(line, members).lost for line in lines) else math.inf
+        return (
+            LOST_NODES_WAIT_S if all(readiness(line, members).lost for line in lines) else math.inf
+        )
 
-    def _open_attempt(self) -> Attempt:
+    def _open_attempt(self) -> RequestAttempt:
         model = self._planned()
         if model.fingerprint != self._fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
@@ -326,7 +297,7 @@ class RequestStream:
             self._drop_attempt(cancel=True)
             raise NotReady("the head of the pipeline did not answer")
 
-    def _refused(self, attempt: Attempt, error: CallFailed) -> RequestError:
+    def _refused(self, attempt: RequestAttempt, error: CallFailed) -> RequestError:
         """Convert a head's refusal to the error for the client."""
         if error.code in (ONE_AT_A_TIME, "never-fits"):
             # If it does not fit there, a larger pipeline is planned.
@@ -338,14 +309,14 @@ class RequestStream:
         self._blame(attempt)
         return NotReady(f"the head of the pipeline refused: {error}", retry_after=2)
 
-    def _blame(self, attempt: Attempt) -> None:
+    def _blame(self, attempt: RequestAttempt) -> None:
         self._failures[attempt.pipeline] += 1
         now = trio.current_time()
         self._router.failed(attempt.pipeline, attempt.began, now)
         if self._router.is_open(attempt.pipeline, now):
             log.warning("pipeline %s keeps failing: requests go to others first", attempt.pipeline)
 
-    async def _recover(self, attempt: Attempt, failure: Failure) -> None:
+    async def _recover(self, attempt: RequestAttempt, failure: Failure) -> None:
         self._drop_attempt(cancel=True)
         code, reason = failure.code, failure.message
         if code == "deadline" or self._terms.left <= 0:
@@ -384,7 +355,7 @@ class RequestStream:
             raise GenerationFailed(f"{reason}; then: {error}") from error
         log.info("request %s is on pipeline %s now", self.id, self._pipeline)
 
-    def _count_failure(self, attempt: Attempt, code: str, reason: str) -> None:
+    def _count_failure(self, attempt: RequestAttempt, code: str, reason: str) -> None:
         """Count a failed attempt. Raises `GenerationFailed` after too many."""
         self._blame(attempt)
         if code == "executor-died" and not attempt.fruitful:
@@ -393,26 +364,26 @@ class RequestStream:
         if len(self._deaths) >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(f"gave up after {len(self._deaths)} executor deaths: {reason}")
         self._fruitless += 1
-        if self._fruitless > MAX_FRUITLESS:
+        if self._fruitless > MAX_ATTEMPTS_WITHOUT_PROGRESS:
             raise GenerationFailed(
-                f"gave up after {MAX_FRUITLESS} attempts without a token: {reason}"
+                f"gave up after {MAX_ATTEMPTS_WITHOUT_PROGRESS} attempts without a token: {reason}"
             )
 
     async def _place_again(self) -> None:
         if not self._deaths:
-            await self.place(PATIENCE_S)
+            await self.place(PIPELINE_WAIT_S)
             return
         with trio.move_on_at(self._terms.deadline):
             async with self._dispatch.suspects(self.model):
-                await self.place(PATIENCE_S)
+                await self.place(PIPELINE_WAIT_S)
                 return
         raise self._terms.over("others that an executor died over went first")
 
-    async def _next_output(self, attempt: Attempt) -> Output:
+    async def _next_output(self, attempt: RequestAttempt) -> Output:
         with contextlib.suppress(trio.WouldBlock):
             # If the client reads slowly, the answer may be here though its time is over.
             return attempt.get_nowait()
-        patience = max(min(STALL_S, self._terms.left + WORD_S), 0.0)
+        patience = max(min(STALL_S, self._terms.left + DEADLINE_GRACE_S), 0.0)
         with trio.move_on_after(patience):
             return await attempt.get()
         failure = Failure("output-lost", f"no word for {patience:g} s")
@@ -451,7 +422,7 @@ class RequestStream:
                 yield self._add((), (), "length", attempt.arrived)
                 return
 
-    def _take(self, attempt: Attempt, output: Output) -> Delta:
+    def _take(self, attempt: RequestAttempt, output: Output) -> Delta:
         """Continue with the new tokens in `output`; those already here came twice."""
         new = slice(self._generated - output.index, self._limit - output.index)
         fresh = output.tokens[new]

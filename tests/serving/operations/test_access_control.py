@@ -28,7 +28,7 @@ from pxd.serving.operations.access_control import (
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.types import NodeRef
 from pxd.settings import DataFiles
-from pxd.wire import greatest_count
+from pxd.wire import max_count
 from tests.memory_network import MemoryHub
 from tests.serving.views import view
 
@@ -345,7 +345,7 @@ async def test_numbers_driven_up_by_a_member_keep_nobody_out(
 ) -> None:
     """Neither those who are there nor one who comes later."""
     network, a = house.controls["c"]._network, house.controls["a"]
-    most = greatest_count(house.now)
+    most = max_count(house.now)
     jam = state(
         house.controls["c"], generation=most, key=b"z" * 32, bans=(Ban("d", most, True, "c"),)
     )

@@ -22,12 +22,12 @@ class Node:
         self.members = members
         members[name] = Member(NodeRecord(id=name, name=f"{name}-name"))
         self.records, self.disk = Described(name, members), Remembered()
-        self.forgiven = 0
+        self.resets = 0
         seen = view(name, gossip=self.records, saved=self.disk)
         self.drains = Drains(self.network, seen, self)  # type: ignore[arg-type]
 
-    def forgive(self) -> None:
-        self.forgiven += 1
+    def reset_failures(self) -> None:
+        self.resets += 1
 
     @property
     def record(self) -> NodeRecord:
@@ -61,9 +61,9 @@ async def test_a_node_that_left_a_model_by_itself_is_resumed_the_same_way(
     async with two_nodes() as (a, b):
         b.records.update(quarantined=(Quarantine("m", "it keeps dying"),))
         done = await a.drains.set("b", drained=True)
-        assert (done.changed, b.forgiven) == (True, 0)
+        assert (done.changed, b.resets) == (True, 0)
         assert (await a.drains.set("b", drained=False)).changed
-        assert (b.forgiven, b.disk.state.drained) == (1, False)
+        assert (b.resets, b.disk.state.drained) == (1, False)
         b.records.update(quarantined=())
         assert not (await a.drains.set("b", drained=False)).changed
 

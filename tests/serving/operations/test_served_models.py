@@ -22,29 +22,29 @@ from pxd.serving.operations.served_models import (
     to_state,
     with_given_names,
 )
-from pxd.wire import LAST_COUNT, greatest_count
+from pxd.wire import MAX_COUNT, max_count
 from tests.models.files import write_random
 from tests.serving.views import Described, Remembered, view
 
 NOW = 1.8e9
-NOTHING = latest_choice([None], greatest_count(NOW))
+NOTHING = latest_choice([None], max_count(NOW))
 
 
 def test_the_latest_choice_counts() -> None:
     first = use(NOTHING, "a", "one", only=True)
     second = use(first, "b", "two", only=True)
-    assert latest_choice([second, None, first], greatest_count(NOW)) == second
+    assert latest_choice([second, None, first], max_count(NOW)) == second
     assert use(second, "c", "two", only=True) == second
 
 
 def test_a_member_cannot_make_the_last_choice_of_all() -> None:
     """One more than the greatest number would be no record that others take."""
-    most = greatest_count(NOW)
-    absurd = ModelChoice(LAST_COUNT, "mallory", ("bad",))
+    most = max_count(NOW)
+    absurd = ModelChoice(MAX_COUNT, "mallory", ("bad",))
     driven = ModelChoice(most, "mallory", ("bad",))
     assert latest_choice([absurd, driven], most) == driven
     mine = use(driven, "a", "good", only=True)
-    assert latest_choice([absurd, driven, mine], greatest_count(NOW + 0.001)) == mine
+    assert latest_choice([absurd, driven, mine], max_count(NOW + 0.001)) == mine
 
 
 def test_models_beside_each_other_and_in_place_of_each_other() -> None:
@@ -116,7 +116,7 @@ def test_an_older_release_called_models_by_their_sources() -> None:
     assert (choice.names, choice.outgoing) == (names, ("demo",))
     assert [choice.source_of(name) for name in names] == list(sources)
     # A member that has not been updated says the same, and all agree.
-    assert latest_choice([ModelChoice(4, "a", sources, ("demo",))], LAST_COUNT) == choice
+    assert latest_choice([ModelChoice(4, "a", sources, ("demo",))], MAX_COUNT) == choice
     new = with_given_names(old)
     assert new.added == ("ben/tiny", "Qwen3-8B-4bit")
     assert new.quantized == {"Qwen3-8B-4bit": ("Qwen3-8B", 4)}

@@ -107,5 +107,5 @@ async def test_a_new_process_must_compute_what_the_first_one_did(clock: MockCloc
         node.executors[0].fault = "another result"
         await cluster.until(lambda: member.record.quarantined)
         assert "than before its restart" in member.record.stages[0].reason
-        node.stages.forgive()
+        node.stages.reset_failures()
         await cluster.ready(plan)

@@ -73,7 +73,7 @@ def test_failures_during_the_pause_do_not_make_it_longer() -> None:
 def test_a_person_may_end_the_pause() -> None:
     backoff = CrashLoopBackoff()
     now = fail(backoff, FAILURES, 0.0)
-    backoff.forgive()
+    backoff.reset()
     assert models(backoff, now) == []
     fail(backoff, FAILURES - 1, now)
     assert models(backoff, now + FAILURES) == []

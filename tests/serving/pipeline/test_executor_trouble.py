@@ -11,7 +11,7 @@ from pxd.executors.protocol import ExecutorDied
 from pxd.serving.pipeline import step_limits
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, PAUSES_S
 from pxd.serving.pipeline.head import CAUTION_S
-from pxd.serving.pipeline.stage import SLOW_FOR_S
+from pxd.serving.pipeline.slow_node import SLOW_FOR_S
 from pxd.serving.requests.generation import Generation, GenerationFailed
 from pxd.serving.status.view import node_views
 from pxd.wire import Buffer, Failure, Nack, NackCode, Output, Sampled, Step
@@ -80,7 +80,7 @@ async def test_steps_without_memory_cost_no_request_and_no_token(clock: MockCloc
 
         async def one(node: ServingNode, text: str) -> None:
             generation = Generation(max_tokens=20, temperature=0)
-            async with await node.ingress.answer("sums", prompt(text), generation) as answer:
+            async with await node.ingress.generate("sums", prompt(text), generation) as answer:
                 answers[text] = "".join([delta.text async for delta in answer])
                 assert answer.recoveries == 0
 
@@ -202,7 +202,7 @@ async def test_loads_that_keep_failing_make_it_unfit_until_somebody_has_seen_to_
         assert len(node.executors) == FAILED_LOADS
         assert "no such file" in node.view.record.quarantined[0].reason
         node.refuse_load = ""
-        node.stages.forgive()
+        node.stages.reset_failures()
         node.plane.report()
         assert node.view.record.quarantined == ()
         await cluster.ready(plan)
@@ -254,7 +254,7 @@ async def test_a_node_is_known_to_be_slow_when_its_stage_was_taken_away(
         await trio.sleep(SLOW_FOR_S - 60)
         assert node.view.record.slow == report.slow
         if forgiven:
-            node.stages.forgive()
+            node.stages.reset_failures()
         await trio.sleep(1 if forgiven else 61)
         assert node.view.record.slow == 0
 

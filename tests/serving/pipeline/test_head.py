@@ -19,7 +19,8 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.step_checks import sample_positions
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline import head as head_module
-from pxd.serving.pipeline.head import Head, Submission
+from pxd.serving.pipeline.head import Head
+from pxd.serving.pipeline.submission import Submission
 from pxd.settings import Settings
 from pxd.wire import Buffer, Nack, Output, Sampled, SampledToken, SamplingParams, Step
 from tests.serving.views import Member
@@ -161,11 +162,11 @@ class Watched:
         member = self.members["b"]
         for state in ("restarting", "ready"):
             member.record = replace(member.record, stages=(replace(READY, state=state),))
-            self.head.follow(self.members)
+            self.head.on_change(self.members)
 
     def a_connection_is_lost(self) -> None:
         self.head.connection_lost("b")
-        self.head.follow(self.members)
+        self.head.on_change(self.members)
 
     def time_passes(self, seconds: int) -> None:
         self.clock.jump(seconds)
@@ -229,7 +230,7 @@ def test_every_request_ends_once_with_a_named_cause(
 ) -> None:
     async def main() -> None:
         watched = Watched(clock)
-        watched.head.follow(watched.members)
+        watched.head.on_change(watched.members)
         await watched.run(events)
 
     clock = MockClock()
@@ -249,6 +250,6 @@ async def test_blocks_are_shared_where_all_stages_can(
         report = replace(READY, prefix_cache=True, shares_blocks=can)
         record = NodeRecord(id=stage.node, name=stage.node, stages=(report,))
         watched.members[stage.node] = Member(record)
-    watched.head.follow(watched.members)
+    watched.head.on_change(watched.members)
     assert watched.head._scheduler
     assert watched.head._scheduler.config.shares_blocks == shares

@@ -214,7 +214,7 @@ async def test_a_copy_that_never_ends_is_not_waited_for(clock: MockClock) -> Non
         before = tier_of(cluster)
         await cluster.until(lambda: before.offload.copying)
         await cluster.until(lambda: not is_ready(cluster, 2))
-        cluster.follow()
+        cluster.on_change()
         assert tier_of(cluster) is not before
         nursery.start_soon(copy_all_the_time, cluster, 2)
         assert (await ask(cluster.nodes["c"], LONG, 5))[0] == expected(LONG, 5, 2)

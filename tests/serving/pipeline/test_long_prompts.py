@@ -92,7 +92,7 @@ async def test_a_key_that_keeps_a_pipeline_full_hardly_delays_another(clock: Moc
     async def seconds(tenant: str, text: str, tokens: int) -> float:
         began, generation = trio.current_time(), Generation(max_tokens=tokens, ignore_eos=True)
         ingress = cluster.nodes["a"].ingress
-        answer = await ingress.answer("sums", prompt(text), generation, tenant=Tenant(tenant))
+        answer = await ingress.generate("sums", prompt(text), generation, tenant=Tenant(tenant))
         async with answer:
             assert sum([delta.tokens async for delta in answer]) == tokens
         return trio.current_time() - began

@@ -6,7 +6,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
-from pxd.serving.pipeline.stage import MAX_UNDER_WAY
+from pxd.serving.pipeline.stage import MAX_IN_FLIGHT
 from pxd.wire import Nack, Sampled, Step, Tensor
 from tests.serving.harness import ServingCluster
 from tests.serving.test_serving import NAMES, ask, expected
@@ -29,7 +29,7 @@ async def feed_too_many(cluster: ServingCluster, nursery: trio.Nursery) -> list[
     node.gate = trio.Event()
 
     async def feed() -> None:
-        for number in range(MAX_UNDER_WAY + 2):
+        for number in range(MAX_IN_FLIGHT + 2):
             await node.stages.feed("a", make_step(pipeline.id, number), b"")
             fed.append(number)
 
@@ -47,10 +47,10 @@ def answers(cluster: ServingCluster, kind: type[Nack | Sampled]) -> list[int]:
 async def test_steps_beyond_what_is_under_way_wait_and_keep_their_order(
     clock: trio.testing.MockClock,
 ) -> None:
-    everything = [*range(MAX_UNDER_WAY + 2)]
+    everything = [*range(MAX_IN_FLIGHT + 2)]
     async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
         fed = await feed_too_many(cluster, nursery)
-        assert fed == everything[:MAX_UNDER_WAY]
+        assert fed == everything[:MAX_IN_FLIGHT]
         cluster.nodes["a"].gate.set()
         await cluster.until(lambda: len(answers(cluster, Sampled)) == len(everything))
         assert answers(cluster, Sampled) == fed == everything
@@ -62,7 +62,7 @@ async def test_every_step_that_a_dead_executor_had_is_answered(
     async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
         fed = await feed_too_many(cluster, nursery)
         cluster.nodes["a"].executors[0].die("killed by signal 9")
-        await cluster.until(lambda: len(fed) == MAX_UNDER_WAY + 2)
+        await cluster.until(lambda: len(fed) == MAX_IN_FLIGHT + 2)
         await cluster.until(lambda: len(answers(cluster, Nack)) == len(fed))
         assert sorted(answers(cluster, Nack)) == fed
         assert not answers(cluster, Sampled)

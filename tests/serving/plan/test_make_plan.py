@@ -11,7 +11,7 @@ from pxd.models.errors import ModelError
 from pxd.planning.model import NodeOffer
 from pxd.serving.plan.sync import PUSH, PlanSync
 from pxd.serving.plan.verify import audit, mismatch
-from pxd.wire import LAST_COUNT
+from pxd.wire import MAX_COUNT
 from tests.memory_network import MemoryHub
 from tests.serving.harness import ServingCluster
 from tests.serving.plan.leader import GIB, Leader, Models, description
@@ -224,7 +224,7 @@ async def test_only_its_author_pushes_a_plan(clock: MockClock) -> None:
         await cluster.nodes["c"].network.call("b", PUSH, plan, timeout=5)
         assert plans == []
         # One of a term far beyond all others could never be replaced.
-        absurd = msgspec.structs.replace(plan, epoch=Epoch(LAST_COUNT, "a", 1))
+        absurd = msgspec.structs.replace(plan, epoch=Epoch(MAX_COUNT, "a", 1))
         await cluster.nodes["a"].network.call("b", PUSH, absurd, timeout=5)
         assert plans == []
         await cluster.nodes["a"].network.call("b", PUSH, plan, timeout=5)

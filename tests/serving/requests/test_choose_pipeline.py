@@ -14,28 +14,25 @@ from pxd.engine.blocks import BlockHashes
 from pxd.serving.requests.choose_pipeline import (
     BLOCKS_PER_PLACE,
     DRAFT_SLACK,
-    FAILURES_TO_OPEN,
-    LONGEST_PREFIX,
-    PAUSES_S,
     SESSION_SLACK,
-    Candidate,
-    Circuit,
     NoPipeline,
-    PrefixMemory,
+    PipelineCandidate,
     Router,
     RoutingHints,
     pressure_level,
     rendezvous,
 )
+from pxd.serving.requests.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S, CircuitBreaker
+from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS, PrefixAffinity
 
 NAMES = ("p", "q", "r")
 
 
-def candidate(name: str, load: int = 0, tier: int = 0, **more: object) -> Candidate:
-    return Candidate(id=name, load=load, tier=tier, told=(load,), **more)  # type: ignore[arg-type]
+def candidate(name: str, load: int = 0, tier: int = 0, **more: object) -> PipelineCandidate:
+    return PipelineCandidate(id=name, load=load, tier=tier, told=(load,), **more)  # type: ignore[arg-type]
 
 
-def pool(**loads: int) -> list[Candidate]:
+def pool(**loads: int) -> list[PipelineCandidate]:
     return [candidate(name, loads.get(name, 0)) for name in NAMES]
 
 
@@ -43,7 +40,9 @@ def prefix(text: Iterable[int], blocks: int) -> list[bytes]:
     return BlockHashes(b"m", 1).of(list(text), blocks)
 
 
-def choose(router: Router, candidates: list[Candidate], now: float = 0.0, **wish: object) -> str:
+def choose(
+    router: Router, candidates: list[PipelineCandidate], now: float = 0.0, **wish: object
+) -> str:
     """And the request has ended at once."""
     chosen = router.choose(candidates, RoutingHints(**wish), now)  # type: ignore[arg-type]
     router.ended(chosen)
@@ -135,7 +134,7 @@ def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
 def test_the_memory_is_bounded_and_forgets_ends_first(
     served: list[tuple[list[int], str]], limit: int
 ) -> None:
-    memory = PrefixMemory(limit)
+    memory = PrefixAffinity(limit)
     for tokens, home in served:
         names = prefix(tokens, len(tokens))
         memory.remember(names, home)
@@ -146,7 +145,7 @@ def test_the_memory_is_bounded_and_forgets_ends_first(
 
 
 def test_one_endless_prompt_does_not_push_out_all_others() -> None:
-    memory = PrefixMemory(LONGEST_PREFIX + 1)
+    memory = PrefixAffinity(MAX_PREFIX_BLOCKS + 1)
     memory.remember([b"other"], "q")
     memory.remember(prefix([0] * 5000, 5000), "p")
     assert list(memory.find([b"other"])) == [(1, "q")]
@@ -182,7 +181,7 @@ def test_a_probe_that_nobody_hears_of_again_blocks_nothing() -> None:
 
 
 def test_what_many_lose_at_once_is_one_failure() -> None:
-    circuit = Circuit()
+    circuit = CircuitBreaker()
     for number in range(50):
         circuit.failed(number / 100, 1.0 + number / 100)
     assert not circuit.is_open(1.5)

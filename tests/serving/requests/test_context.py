@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import ContextExceeded, Generation
-from pxd.serving.requests.recovery import PATIENCE_S
+from pxd.serving.requests.recovery import PIPELINE_WAIT_S
 from pxd.serving.status.view import model_views
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
@@ -64,7 +64,7 @@ async def test_an_answer_that_fills_one_pipeline_moves_to_a_larger_one(clock: Mo
 
 class SlowToLoad(ArithmeticExecutor):
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        await trio.sleep(3 * PATIENCE_S)
+        await trio.sleep(3 * PIPELINE_WAIT_S)
         return await super().load(spec, progress)
 
 
@@ -78,7 +78,7 @@ async def test_an_answer_goes_on_wherever_its_tokens_so_far_fit(
         cluster.nodes["a"].pace = 0.1
         cluster.nodes["b"].executor_type = SlowToLoad
         ingress, text, tokens = cluster.nodes["ingress"].ingress, "", 0
-        async with await ingress.answer("sums", prompt(QUESTION), Generation()) as answer:
+        async with await ingress.generate("sums", prompt(QUESTION), Generation()) as answer:
             async for delta in answer:
                 text, tokens = text + delta.text, tokens + delta.tokens
                 if tokens == killed_after and cluster.members["a"].state == "alive":

@@ -7,7 +7,8 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.serving.pipeline.head import Head, Submission
+from pxd.serving.pipeline.head import Head
+from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady
 from pxd.wire import Output
 from tests.serving.harness import ServingCluster
@@ -108,7 +109,7 @@ async def test_the_time_goes_on_while_a_request_is_brought_elsewhere(
         cluster.nodes["b"].pace = 1.0
         generation = Generation(max_tokens=20, temperature=0, timeout=100)
         node = cluster.nodes["a"]
-        async with await node.ingress.answer(None, prompt("x"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("x"), generation) as answer:
             text = ""
             async for delta in answer:
                 text += delta.text
@@ -126,7 +127,9 @@ async def test_a_recovery_ends_with_the_deadline(clock: MockClock) -> None:
         cluster.nodes["b"].pace = 1.0
         began = trio.current_time()
         generation = Generation(max_tokens=500, temperature=0, timeout=30)
-        async with await cluster.nodes["a"].ingress.answer(None, prompt("x"), generation) as answer:
+        async with await cluster.nodes["a"].ingress.generate(
+            None, prompt("x"), generation
+        ) as answer:
             deltas = aiter(answer)
             await anext(deltas)
             await cluster.kill("b")
@@ -162,7 +165,9 @@ async def test_who_reads_slowly_gets_what_was_done_in_time(clock: MockClock) -> 
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         generation = Generation(max_tokens=20, temperature=0, timeout=10)
-        async with await cluster.nodes["a"].ingress.answer(None, prompt("x"), generation) as answer:
+        async with await cluster.nodes["a"].ingress.generate(
+            None, prompt("x"), generation
+        ) as answer:
             text = ""
             async for delta in answer:
                 await trio.sleep(5)

@@ -8,8 +8,9 @@ from trio.testing import MockClock
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.serving.pipeline import head as head_module
-from pxd.serving.requests.choose_pipeline import FAILURES_TO_OPEN, PAUSES_S, rendezvous
-from pxd.serving.requests.dispatch import find_model
+from pxd.serving.requests.choose_pipeline import rendezvous
+from pxd.serving.requests.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S
+from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     Generation,
     GenerationFailed,
@@ -68,7 +69,7 @@ async def settled(cluster: ServingCluster, names: str) -> None:
 async def chat(node: ServingNode, text: str, session: str = "") -> str:
     generation = Generation(max_tokens=20, temperature=0)
     messages = prompt(text)
-    async with await node.ingress.answer("sums", messages, generation, "", session) as answer:
+    async with await node.ingress.generate("sums", messages, generation, "", session) as answer:
         return "".join([delta.text async for delta in answer])
 
 
@@ -214,7 +215,7 @@ async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> N
 
         node.ingress.dispatch.output = again_and_again  # type: ignore[method-assign]
         generation = Generation(max_tokens=30, temperature=0)
-        async with await node.ingress.answer(None, prompt("echo"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("echo"), generation) as answer:
             text, tokens = "", 0
             async for delta in answer:
                 text += delta.text
@@ -261,7 +262,7 @@ class DelayedRecords:
         """Other records come all the time."""
         while True:
             await trio.sleep(0.02)
-            self.cluster.follow()
+            self.cluster.on_change()
 
 
 async def test_one_death_of_an_executor_counts_once(clock: MockClock) -> None:
@@ -282,7 +283,7 @@ async def test_one_death_of_an_executor_counts_once(clock: MockClock) -> None:
 
         nursery.start_soon(strike)
         generation = Generation(max_tokens=20, temperature=0)
-        async with await node.ingress.answer(None, prompt("once"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("once"), generation) as answer:
             assert "".join([delta.text async for delta in answer]) == expected("once", 20, 1)
         failures = [
             frame.failure

@@ -189,7 +189,7 @@ async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
         generation = Generation(max_tokens=400, temperature=0, min_tokens=400)
-        async with await node.ingress.answer("sums", prompt("slow"), generation) as slow:
+        async with await node.ingress.generate("sums", prompt("slow"), generation) as slow:
             await cluster.until(lambda: slow._attempt.lost)
             assert (await ask(node, "quick", 100))[0] == expected("quick", 100, 1)
             with pytest.raises(GenerationFailed, match="reads its answer too slowly"):
@@ -205,7 +205,7 @@ async def test_who_reads_late_gets_all_as_long_as_there_is_room(clock: MockClock
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
         generation = Generation(max_tokens=100, temperature=0)
-        async with await node.ingress.answer("sums", prompt("late"), generation) as late:
+        async with await node.ingress.generate("sums", prompt("late"), generation) as late:
             await cluster.until(lambda: node.running == 0)
             text = "".join([delta.text async for delta in late])
         assert text == expected("late", 100, 1)

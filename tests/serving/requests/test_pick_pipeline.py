@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
+from pxd.serving.requests.candidates import pick_pipeline
 from pxd.serving.requests.choose_pipeline import Router, RoutingHints
-from pxd.serving.requests.dispatch import pick_pipeline
 from pxd.serving.requests.generation import NotReady
 
 NODES = ("a", "b", "c")

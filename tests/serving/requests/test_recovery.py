@@ -9,7 +9,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.engine.sampling import ConstraintError, GrammarFailed
 from pxd.executors.protocol import ExecutorError
 from pxd.serving.pipeline import outbox
-from pxd.serving.pipeline.head import SUBMIT, Submission
+from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.generation import (
     Generation,
     GenerationFailed,
@@ -17,7 +17,7 @@ from pxd.serving.requests.generation import (
     NotReady,
     RequestError,
 )
-from pxd.serving.requests.recovery import HOPELESS_S, PATIENCE_S
+from pxd.serving.requests.recovery import LOST_NODES_WAIT_S, PIPELINE_WAIT_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
@@ -84,7 +84,7 @@ async def test_a_prompt_has_the_same_log_probabilities_though_a_stage_dies(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(die_in_the_middle)
-            async with await cluster.nodes["c"].ingress.answer(
+            async with await cluster.nodes["c"].ingress.generate(
                 "sums", tokens, generation
             ) as answer:
                 assert [delta.tokens async for delta in answer] == [1]
@@ -164,7 +164,7 @@ async def test_a_long_prefill_is_not_taken_for_a_stall(
         began = trio.current_time()
         generation = Generation(max_tokens=5, temperature=0)
         node = cluster.nodes["a"]
-        async with await node.ingress.answer(None, prompt("x" * 20_000), generation) as answer:
+        async with await node.ingress.generate(None, prompt("x" * 20_000), generation) as answer:
             assert sum([delta.tokens async for delta in answer]) == 5
         assert trio.current_time() - began > 400
         assert answer.recoveries == 0
@@ -199,7 +199,7 @@ async def test_a_lost_connection_to_the_head_costs_a_pause(clock: MockClock) -> 
         node = cluster.nodes["c"]
         node.network.on_peer(lambda peer, up: up or node.ingress.dispatch.head_lost(peer, "cut"))
         generation = Generation(max_tokens=30, temperature=0)
-        async with await node.ingress.answer(None, prompt("cut"), generation) as answer:
+        async with await node.ingress.generate(None, prompt("cut"), generation) as answer:
             text = ""
             async for delta in answer:
                 text += delta.text
@@ -214,7 +214,7 @@ async def test_another_model_ends_an_answer_in_words(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         generation = Generation(max_tokens=200, temperature=0)
-        async with await cluster.nodes["a"].ingress.answer(
+        async with await cluster.nodes["a"].ingress.generate(
             None, prompt("hi"), generation
         ) as answer:
             deltas = aiter(answer)
@@ -247,7 +247,7 @@ async def begun(cluster: ServingCluster, tokens: int) -> tuple[float, str, Excep
     generation = Generation(max_tokens=30, temperature=0)
     lost_at, text = 0.0, ""
     failure: RequestError | None = None
-    async with await cluster.nodes["c"].ingress.answer(None, prompt("far"), generation) as answer:
+    async with await cluster.nodes["c"].ingress.generate(None, prompt("far"), generation) as answer:
         if not tokens:
             await cluster.kill("a")
             lost_at = trio.current_time()
@@ -267,12 +267,12 @@ async def test_without_a_token_a_request_is_refused_once_there_is_no_hope(clock:
         seconds, text, error = await begun(cluster, 0)
         assert isinstance(error, NotReady)
         assert "a is dead" in str(error)
-        assert (text, seconds) == ("", pytest.approx(HOPELESS_S, abs=3))
+        assert (text, seconds) == ("", pytest.approx(LOST_NODES_WAIT_S, abs=3))
         # New ones, too, while it would be no wonder if somebody came back.
         began = trio.current_time()
         with pytest.raises(NotReady, match="a is dead"):
             await ask(cluster.nodes["c"], "new")
-        assert trio.current_time() - began == pytest.approx(HOPELESS_S, abs=3)
+        assert trio.current_time() - began == pytest.approx(LOST_NODES_WAIT_S, abs=3)
 
 
 async def test_an_answer_that_has_begun_waits_longer(clock: MockClock) -> None:
@@ -280,7 +280,7 @@ async def test_an_answer_that_has_begun_waits_longer(clock: MockClock) -> None:
         seconds, text, error = await begun(cluster, 5)
         assert expected("far", 30, 1).startswith(text)
         assert isinstance(error, GenerationFailed)
-        assert seconds == pytest.approx(PATIENCE_S, abs=3)
+        assert seconds == pytest.approx(PIPELINE_WAIT_S, abs=3)
 
 
 async def test_whatever_comes_back_in_time_is_waited_for(clock: MockClock) -> None:
@@ -311,12 +311,12 @@ async def test_what_a_dead_ingress_left_behind_is_not_taken_out_on_the_next_one(
         head_node, ingress = cluster.nodes["a"], cluster.nodes["c"]
         head_node.pace = 1.0
         generation = Generation(max_tokens=30, temperature=0)
-        async with await ingress.ingress.answer(None, prompt("gone"), generation) as answer:
+        async with await ingress.ingress.generate(None, prompt("gone"), generation) as answer:
             await anext(aiter(answer))
             cluster.hub.cut("c", "a")
             await trio.sleep(3)
             head_node.heads.peer_gone("c")
         cluster.hub.heal("c", "a")
-        async with await ingress.ingress.answer(None, prompt("back"), generation) as answer:
+        async with await ingress.ingress.generate(None, prompt("back"), generation) as answer:
             assert "".join([delta.text async for delta in answer]) == expected("back", 30, 1)
         assert answer.recoveries == 0

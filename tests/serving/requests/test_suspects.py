@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.timings import STALLED_S
-from pxd.serving.requests.dispatch import GRACE_S, SILENCE_S
+from pxd.serving.requests.failover import GRACE_S, SILENCE_S
 from pxd.serving.requests.generation import Generation, GenerationFailed
 from pxd.serving.requests.recovery import MAX_MOVES
 from pxd.wire import Failure, Output
@@ -34,7 +34,7 @@ class Reader:
     async def run(self, text: str = "hello") -> None:
         generation = Generation(max_tokens=TOKENS, temperature=0)
         last = trio.current_time()
-        async with await self.node.ingress.answer("sums", prompt(text), generation) as answer:
+        async with await self.node.ingress.generate("sums", prompt(text), generation) as answer:
             async for delta in answer:
                 now = trio.current_time()
                 self.text += delta.text
@@ -62,7 +62,7 @@ def thaw(cluster: ServingCluster, name: str) -> None:
 
 def believe(cluster: ServingCluster, name: str, state: str) -> None:
     cluster.members[name].state = state
-    cluster.follow()
+    cluster.on_change()
 
 
 async def test_an_answer_leaves_a_silent_node_when_it_is_suspected(clock: MockClock) -> None:

@@ -9,8 +9,8 @@ import trio
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import StageReport
 from pxd.engine.draft_model import DraftModel, StepCosts
-from pxd.serving.pipeline.stage import StageHost
-from pxd.serving.pipeline.timings import LonePasses, RunningMedian
+from pxd.serving.pipeline.stage_host import StageHost
+from pxd.serving.pipeline.timings import LoneDecodes, RunningMedian
 from pxd.wire import Nack, Sampled, ToHead
 
 log = logging.getLogger("pxd.serving.draft")
@@ -20,7 +20,7 @@ LATE_S, LATE_FACTOR = 0.25, 10.0
 others."""
 
 
-class Drafter:
+class DraftRunner:
     """`draft` is None while none is ready. It begins anew with every life of its stage."""
 
     def __init__(self, pipeline: PipelinePlan, stages: StageHost) -> None:
@@ -33,7 +33,7 @@ class Drafter:
         self._token = RunningMedian(warm_up=1, needed=1, window=32)
         self._draws = False
 
-    def follow(self, report: StageReport | None) -> None:
+    def on_change(self, report: StageReport | None) -> None:
         """Begin or end as the report of the draft's stage demands."""
         if report is None or report.state != "ready" or not report.can_rollback:
             self.draft = None
@@ -42,7 +42,7 @@ class Drafter:
             self._session, self._sent = secrets.randbits(47), math.inf
             log.info("%s guesses for %s", report.model, self.pipeline.removeprefix(DRAFT_PREFIX))
 
-    def with_costs(self, passes: LonePasses) -> DraftModel | None:
+    def with_costs(self, passes: LoneDecodes) -> DraftModel | None:
         """The draft, told how long passes take now."""
         if self.draft is not None:
             plain = passes.plain

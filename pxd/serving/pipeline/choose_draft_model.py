@@ -14,7 +14,7 @@ from pxd.models.errors import ModelError
 from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.stage import StageHost
+from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.readiness import readiness, stage_report
 
@@ -34,7 +34,7 @@ class _Found(msgspec.Struct, frozen=True):
     again: float = math.inf
 
 
-class Drafts:
+class DraftModelChooser:
     """Chooses the drafts, one for each model. Their stages run like all others of this node."""
 
     def __init__(self, cluster: Cluster, models: ModelSource, stages: StageHost) -> None:
@@ -52,7 +52,7 @@ class Drafts:
             here = [model for model in (plan.models if plan else ()) if self._begins_here(model)]
             self._found = {model.name: await self._look(model) for model in here}
             if self._found != before:
-                self._stages.follow_again()
+                self._stages.reconcile_again()
             self._cluster.report_problem("draft", self._problems(plan) if plan else "")
             with trio.move_on_after(AGAIN_S):
                 await event.wait()

@@ -116,7 +116,7 @@ async def test_another_model_becomes_the_draft(clock: MockClock) -> None:
         stages = cluster.nodes["a"].stages
         [(_, line)] = stages.drafts(plan)
         stages.drafts = lambda _: [(replace(DRAFT, name="other-draft"), line)]
-        stages.follow_again()
+        stages.reconcile_again()
         await cluster.until(lambda: report_of_draft(cluster, plan).model == "other-draft")
         await cluster.until(lambda: state_of_draft(cluster, plan) == "ready")
         assert await passes(cluster, "hello") < LENGTH / 2

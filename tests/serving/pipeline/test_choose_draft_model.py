@@ -11,7 +11,7 @@ from pxd.cluster.records import Device, HeldModel, ModelChoice
 from pxd.executors.protocol import ModelDescription
 from pxd.models.errors import ModelError
 from pxd.planning.model import ModelCost
-from pxd.serving.pipeline.drafts import Drafts
+from pxd.serving.pipeline.choose_draft_model import DraftModelChooser
 from tests.serving.views import Described, view
 
 SIZES = {
@@ -60,7 +60,7 @@ class Models:
 class Stages:
     drafts: Any = None
 
-    def follow_again(self) -> None:
+    def reconcile_again(self) -> None:
         pass
 
 
@@ -90,7 +90,7 @@ async def test_a_draft_runs_where_people_want_one_and_memory_is_left(
     line = PipelinePlan("line", (StagePlan("a", 0, 2, kv_bytes=1_000_000),))
     cluster.plan = plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="large", pipelines=(line,)),))
     stages = Stages()
-    drafts = Drafts(cluster, Models(), stages)  # type: ignore[arg-type]
+    drafts = DraftModelChooser(cluster, Models(), stages)  # type: ignore[arg-type]
     nursery.start_soon(drafts.run)
     await trio.sleep(1)
     found = [(model.name, pipeline.id) for model, pipeline in stages.drafts(plan)]

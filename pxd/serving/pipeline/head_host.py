@@ -1,0 +1,101 @@
+"""Starts and stops the heads of this node as plans change, and routes calls and frames to them."""
+
+import trio
+
+from pxd.cluster.plans import DRAFT_PREFIX, Plan
+from pxd.p2p.network import CallFailed, Network
+from pxd.serving.metrics import Metrics
+from pxd.serving.pipeline.head import Head
+from pxd.serving.pipeline.outbox import Outbox
+from pxd.serving.pipeline.stage import HeadReport
+from pxd.serving.pipeline.stage_host import StageHost
+from pxd.serving.pipeline.submission import SUBMIT, Submission
+from pxd.serving.readiness import Members
+from pxd.wire import (
+    Cancel,
+    Sampled,
+    ToHead,
+)
+
+HEARTBEAT_S = 5.0
+
+
+class HeadHost:
+    """Keeps this node's heads, which run and send tokens in `nursery`."""
+
+    def __init__(
+        self, network: Network, stages: StageHost, nursery: trio.Nursery, metrics: Metrics
+    ) -> None:
+        self._network = network
+        self._stages = stages
+        self._heads: dict[str, Head] = {}
+        self._outbox = Outbox(network, nursery)
+        self._nursery = nursery
+        self._metrics = metrics
+        network.serve(SUBMIT, self._submit)
+
+    def reports(self) -> dict[str, HeadReport]:
+        """Return the load and speed of each pipeline, by its id."""
+        return {key: head.report() for key, head in self._heads.items()}
+
+    async def run(self) -> None:
+        """Send heartbeats to ingresses, until cancelled."""
+        while True:
+            await trio.sleep(HEARTBEAT_S)
+            for head in list(self._heads.values()):
+                head.heartbeat()
+
+    def apply(self, plan: Plan) -> None:
+        """Follow a new plan: keep the heads that it still needs, close others, start new ones."""
+        wanted = {
+            pipeline.id: (pipeline, model.name)
+            for model in plan.models
+            for pipeline in model.all_pipelines
+            if pipeline.head == self._network.peer_id
+        }
+        for key in self._heads.keys() - wanted.keys():
+            self._heads.pop(key).cancel_scope.cancel()
+        for key in wanted.keys() - self._heads.keys():
+            pipeline, model_name = wanted[key]
+            waited = self._metrics.queue.labels(model_name).observe
+            head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited)
+            self._nursery.start_soon(head.run)
+
+    def on_change(self, members: Members) -> None:
+        """Update the heads. Call it whenever a record or a member's state has changed."""
+        for head in self._heads.values():
+            head.on_change(members)
+
+    def connection_lost(self, peer: str) -> None:
+        """Note a lost connection. Call `on_change` afterwards to open new sessions."""
+        for head in self._heads.values():
+            head.connection_lost(peer)
+
+    def peer_gone(self, peer: str) -> None:
+        """Note that `peer` is dead, has left or has restarted, so nobody waits for its tokens."""
+        self._outbox.forget(peer)
+        for head in self._heads.values():
+            head.cancel_all_of(peer)
+
+    async def _submit(self, peer: str, submission: Submission) -> None:
+        head = self._heads.get(submission.pipeline)
+        if head is None:
+            raise CallFailed("unknown-pipeline", "this node does not head that pipeline (any more)")
+        head.submit(peer, submission)
+
+    def cancel(self, peer: str, frame: Cancel) -> None:
+        for head in self._heads.values():
+            head.cancel(peer, frame.request)
+
+    def take(self, peer: str, frame: ToHead) -> None:
+        """Hand a frame to its head, if it comes from a stage of that pipeline."""
+        head = self._heads.get(frame.pipeline.removeprefix(DRAFT_PREFIX))
+        if head is None:
+            return
+        if frame.pipeline.startswith(DRAFT_PREFIX):
+            if peer == self._network.peer_id:
+                head.take_draft(frame)
+            return
+        stages = [stage.node for stage in head.pipeline.stages]
+        if peer in (stages[-1:] if isinstance(frame, Sampled) else stages):
+            head.take(peer, frame)

@@ -1,0 +1,25 @@
+"""Decides how long a node counts as slow, once `timings` has found one of its stages slow."""
+
+import math
+from collections.abc import Hashable, Mapping
+
+SLOW_FOR_S = 3600.0
+"""How long a node still counts as slow after the slow stage is gone. Otherwise the next plan would
+return the layers that the last one took away."""
+
+
+class Slowdown:
+    def __init__(self) -> None:
+        self._factor, self._until = 0.0, -math.inf
+        self._slow_stages: set[Hashable] = set()
+
+    def update(self, factors: Mapping[Hashable, float], now: float) -> float:
+        """How many times slower than usual the node is, given that of each stage; 0 is normal."""
+        slow = {stage for stage, factor in factors.items() if factor}
+        if slow:
+            self._factor, self._until = max(factors.values()), now + SLOW_FOR_S
+        elif self._slow_stages & factors.keys() or now >= self._until:
+            # The slow stage has recovered, or was removed long ago.
+            self._factor = 0.0
+        self._slow_stages = slow
+        return self._factor

@@ -1,0 +1,165 @@
+"""Starts and stops the stages of this node as plans change, and routes steps to them."""
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+
+import trio
+
+from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.p2p.network import Network
+from pxd.serving.cluster import Cluster
+from pxd.serving.models.source import ModelSource
+from pxd.serving.pipeline.slow_node import Slowdown
+from pxd.serving.pipeline.stage import (
+    HeadReport,
+    OpenExecutor,
+    StageContext,
+    StageRunner,
+    weights_of,
+)
+from pxd.settings import Settings
+from pxd.wire import Buffer, Frame, Step
+
+log = logging.getLogger("pxd.serving.stage")
+COMMIT_TIMEOUT_S = 10.0
+
+
+class StageHost(StageContext):
+    """Runs all stages of this node and reports them in its record.
+
+    After `apply`, the stages converge to that plan. Loaded layers are reused where the plan still
+    needs them, and old stages free their memory before new ones load.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        models: ModelSource,
+        open_executor: OpenExecutor,
+        settings: Settings,
+    ) -> None:
+        super().__init__(network, cluster, models, open_executor, settings)
+        self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
+        """The drafts that this node runs beside its stages of a plan, where memory is left."""
+        self._slowdown = Slowdown()
+        self._runners: dict[str, StageRunner] = {}
+        self._plan: Plan | None = None
+        self._plan_changed = trio.Event()
+
+    def apply(self, plan: Plan) -> None:
+        """Follow a new plan. Returns at once; `run` loads the stages, and reports show progress."""
+        self._plan = plan
+        self._plan_changed.set()
+
+    def reconcile_again(self) -> None:
+        """Follow the same plan with other drafts."""
+        self._plan_changed.set()
+
+    def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
+        """Report the test result of a pipeline that begins here."""
+        if (runner := self._runners.get(pipeline)) is not None:
+            runner.publish_test(passed=passed, warning=warning)
+
+    def publish(self, heads: Mapping[str, HeadReport]) -> None:
+        """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
+        it about once a second."""
+        models = self._plan.models if self._plan else ()
+        retiring = {pipeline.id for model in models for pipeline in model.retiring}
+        for key, runner in self._runners.items():
+            runner.publish(heads.get(key, HeadReport()), retires=key in retiring)
+        now = trio.current_time()
+        faults = self.cluster.faults.recent(now)
+        # A draft model is slow whenever the stages beside it have much to do.
+        stages = [runner for runner in self._runners.values() if not runner.drafts]
+        slow = self._slowdown.update({each.weights: each.report.slow for each in stages}, now)
+        self.cluster.update(quarantined=self.backoff.quarantined(now), faults=faults, slow=slow)
+
+    def report_changed(self) -> None:
+        self.cluster.update(stages=tuple(runner.report for runner in self._runners.values()))
+
+    async def commit_offloaded(self) -> None:
+        """Before the node stops: let the next start find what its stages have offloaded."""
+        with trio.move_on_after(COMMIT_TIMEOUT_S):
+            for runner in list(self._runners.values()):
+                await runner.commit_offloaded()
+
+    def reset_failures(self) -> None:
+        """Forget past failures and slowness, because a person has dealt with them."""
+        self.backoff.reset()
+        self.baselines.clear()
+        self.cluster.faults.clear()
+        self._slowdown = Slowdown()
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._plan_changed.wait()
+                self._plan_changed = trio.Event()
+                if self._plan is not None:
+                    await self._reconcile(self._plan, nursery)
+
+    async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
+        wanted = {
+            pipeline.id: (model, pipeline, stage)
+            for model in plan.models
+            for pipeline in (*model.all_pipelines, *spare_stages(model))
+            for stage in pipeline.stages
+            if stage.node == self.network.peer_id
+        }
+        wanted |= {line.id: (model, line, line.stages[0]) for model, line in self.drafts(plan)}
+        needed = {key: weights_of(model, stage) for key, (model, _, stage) in wanted.items()}
+        # A pipeline keeps the id of its draft's stage when another model becomes its draft.
+        spare = [
+            self._runners.pop(key)
+            for key, runner in [*self._runners.items()]
+            if runner.weights != needed.get(key)
+        ]
+        missing = []
+        for key, (model, pipeline, stage) in wanted.items():
+            if key in self._runners:
+                continue
+            # A draft has less room for KV.
+            alike = (runner for runner in spare if runner.drafts == key.startswith(DRAFT_PREFIX))
+            reusable = next((runner for runner in alike if runner.weights == needed[key]), None)
+            if reusable is None:
+                missing.append((model, pipeline, stage))
+            else:
+                spare.remove(reusable)
+                # `bind` publishes the reports of all runners.
+                self._runners[key] = reusable
+                reusable.bind(model, pipeline)
+        # Free old stages before loading new ones: the plan counts on their memory.
+        for runner in spare:
+            runner.cancel_scope.cancel()
+        for runner in spare:
+            await runner.finished.wait()
+        for model, pipeline, stage in missing:
+            runner = self._runners[pipeline.id] = StageRunner(self, model, pipeline, stage)
+            nursery.start_soon(runner.run)
+        self.report_changed()
+
+    def expects(self, peer: str, frame: Frame) -> bool:
+        """Whether to read the frame's body, which may be large and must come from the previous
+        stage."""
+        runner = self._runners.get(frame.pipeline) if isinstance(frame, Step) else None
+        return runner is not None and runner.sender == peer
+
+    async def feed(self, peer: str, step: Step, body: Buffer) -> None:
+        """Take a step from `peer`: the previous stage's node, or this node itself at the head."""
+        runner = self._runners.get(step.pipeline)
+        planned = self._plan.pipeline(step.pipeline) if self._plan else None
+        if runner is not None and peer != runner.sender:
+            log.warning("dropped a step from %s, which is not the stage before this one", peer)
+        elif runner is not None and memoryview(body).nbytes == step.tensor.nbytes:
+            await runner.feed(step, body)
+        elif planned is None:
+            log.info("dropped a step of an unknown pipeline from %s", peer)
+        else:
+            # Or the stage was set up a moment ago, after the frame's body had been skipped.
+            await self.nack(planned[1].head, step, "not-ready", "the stage is not set up yet")
+
+    async def frames_lost(self, peer: str) -> None:
+        """Tell the heads whose steps may have been lost on the way to `peer`."""
+        for runner in tuple(self._runners.values()):
+            await runner.frames_lost(peer)

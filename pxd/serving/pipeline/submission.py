@@ -1,0 +1,49 @@
+"""Defines the call with which an ingress submits a request to a head."""
+
+from typing import Annotated
+
+import msgspec
+
+from pxd.p2p.network import Method
+from pxd.wire import (
+    MAX_CONTEXT,
+    MAX_EOS_TOKENS,
+    MAX_TIMEOUT_S,
+    Count,
+    Generate,
+    Identifier,
+    Priority,
+    SamplingParams,
+    Task,
+    Timeout,
+    TokenId,
+)
+
+ONE_AT_A_TIME = "one-at-a-time"
+
+
+class Submission(msgspec.Struct, frozen=True, kw_only=True):
+    """A request for the head of a pipeline."""
+
+    pipeline: Identifier
+    request: Identifier
+    tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT)]
+    generated: Count
+    """How many of the last `tokens` already belong to the answer."""
+    max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
+    sampling: SamplingParams
+    task: Task = Generate()
+    eos: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_EOS_TOKENS)]
+    priority: Priority = 0
+    timeout: Timeout = MAX_TIMEOUT_S
+    """In seconds from now, since the nodes' clocks differ."""
+    tenant: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """Whose share of the pipeline it uses: that of an API key, or if empty that of its ingress."""
+    client: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """Clients take turns within a share."""
+    cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    suspect: bool = False
+    """Whether an executor died during this request before its first token: it may be the cause."""
+
+
+SUBMIT: Method[Submission, None] = Method("head.submit", Submission, type(None))

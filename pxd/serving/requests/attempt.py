@@ -1,0 +1,116 @@
+"""Buffers the outputs of one submission of a request, until its client reads them."""
+
+import contextlib
+import logging
+import math
+
+import trio
+
+from pxd.cluster.plans import PipelinePlan
+from pxd.serving.pipeline.quota import Quota
+from pxd.serving.readiness import Members, stage_report
+from pxd.wire import Failure, Output
+
+log = logging.getLogger("pxd.serving.ingress")
+
+OUTPUT_BYTES, TOKEN_BYTES, SCORE_BYTES = 240, 40, 120
+"""Estimated memory of an output here: the output itself, each token, and each log probability."""
+
+Lives = tuple[tuple[float, int], ...]
+"""For each stage, when its node started and how often its executor has restarted."""
+
+
+class RequestAttempt:
+    """One submission of a request to one head."""
+
+    def __init__(
+        self,
+        name: str,
+        model: str,
+        pipeline: PipelinePlan,
+        tokens: int,
+        members: Members,
+        unread: Quota,
+        holder: str = "",
+    ) -> None:
+        """The request needs `tokens` positions now. `unread` limits the bytes that all attempts of
+        this node hold for their clients; this one counts for `holder`, or else by itself."""
+        self.name = name
+        self.model = model
+        self.pipeline = pipeline.id
+        self.head = pipeline.head
+        self.nodes = frozenset(stage.node for stage in pipeline.stages)
+        self.tokens = tokens
+        self.lives = _lives(pipeline, members)
+        """The executors' lives at the start. Two attempts that failed with the same lives saw the
+        same death."""
+        self.began = trio.current_time()
+        self.heard = self.began
+        """When the head last sent anything."""
+        self.submitting = trio.CancelScope()
+        """Cancelled once the attempt is lost, as there is nothing left to wait for."""
+        self.fruitful = False
+        """Whether it has brought a token."""
+        self.lost = False
+        self.stays = False
+        """Whether it ignores mere suspicions and stays where it is."""
+        self._unread, self._holder = unread, holder or name
+        self.arrived = self.began
+        """When the output that was taken last had come."""
+        self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
+
+    def put(self, output: Output) -> None:
+        """Queue an output for `get`. If the client reads slowly and others need the room, the
+        attempt fails and its queue is dropped."""
+        if self.lost:
+            return
+        if output.failure is not None or self._unread.take(self._holder, size_of(output)):
+            self._send.send_nowait((trio.current_time(), output))
+        else:
+            log.warning("request %s ends: its client reads too slowly", self.name)
+            self._forget()
+            self.fail(Failure.of("too-slow", "the client reads its answer too slowly"))
+
+    def fail(self, failure: Failure) -> None:
+        """End the attempt with an error, after the outputs that are already queued."""
+        if not self.lost:
+            self.lost = True
+            self.submitting.cancel()
+            output = Output(request=self.name, index=0, failure=failure)
+            self._send.send_nowait((trio.current_time(), output))
+
+    def get_nowait(self) -> Output:
+        """Return the next output. Raises `trio.WouldBlock` if there is none yet."""
+        return self._took(*self._outputs.receive_nowait())
+
+    async def get(self) -> Output:
+        return self._took(*await self._outputs.receive())
+
+    def _took(self, arrived: float, output: Output) -> Output:
+        self.arrived = arrived
+        if output.failure is None:
+            self._unread.give_back(self._holder, size_of(output))
+        return output
+
+    def close(self) -> None:
+        self.lost = True
+        self._forget()
+
+    def _forget(self) -> None:
+        with contextlib.suppress(trio.WouldBlock):
+            while True:
+                self.get_nowait()
+
+
+def size_of(output: Output) -> int:
+    """Estimate the memory of an output in bytes."""
+    scores = sum(1 + len(each.top) for each in output.logprobs)
+    return (
+        OUTPUT_BYTES + TOKEN_BYTES * len(output.tokens) + SCORE_BYTES * scores + len(output.vector)
+    )
+
+
+def _lives(pipeline: PipelinePlan, members: Members) -> Lives:
+    records = [members[stage.node].record for stage in pipeline.stages if stage.node in members]
+    reports = [(record.started, stage_report(record, pipeline.id)) for record in records]
+    return tuple((started, report.restarts if report else 0) for started, report in reports)

@@ -1,0 +1,66 @@
+"""Describes a model's pipelines to the router, from the records of their nodes."""
+
+from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
+from pxd.serving.readiness import Members, Readiness, is_stalled, readiness
+from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
+from pxd.serving.requests.generation import NotReady
+
+
+def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
+    """Return the state of all pipelines, in order. Raises `NotReady` if none is ready."""
+    if not model.all_pipelines:
+        raise NotReady(f"model {model.name} is not being served: {model.reason}", retry_after=10)
+    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
+    if not any(state.ready for state in states):
+        reasons = " | ".join(state.reason for state in states)
+        raise NotReady(f"model {model.name} is not ready: {reasons}")
+    return states
+
+
+def pick_pipeline(
+    router: Router,
+    model: ModelPlan,
+    members: Members,
+    wish: RoutingHints,
+    *,
+    tokens: int,
+    now: float,
+) -> PipelinePlan:
+    """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`.
+
+    `router` belongs to this model, and must be told when the request has ended.
+    """
+    candidates = candidates_of(model, pipeline_states(model, members), members, tokens)
+    chosen = router.choose(candidates, wish, now)
+    return next(pipeline for pipeline in model.all_pipelines if pipeline.id == chosen)
+
+
+def candidates_of(
+    model: ModelPlan, states: list[Readiness], members: Members, tokens: int
+) -> list[PipelineCandidate]:
+    """Describe the model's pipelines from their nodes' records."""
+    sound = any(state.ready and not state.warning for state in states)
+    candidates = []
+    for pipeline, state in zip(model.all_pipelines, states, strict=True):
+        # Avoid a pipeline with a doubtful self-test if another one is sound.
+        ready = state.ready and not (sound and state.warning)
+        head = members[pipeline.head].record if ready else None
+        told = (head.running, head.waiting) if head else (0, 0)
+        shaky = ready and (
+            is_stalled(pipeline, members)
+            or any(members[stage.node].state != "alive" for stage in pipeline.stages)
+        )
+        candidate = PipelineCandidate(
+            id=pipeline.id,
+            healthy=ready,
+            load=sum(told),
+            tier=head.kv_pressure if head else 0,
+            told=told,
+            fits=blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS,
+            shaky=shaky,
+            retires=pipeline in model.retiring,
+            caches=state.prefix_cache,
+        )
+        candidates.append(candidate)
+    return candidates

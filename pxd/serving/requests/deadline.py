@@ -1,0 +1,36 @@
+"""Tracks the deadline of a request, and who sent it."""
+
+import trio
+
+from pxd.serving.requests.generation import (
+    DeadlineExceeded,
+    Generation,
+    Tenant,
+)
+
+
+class RequestContext:
+    """Holds the priority, client and deadline of a request."""
+
+    def __init__(
+        self, generation: Generation, client: str, limit: float, session: str, tenant: Tenant
+    ) -> None:
+        self.priority = generation.priority
+        self.client = client
+        self.session = session
+        self.tenant = tenant
+        self.patient = generation.timeout is not None
+        """Whether the client set its own time limit. Then it waits that long for a pipeline."""
+        self.obstacle = "no pipeline had taken it"
+        """Why the request is still waiting."""
+        self._seconds = limit if generation.timeout is None else min(generation.timeout, limit)
+        self.began = trio.current_time()
+        self.deadline = self.began + self._seconds
+
+    @property
+    def left(self) -> float:
+        """Seconds until the deadline; 0 or less once it has passed."""
+        return self.deadline - trio.current_time()
+
+    def over(self, reason: str) -> DeadlineExceeded:
+        return DeadlineExceeded(f"the request was not done within {self._seconds:g} s: {reason}")

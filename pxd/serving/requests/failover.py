@@ -1,0 +1,81 @@
+"""Moves requests away from nodes and executors that do not respond."""
+
+import math
+
+import trio
+
+from pxd.serving.readiness import is_stalled, readiness
+from pxd.serving.requests.attempt import RequestAttempt
+from pxd.serving.requests.candidates import candidates_of
+from pxd.serving.requests.dispatch import Dispatch
+from pxd.wire import Failure
+
+SILENCE_S = 1.0
+"""Requests leave a suspected node after this time without a word from the head."""
+
+GRACE_S = 0.5
+"""How long a suspected node may contradict first. Most nodes that are only slow do so at once."""
+
+
+class Failover:
+    """Fails the attempts that wait for a silent node or executor, so that they are resubmitted."""
+
+    def __init__(self, dispatch: Dispatch) -> None:
+        self._dispatch = dispatch
+        self._cluster = dispatch.cluster
+        # Since when each node or pipeline has been silent.
+        self._silent: dict[str, float] = {}
+
+    async def run(self) -> None:
+        """Move requests away from nodes and executors that may be gone, until cancelled.
+
+        Confirming a death takes seconds, and a mere suspicion is often wrong. So a request moves
+        only if another pipeline is sound, and then costs just a replay. A node that is cut off
+        itself suspects all others, and so finds no such pipeline.
+        """
+        while True:
+            changed = self._cluster.changed.event
+            with trio.move_on_after(self._check(trio.current_time())):
+                await changed.wait()
+
+    def _check(self, now: float) -> float:
+        """Returns the seconds until the next look."""
+        members = self._cluster.members
+        suspects = {peer for peer, member in members.items() if member.state == "suspect"}
+        stalled = self._stalled()
+        self._silent = {each: self._silent.get(each, now) for each in suspects | stalled}
+        if not self._silent:
+            return math.inf
+        again = SILENCE_S
+        for attempt in self._dispatch.attempts.values():
+            silent = (attempt.nodes | {attempt.pipeline}) & self._silent.keys()
+            if not silent or attempt.stays or attempt.lost:
+                continue
+            first = min(silent, key=self._silent.__getitem__)
+            due = self._silent[first] + GRACE_S
+            if attempt.pipeline not in stalled:
+                due = max(due, attempt.heard + SILENCE_S)
+            if now < due:
+                again = min(again, due - now)
+            elif self._is_sound_elsewhere(attempt, now):
+                who = members[first].record.name if first in members else "an executor"
+                attempt.fail(Failure.of("silence", f"{who} does not answer"))
+        return again
+
+    def _stalled(self) -> set[str]:
+        """The ids of pipelines whose heads report that they wait for an executor in vain."""
+        plan, members = self._cluster.plan, self._cluster.members
+        lines = (line for model in (plan.models if plan else ()) for line in model.all_pipelines)
+        return {line.id for line in lines if is_stalled(line, members)}
+
+    def _is_sound_elsewhere(self, attempt: RequestAttempt, now: float) -> bool:
+        """Whether the request would get a pipeline whose nodes all answer."""
+        model, members = self._cluster.planned(attempt.model), self._cluster.members
+        if model is None:
+            return False
+        states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
+        router = self._dispatch.router(model.name)
+        return any(
+            each.healthy and each.fits and not each.shaky and not router.is_open(each.id, now)
+            for each in candidates_of(model, states, members, attempt.tokens)
+        )

@@ -1,0 +1,48 @@
+"""Finds the model that a request names, or the default model if it names none."""
+
+from collections.abc import Collection, Sequence
+
+from pxd.cluster.model_names import others
+from pxd.cluster.plans import ModelPlan, Plan
+from pxd.models.catalogue import asked_for
+from pxd.serving.requests.generation import NotReady, UnknownModel
+
+
+def find_model(
+    plan: Plan | None, name: str | None, known: Sequence[tuple[str, str]] = ()
+) -> ModelPlan:
+    """Find the model that a client names, as `asked_for` says. `known` are names and sources of
+    models that need not be served, so that nobody gets another model instead.
+
+    None means the first with pipelines. Raises `UnknownModel`, or `NotReady` if there is none.
+    """
+    if plan is None:
+        raise NotReady("the cluster has no plan yet; it is still being formed")
+    if not plan.models:
+        raise NotReady(
+            "no model is chosen to be served; `pxd models use NAME` chooses one, and `pxd status` "
+            "shows whether one is being prepared"
+        )
+    if name is None:
+        going_on = [model for model in plan.models if model.state != "stopped"] or plan.models
+        return next((model for model in going_on if model.all_pipelines), going_on[0])
+    models = {model.name: model for model in plan.models}
+    sources = {model.name: model.source or model.name for model in plan.models}
+    found = asked_for(name, dict(known) | sources)
+    if found is None or found not in models:
+        raise not_served(name, [model.name for model in plan.models if model.state != "stopped"])
+    return models[found]
+
+
+def not_served(name: str, served: Collection[str]) -> UnknownModel:
+    """The error for a client that names no model that is `served`."""
+    return UnknownModel(
+        f"model {name!r} is not served; {others(name, served)}; "
+        "`pxd models use NAME` serves another one"
+    )
+
+
+def refuse_stopped(model: ModelPlan) -> None:
+    """Refuse new requests to a stopped model. Raises `UnknownModel`."""
+    if model.state == "stopped":
+        raise UnknownModel(f"model {model.name!r} was stopped and takes no new requests")
