@@ -28,7 +28,7 @@ Examples
 
   scripts/abuse --seconds 180 --memory 0.01
 
-Exit code 0: all got what they should, and all was given back; 1: not; 2: there was no cluster.
+Exit code 0: all responses were right, and nothing leaked; 1: not so; 2: there was no cluster.
 """
 
 ResultT = TypeVar("ResultT", abuse.AbuseReport, hostile_key.AttackReport)
@@ -38,7 +38,9 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
 @app.command(epilog=EXAMPLES)
 def main(
-    seconds: Annotated[float, typer.Option(min=0, help="How long each kind goes on.")] = 30.0,
+    seconds: Annotated[
+        float, typer.Option(min=0, help="How long each kind of client runs.")
+    ] = 30.0,
     hostile: Annotated[float, typer.Option(min=0, help="Seconds of the hostile key.")] = 120.0,
     seed: Annotated[int, typer.Option()] = 0,
     disconnecting: Annotated[
@@ -47,17 +49,18 @@ def main(
     slow_readers: Annotated[
         int, typer.Option("--slow-readers", "--sippers", help="Clients that read a byte a second.")
     ] = 50,
-    crowd: Annotated[int, typer.Option(help="How many come at once.")] = 200,
-    tokens: Annotated[int, typer.Option(help="Of the answers that nobody reads.")] = 1000,
+    crowd: Annotated[int, typer.Option(help="Clients that arrive at once.")] = 200,
+    tokens: Annotated[
+        int, typer.Option(help="Length of the completions that nobody reads.")
+    ] = 1000,
     memory: Annotated[float, typer.Option(help="GiB that each node offers; 0: all it has.")] = 0,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report.")] = None,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the logs.")] = False,
 ) -> None:
-    """Three daemons, and clients that abuse them: some leave before their answer ends, some take a
-    byte of it a second, many come at once, and one asks so much that others may have to wait. Tells
-    what they got, how much memory it took, and what is left over. Then one daemon, and a key holder
-    who sends every route inputs that expand, recurse or never end. Tells what that costs another
-    key."""
+    """Abuse three daemons: some clients disconnect early, some read a byte a second, many arrive at
+    once, and one floods a node. Reports their responses, peak memory and leaks. Then a key holder
+    sends one daemon inputs that expand, recurse or never end, on every route. Reports what that
+    costs another key."""
     options = AbuseOptions(
         seed=seed,
         seconds=seconds,

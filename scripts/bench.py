@@ -15,6 +15,7 @@ import msgspec
 import typer
 from platformdirs import user_cache_path
 
+import pxd
 from scripts.benchmarks import (
     agents,
     draft,
@@ -37,17 +38,17 @@ SECTIONS: dict[str, tuple[str, str, Callable[[Bench], None]]] = {
     "a": ("one", "one node and mlx_lm.server", one_node.run),
     "b": ("split", "two and three nodes, and mlx.launch", split.run),
     "c": ("hop", "one hop and a bare TLS socket", hop.run),
-    "d": ("prefix", "a prompt that comes back and a new one", prefix_cache.run),
+    "d": ("prefix", "prefix cache: a hit and a miss", prefix_cache.run),
     "e": ("links", "slow links", links.run),
     "f": ("head", "the head with an executor that does nothing", head.run),
     "g": ("memory", "memory: proportional set size, and RSS", memory.run),
-    "h": ("draft", "a small model that guesses, and none", draft.run),
+    "h": ("draft", "speculative decoding with a draft model, and without", draft.run),
     "i": ("llama", "one node and llama.cpp, with the same GGUF file", llama.run),
     "j": ("long", "long prompts, on several nodes and of coding agents", long_prompts.run),
 }
 MODELS = user_cache_path("pxd") / "bench"
 FAILURES = (BenchError, httpx.HTTPError, subprocess.SubprocessError, OSError, ExceptionGroup)
-PACKAGES = ("pxd", "mlx", "mlx-lm")
+PACKAGES = ("mlx", "mlx-lm")
 EXAMPLES = """
 Examples
 
@@ -55,11 +56,11 @@ Examples
 
   scripts/bench --quick            fewer and smaller measurements, in a few minutes
 
-  scripts/bench --only a,d         one node beside mlx_lm.server; a prompt that comes back
+  scripts/bench --only a,d         one node against mlx_lm.server; the prefix cache
 
-  scripts/bench --json bench.json  every sample besides, for programs
+  scripts/bench --json bench.json  also write every sample as JSON
 
-  scripts/bench plan               what planning takes for up to 1,000 nodes
+  scripts/bench plan               planning time for up to 1,000 nodes
 
   scripts/bench agents DIR FILE    a recorded session of an agent, with the model in DIR
 """
@@ -81,21 +82,21 @@ def _letters(only: str) -> list[str]:
 @app.callback(invoke_without_command=True, epilog=EXAMPLES)
 def main(
     context: typer.Context,
-    only: Annotated[str, typer.Option(metavar="a,b,…", help="Of a to j, these.")] = "",
-    quick: Annotated[bool, typer.Option("--quick", help="Fewer and smaller ones.")] = False,
+    only: Annotated[str, typer.Option(metavar="a,b,…", help="Run only these of a to j.")] = "",
+    quick: Annotated[bool, typer.Option("--quick", help="Fewer and smaller measurements.")] = False,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write all samples.")] = None,
     gguf: Annotated[Path | None, typer.Option(metavar="FILE", help="The model of (i).")] = None,
     models: Annotated[
         Path, typer.Option(metavar="DIR", help="Where models are made and kept.")
     ] = MODELS,
 ) -> None:
-    """How fast pxd is on this machine, beside its peers: same models, same prompts, in turns.
+    """Benchmark pxd against its baselines, in turns, with the same models and prompts.
 
     (a) one node and mlx_lm.server; (b) two and three nodes, and mlx.launch; (c) a hop; (d) the
-    prefix cache; (e) slow links; (f) the head; (g) memory; (h) a draft; (i) one node and llama.cpp,
-    which needs Node.js; (j) long prompts.
+    prefix cache; (e) slow links; (f) the head; (g) memory; (h) a draft model; (i) one node and
+    llama.cpp, which needs Node.js; (j) long prompts.
     """
-    # Whoever ends it, however: all that it has started goes with it.
+    # Unwind on SIGTERM, so that child processes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if context.invoked_subcommand is None:
         raise typer.Exit(_bench(_letters(only), Bench(Path(), models, quick, gguf), json))
@@ -109,7 +110,7 @@ def _bench(letters: list[str], bench: Bench, json: Path | None) -> int:
     if json:
         found = report.Report(
             machine=report.machine(),
-            versions={name: version(name) for name in PACKAGES},
+            versions=_versions(),
             seconds=seconds,
             rows=bench.rows,
             skipped=bench.skipped,
@@ -125,15 +126,19 @@ def _section(bench: Bench, letter: str) -> float:
     try:
         run(bench)
     except FAILURES as error:
-        # The other ones are still worth their time.
+        # The other sections can still run.
         bench.fail(section, what, f"{type(error).__name__}: {error}")
     took = time.monotonic() - began
     say(f"    {took:.0f} s")
     return took
 
 
+def _versions() -> dict[str, str]:
+    return {"pxd": pxd.__version__} | {name: version(name) for name in PACKAGES}
+
+
 def _print(bench: Bench, letters: list[str]) -> None:
-    versions = ", ".join(f"{name} {version(name)}" for name in PACKAGES)
+    versions = ", ".join(f"{name} {number}" for name, number in _versions().items())
     print(f"\n{versions}; {report.machine()}; weights in {DTYPE}")
     print("medians; ratios are how many times better, taken in turns, with their extremes")
     for letter in letters:
@@ -143,8 +148,8 @@ def _print(bench: Bench, letters: list[str]) -> None:
             print(line)
         for left_out in bench.skipped:
             if left_out.section == section:
-                print(f"  left out: {left_out.what}: {left_out.why}")
-    print("\nWhere it must land")
+                print(f"  skipped: {left_out.what}: {left_out.why}")
+    print("\nTargets")
     for line in report.target_lines(bench.rows):
         print(line)
 

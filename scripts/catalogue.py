@@ -1,4 +1,4 @@
-"""Writes pxd/models/catalogue.json anew from the config.json of each repository on the hub.
+"""Regenerates pxd/models/catalogue.json from the config.json of each repository on the hub.
 
 To add a model, add its name, repository and strengths there, with `"config": {}`, and run this.
 """

@@ -31,9 +31,9 @@ Examples
 
   scripts/chaos --minutes 0.1                   little else than flipped bits
 
-  scripts/chaos --seed 7 --dry                  only show what would befall whom, and when
+  scripts/chaos --seed 7 --dry                  only show the schedule of faults
 
-Exit code 0: no answer was wrong or lost, and nothing was left over; 1: something was; 2: there was
+Exit code 0: no completion was wrong or lost, and nothing leaked; 1: something was; 2: there was
 no cluster to begin with.
 """
 
@@ -42,7 +42,7 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
 @app.command(epilog=EXAMPLES)
 def main(
-    minutes: Annotated[float, typer.Option(min=0.1, help="How long things go wrong.")] = 3.0,
+    minutes: Annotated[float, typer.Option(min=0.1, help="How long to inject faults.")] = 3.0,
     seed: Annotated[int, typer.Option(help="The same seed gives the same schedule.")] = 0,
     nodes: Annotated[int, typer.Option(min=min(CAPACITIES), max=max(CAPACITIES))] = 4,
     clients: Annotated[int, typer.Option(min=1, help="How many stream at a time.")] = 8,
@@ -57,7 +57,7 @@ def main(
     ] = None,
     executor: Annotated[
         str,
-        typer.Option(metavar="mlx|torch", help="On a Linux CPU, torch reads prompts far sooner."),
+        typer.Option(metavar="mlx|torch", help="On a Linux CPU, torch prefills much faster."),
     ] = "mlx",
     flips: Annotated[bool, typer.Option(help="Flip bits afterwards, on two nodes.")] = True,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report.")] = None,
@@ -66,9 +66,9 @@ def main(
     ] = False,
     dry: Annotated[bool, typer.Option("--dry", help="Only show the schedule.")] = False,
 ) -> None:
-    """A cluster of real daemons on this machine, clients that stream answers from all of them, and
-    faults by a seed: killed daemons and executors, frozen ones, partitions, lost packets, drains,
-    joins and leaves, copied identities, another model, other weights, full disks. Every answer is
+    """Run real daemons on this machine, stream completions from all of them, and inject faults by a
+    seed: killed daemons and executors, frozen ones, partitions, lost packets, drains, joins and
+    leaves, copied identities, another model, other weights, full disks. Every completion is
     compared with that of an undisturbed run. Then single bits are flipped in an executor's memory
     and in files: each must be noticed, named and repaired."""
     options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients)

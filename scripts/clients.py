@@ -54,13 +54,13 @@ def main(
 ) -> None:
     """Install real clients, give each a small task on a cluster of real nodes, and print a table.
 
-    Some are to create a file, by a tool call where they have tools, and some to fill a schema. What
-    the model says comes from a script, so that agents finish their task; all else is as in any
-    cluster. Each client has a home of its own, and neither telemetry nor updates. Some need npm."""
+    Some are to create a file, by a tool call where they have tools, and some to fill a schema. The
+    model's output is scripted, so that agents finish their task; all else is as in any cluster.
+    Each client has a home of its own, and neither telemetry nor updates. Some need npm."""
     names = [name.strip() for name in only.split(",")] if only else list(CLIENTS)
     if unknown := [name for name in names if name not in CLIENTS]:
         raise typer.BadParameter(f"no client {', '.join(unknown)}; there are {', '.join(CLIENTS)}")
-    # Whoever ends it, however: all that it has started goes with it.
+    # Unwind on SIGTERM, so that child processes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="pxd-clients-") as root:
         try:

@@ -49,13 +49,13 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
 
 @app.command(
-    epilog="Exit code 0: all answers are equal; 1: some are not; 2: there was no answer to compare."
+    epilog="Exit code 0: all completions are equal; 1: some are not; 2: there was none to compare."
 )
 def main(
     model: Annotated[
         Path, typer.Argument(exists=True, file_okay=False, help="A directory with a chat model.")
     ],
-    tokens: Annotated[int, typer.Option(min=1, help="The most tokens of each answer.")] = 48,
+    tokens: Annotated[int, typer.Option(min=1, help="max_tokens of each request.")] = 48,
     nodes: Annotated[
         list[int] | None, typer.Option(min=1, help="By default 1 and 3; may be repeated.")
     ] = None,
@@ -63,7 +63,7 @@ def main(
         list[str] | None, typer.Option(help="By default mlx and torch; may be repeated.")
     ] = None,
 ) -> None:
-    """Compare the greedy answers of pxd to ten questions with those of transformers, in float32.
+    """Compare pxd's greedy completions of ten questions with those of transformers, in float32.
 
     Makes a copy of the model in float32, asks transformers, then clusters of real daemons on this
     machine, and prints a table. Two of the questions are longer than 1,000 tokens."""
@@ -130,6 +130,6 @@ def _ask(served: Cluster, question: str, tokens: int) -> str:
 
 
 if __name__ == "__main__":
-    # No answer of transformers may depend on what a hub says.
+    # The reference must not depend on the hub.
     os.environ["HF_HUB_OFFLINE"] = "1"
     sys.exit(app())

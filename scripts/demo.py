@@ -85,7 +85,7 @@ class DemoNode:
 
 
 def stop_all(nodes: list[DemoNode]) -> None:
-    """At once: none of them has to take over from another."""
+    """Stop all at once, so that none has to take over from another."""
     for node in nodes:
         node.leave()
     for node in nodes:
@@ -158,7 +158,7 @@ def ask(url: str, question: str) -> str:
                 continue
             chunk = json.loads(line.removeprefix("data: "))
             if "error" in chunk:
-                raise DemoError(f"the answer broke off: {chunk['error']['message']}")
+                raise DemoError(f"the stream failed: {chunk['error']['message']}")
             tokens = (chunk.get("usage") or {}).get("completion_tokens", tokens)
             for choice in chunk["choices"]:
                 text = choice["delta"].get("content") or ""
@@ -260,7 +260,7 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> int:
     arguments = parse_arguments()
     console.record = bool(arguments.picture)
-    # Whoever ends the demo, however: the nodes go with it.
+    # Unwind on SIGTERM, so that the nodes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with ExitStack() as stack:
         try:

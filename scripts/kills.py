@@ -25,8 +25,8 @@ EXAMPLES = "\n\n".join(
     (
         "Kinds",
         *(f"  {kind:<10} {words}" for kind, words in DESCRIPTIONS.items()),
-        "Exit code 0: every answer that there was time for came and was right, and nothing was "
-        "left over; 1: something was amiss; 2: there was no cluster, or a signal ended the run.",
+        "Exit code 0: every completion that had time to finish was right, and nothing "
+        "leaked; 1: not so; 2: there was no cluster, or a signal ended the run.",
     )
 )
 
@@ -35,7 +35,7 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
 @app.command(epilog=EXAMPLES)
 def main(
-    times: Annotated[int, typer.Option(min=1, help="Deaths of each kind.")] = 10,
+    times: Annotated[int, typer.Option(min=1, help="Kills of each kind.")] = 10,
     seed: Annotated[int, typer.Option(help="Another seed, other victims.")] = 0,
     clients: Annotated[int, typer.Option(min=1, help="How many stream at a time.")] = 8,
     only: Annotated[
@@ -52,16 +52,16 @@ def main(
     ] = None,
     executor: Annotated[
         str,
-        typer.Option(metavar="mlx|torch", help="On a Linux CPU, torch reads prompts far sooner."),
+        typer.Option(metavar="mlx|torch", help="On a Linux CPU, torch prefills much faster."),
     ] = "mlx",
-    json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the figures.")] = None,
+    json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report.")] = None,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the logs, also of a good run.")
     ] = False,
 ) -> None:
     """Kill nodes and executors under load, one at a time, where another pipeline can take over.
-    Says how long clients waited once the death could be known, and for what. One kind has no other
-    pipeline: there the node comes back after ten seconds."""
+    Reports how long clients waited once the failure was detectable, and for what. One kind has no
+    other pipeline: there the node comes back after ten seconds."""
     if unknown := set(only or ()) - set(DESCRIPTIONS):
         raise typer.BadParameter(f"no such kind: {', '.join(sorted(unknown))}", param_hint="--only")
     found = []

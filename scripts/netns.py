@@ -1,4 +1,4 @@
-"""Machines of their own on one host: network namespaces on a switch, and routers that do NAT.
+"""Simulated machines on one host: network namespaces on a switch, and routers that do NAT.
 
 Needs root, iproute2 and nftables (`apt install iproute2 nftables`). Nothing of the host's own
 network is touched: the switch is a bridge in a namespace, too.
@@ -31,7 +31,7 @@ def _sh(*command: str) -> str:
 
 
 def why_not() -> str:
-    """Why there can be no namespaces here; empty if there can."""
+    """Why namespaces are unavailable here; empty if they work."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     for tool in ("ip", "nft", "tc"):
@@ -78,7 +78,7 @@ class Namespace:
         self.sh("ip", "route", "replace", "default", "via", via)
 
     def limit(self, interface: str, mbit: int) -> None:
-        """Send no more than that through the interface, as a slow link does."""
+        """Limit the interface's rate, to simulate a slow link."""
         self.sh("tc", "qdisc", "add", "dev", interface, "root", "tbf",
                 "rate", f"{mbit}mbit", "burst", "32kb", "latency", "400ms")  # fmt: skip
 
@@ -93,7 +93,7 @@ class Namespace:
             self.sh("nft", f"add rule {_TABLE} {rule}")
 
     def block(self, *others: str) -> None:
-        """Hear nothing from these addresses and send them nothing."""
+        """Drop all packets from and to these addresses."""
         rules = []
         for other in others:
             family = "ip6" if ":" in other else "ip"
@@ -102,12 +102,12 @@ class Namespace:
         self.nft(*rules)
 
     def lose(self, percent: int) -> None:
-        """Lose that share of all that arrives from others."""
+        """Drop this share of incoming packets."""
         self.nft(f'incoming iifname != "lo" numgen random mod 100 < {percent} drop')
 
     def narrow(self, longest: int) -> None:
-        """Lose longer packets from others without a word, as some tunnels do, until `widen`. They
-        have to `send_singly`."""
+        """Silently drop longer incoming packets, like an MTU black hole, until `widen`. The senders
+        must have called `send_singly`."""
         self.sh("nft", "add", "table", *_NARROW.split())
         chain = f"{_NARROW} incoming"
         self.sh("nft", f"add chain {chain} {{ type filter hook input priority 0; }}")
@@ -117,8 +117,8 @@ class Namespace:
         self.sh("nft", "delete", "table", *_NARROW.split())
 
     def send_singly(self, interface: str) -> None:
-        """Send packets of the length that a cable would see, on connections that are made from now
-        on. Else one stands for several between namespaces."""
+        """Turn off segmentation offload for new connections, so that packets have their real
+        size."""
         self.sh("ip", "link", "set", interface, "gso_max_segs", "1")
 
     def heal(self) -> None:
@@ -134,7 +134,7 @@ class Namespace:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Meanwhile the calling thread is in here, and so is what it starts."""
+        """Run the calling thread, and what it starts, in this namespace for the duration."""
         # The path alone would name the namespace that the thread is in when it wants to go back.
         descriptor = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         try:
@@ -298,7 +298,7 @@ def wait_home(within: float = 30.0) -> None:
     """
     home = os.readlink("/proc/self/ns/net")
     end = time.monotonic() + within
-    while any(place != home for place in _namespaces_of_threads()):
+    while any(namespace != home for namespace in _namespaces_of_threads()):
         assert time.monotonic() < end, "a thread stays in a namespace"
         time.sleep(0.1)
 

@@ -16,7 +16,7 @@ Positive = Annotated[int, msgspec.Meta(ge=1)]
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True):
-    """Requests by place: lengths, most tokens to generate, and the step in which each arrives."""
+    """Requests by index: prompt length, max_tokens, and the step in which each arrives."""
 
     name: str
     max_num_seqs: Positive
@@ -34,7 +34,7 @@ class Scenarios(msgspec.Struct, frozen=True):
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """One step. Requests are named by their place; the newest comes first, but for `waiting`."""
+    """One step. Requests are named by their index; the newest comes first, but for `waiting`."""
 
     scenario: str
     step: int
@@ -51,7 +51,7 @@ class Request:
     """A request of the batch, padded on the left so that all end at the same position.
 
     `left` are its positions of padding; `last` is where the batch will be when its last token is
-    drawn.
+    sampled.
     """
 
     def __init__(self, number: int, prompt: int, tokens: int) -> None:
@@ -67,7 +67,7 @@ class PaddedBatch:
     """All running requests share one position, `tkv`, as static accelerators want it.
 
     After vllm-spyre's continuous batching: a step is one prefill or one decode of all. KV is
-    counted in blocks, and what is wholly padding costs nothing. A request is let in only if its
+    counted in blocks, and what is wholly padding costs nothing. A request is admitted only if its
     last token will fit. `waiting` and `running` are in order of arrival.
     """
 
@@ -137,9 +137,9 @@ class PaddedBatch:
     def _flaw(self, request: Request) -> str:
         limits, blocks = self._limits, self._blocks(request.left, request.last)
         if request.last > limits.max_model_len:
-            return f"prompt and answer reach position {request.last} of {limits.max_model_len}"
+            return f"prompt and output reach position {request.last} of {limits.max_model_len}"
         if limits.available_blocks is not None and blocks > limits.available_blocks:
-            return f"prompt and answer take {blocks} of {limits.available_blocks} blocks"
+            return f"prompt and output take {blocks} of {limits.available_blocks} blocks"
         if limits.max_batch_tkv_limit is not None and request.last > limits.max_batch_tkv_limit:
             return f"its volume of {request.last} is beyond {limits.max_batch_tkv_limit}"
         return ""

@@ -18,7 +18,7 @@ if hasattr(os, "SCHED_BATCH") and os.sched_getscheduler(0) == os.SCHED_OTHER:
 # A shell ignores Ctrl-C in what it starts in the background, and so would the commands under test.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# How fast a machine draws examples says nothing about pxd.
+# How fast a machine generates examples says nothing about pxd.
 settings.register_profile(
     "pxd", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -28,7 +28,7 @@ settings.load_profile("pxd")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files with slow tests go first: who gets such a file last keeps all others waiting."""
+    """Files with slow tests go first: a worker that got one last would keep the others waiting."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: item.path not in slow)
 

@@ -29,11 +29,11 @@ FRAMES_IN_FLIGHT = 16
 
 
 class MemoryHub:
-    """The air between `MemoryNetwork`s.
+    """Connects `MemoryNetwork`s.
 
     With `mesh` every running network is connected to every other one, as by mDNS; without it only
     where one dials on demand (`learn` its address first) or `connect` is called. `cut` and `heal`
-    break and restore the way between peers; both sides notice a cut at once.
+    break and restore the link between peers; both sides notice a cut at once.
     """
 
     def __init__(self, *, mesh: bool = True) -> None:
@@ -96,17 +96,17 @@ class MemoryHub:
 @dataclass(eq=False)
 class _Call:
     done: trio.Event = field(default_factory=trio.Event)
-    answer: bytes | Exception | None = None
+    response: bytes | Exception | None = None
 
-    def finish(self, answer: bytes | Exception) -> None:
-        if self.answer is None:
-            self.answer = answer
+    def finish(self, response: bytes | Exception) -> None:
+        if self.response is None:
+            self.response = response
             self.done.set()
 
 
 @dataclass(eq=False)
 class _Link:
-    """What one network holds about the way to `target`."""
+    """What one network holds about its link to `target`."""
 
     target: "MemoryNetwork"
     frames: trio.MemorySendChannel[tuple[bytes, bytes]] | None = None
@@ -221,11 +221,11 @@ class MemoryNetwork:
         finally:
             scope.cancel()
             link.pending.discard(call)
-        if call.answer is None:
+        if call.response is None:
             raise CallTimeout(f"{method.name}: no answer from {peer} within {timeout:g} s")
-        if isinstance(call.answer, Exception):
-            raise call.answer
-        return decode_response(method, call.answer)
+        if isinstance(call.response, Exception):
+            raise call.response
+        return decode_response(method, call.response)
 
     def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
         payload = encode_message(message)
@@ -243,8 +243,8 @@ class MemoryNetwork:
         header = wire.encode(frame, len(body))
         link = self._way(peer)
         if link.frames is None:
-            room = float("inf") if peer == self.peer_id else FRAMES_IN_FLIGHT
-            link.frames, receiver = trio.open_memory_channel[tuple[bytes, bytes]](room)
+            capacity = float("inf") if peer == self.peer_id else FRAMES_IN_FLIGHT
+            link.frames, receiver = trio.open_memory_channel[tuple[bytes, bytes]](capacity)
             link.target._start(link, link.target._serve_frames, self.peer_id, receiver)
         try:
             await link.frames.send((header, bytes(body)))

@@ -43,7 +43,7 @@ def answer(*chat: Message, tools: tuple[Tool, ...] = ()) -> str:
         ((tool("look"), tool("shell", "cmd")), "shell", {"cmd": "printf hi > /tmp/a.txt"}),
     ],
 )
-def test_an_agent_is_told_to_call_its_own_tool_and_then_to_end(
+def test_the_script_calls_an_agents_own_tool_and_then_ends(
     tools: tuple[Tool, ...], name: str, arguments: dict[str, str]
 ) -> None:
     said, [call] = ToolCallParser(PLAIN, tools).add(answer(ASKED, tools=tools))

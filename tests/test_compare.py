@@ -38,7 +38,7 @@ def test_a_copy_in_float32_is_the_same_model(tmp_path: Path) -> None:
         ("It was é so. And", "after 5 tokens comes ' And' instead of the end"),
     ],
 )
-def test_a_difference_is_told_by_token(text: str, words: str) -> None:
+def test_a_difference_is_reported_by_token(text: str, words: str) -> None:
     completion = Completion(
         prompt_tokens=9,
         texts=["It", "It was ", "It was \N{REPLACEMENT CHARACTER}", "It was é", "It was é so."],
@@ -50,7 +50,7 @@ def test_a_difference_is_told_by_token(text: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("completion", "code", "word"), [("yes", 0, "equal"), ("yet", 1, "DIFFERENT")]
 )
-def test_one_other_answer_is_in_the_table_and_the_exit_code(
+def test_one_different_completion_is_in_the_table_and_the_exit_code(
     completion: str, code: int, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right = Completion(prompt_tokens=9, texts=["y", "yes"], leads=[1, 1])

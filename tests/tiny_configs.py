@@ -1,6 +1,6 @@
 """Configurations of tiny models, one of every architecture that mlx-lm has.
 
-Six layers each, unless the kind of layers takes turns in another rhythm; windows and chunks are
+Six layers each, unless the pattern of layer types has another period; windows and chunks are
 shorter than the prompts of the checks, and nothing is left at a size of a real model.
 """
 
@@ -37,7 +37,7 @@ QWEN_EXPERTS: Config = {
     "decoder_sparse_step": 1,
     "mlp_only_layers": [],
 }
-# All names that there are for the same; models read but their own.
+# Every alias of each setting; a model reads only its own.
 EXPERTS: Config = {
     **QWEN_EXPERTS,
     "num_local_experts": 4,
@@ -169,7 +169,7 @@ MUSE: Config = {
 
 
 def wrapped(text: Config) -> Config:
-    """A model for pictures and text, whose language model has a configuration of its own."""
+    """A vision-language model, whose language model has a configuration of its own."""
     return {"vocab_size": VOCABULARY, "eos_token_id": 257, "text_config": {**BASE, **text}}
 
 

@@ -52,7 +52,7 @@ def make_in_process(
     model_class, args_class = _get_classes(config)
     mx.random.seed(seed)
     model = model_class(args_class.from_dict(json.loads(json.dumps(config))))
-    # Larger than the usual start values: answers must depend on every layer.
+    # Larger than the usual initial values: the output must depend on every layer.
     model.update(
         tree_map(
             lambda p: (
@@ -172,8 +172,8 @@ def save_code_tokenizer(directory: Path) -> Path:
         "auto_map": {"AutoTokenizer": ["tokenization_letters.Letters", None]},
         "eos_token": END,
         "added_tokens_decoder": {
-            str(256 + place): {"content": token, "special": True}
-            for place, token in enumerate((END, "<|user|>", "<|assistant|>", "<|system|>"))
+            str(256 + index): {"content": token, "special": True}
+            for index, token in enumerate((END, "<|user|>", "<|assistant|>", "<|system|>"))
         },
         "chat_template": CHAT_TEMPLATE,
     }

@@ -25,7 +25,7 @@ def make_torch_model(
     with torch.no_grad():
         for parameter in model.parameters():
             if parameter.ndim > 1:
-                # Larger than the usual start values: answers must depend on every layer.
+                # Larger than the usual initial values: the output must depend on every layer.
                 parameter.add_(0.3 * torch.randn_like(parameter))
     model.to(getattr(torch, dtype)).save_pretrained(directory)
     path = directory / "config.json"

@@ -1,1 +1,1 @@
-"""What `scripts/bench` measures: pxd beside its peers on this machine."""
+"""What `scripts/bench` measures: pxd against its baselines on this machine."""

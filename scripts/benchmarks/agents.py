@@ -16,7 +16,7 @@ LIMITS = {
     "/v1/messages": "max_tokens",
     "/v1/responses": "max_output_tokens",
 }
-"""The routes that are replayed, and the field that limits an answer at each."""
+"""The routes that are replayed, and the field that limits the output at each."""
 LEFT_OUT = {"stream", "stream_options", "max_completion_tokens"}
 
 

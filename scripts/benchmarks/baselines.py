@@ -1,6 +1,6 @@
-"""mlx-lm's own server, in one process and pipelined over MLX's ring by `mlx.launch`; and llama.cpp.
+"""What pxd is compared with: `mlx_lm.server`, alone or pipelined by `mlx.launch`, and llama.cpp.
 
-Its ranks poll each other when there is nothing to do, so a peer is frozen while it is not measured.
+MLX's ranks busy-wait when idle, so a baseline is frozen while it is not measured.
 `mlx.launch` itself polls all the time, and stays frozen: that is not what is to be compared.
 """
 
@@ -40,7 +40,7 @@ class Baseline:
             self._program.freeze()
 
     def memory(self) -> float:
-        """MiB of all its processes, what they share divided among those who share it."""
+        """The proportional set size of all its processes, in MiB."""
         return sum(memory_of(process).proportional for process in self._program.family())
 
     def _healthy(self) -> bool | None:

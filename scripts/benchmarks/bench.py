@@ -1,4 +1,4 @@
-"""What all measurements share: where models lie, how often to repeat, where rows go."""
+"""What all measurements share: models, repetitions, and the rows of the report."""
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +13,7 @@ from scripts.benchmarks.report import Row, Skipped, compare
 
 SampleT = TypeVar("SampleT")
 DTYPE = "bfloat16"
-"""Of all weights, here as well as at the peers."""
+"""Of all weights, for pxd and its baselines."""
 
 
 @dataclass
@@ -56,7 +56,7 @@ class Bench:
 
     def skip(self, section: str, what: str, why: str) -> None:
         self.skipped.append(Skipped(section=section, what=what, why=why))
-        say(f"    left out: {what}: {why}")
+        say(f"    skipped: {what}: {why}")
 
     def fail(self, section: str, what: str, why: str) -> None:
         self.failed = True
@@ -64,7 +64,8 @@ class Bench:
 
 
 def alternate(rounds: int, *sides: Callable[[int], SampleT]) -> list[list[SampleT]]:
-    """Let all sides take turns: each has one sample per round. They are told the round."""
+    """Take one sample of each side per round, in turns. Each side is called with the round's
+    number."""
     samples: list[list[SampleT]] = [[] for _ in sides]
     for number in range(rounds):
         for kept, side in zip(samples, sides, strict=True):
@@ -73,7 +74,7 @@ def alternate(rounds: int, *sides: Callable[[int], SampleT]) -> list[list[Sample
 
 
 def prompts(key: str, number: int, streams: int, tokens: int) -> tuple[str, ...]:
-    """The same for all sides of a round, and such that no cache knows them from before."""
+    """The same for all sides of a round, and never in a prefix cache."""
     return tuple(models.prompt(tokens, f"{key} {number} {index}") for index in range(streams))
 
 
@@ -86,7 +87,7 @@ class Load:
 
 
 class Server(Protocol):
-    """Anything that can be asked: nodes or a peer."""
+    """A pxd cluster or a baseline."""
 
     def generate(self, prompts: tuple[str, ...], tokens: int) -> Result: ...
 
@@ -94,7 +95,7 @@ class Server(Protocol):
 def measure(
     key: str, rounds: int, streams: int, load: Load, *servers: Server
 ) -> list[list[Result]]:
-    """Let servers take turns with the same load, after a first one of each that does not count."""
+    """Let servers take turns with the same load, after a warm-up of each."""
 
     def ask(server: Server) -> Callable[[int], Result]:
         return lambda number: server.generate(
@@ -123,5 +124,5 @@ def compare_loads(
 
 
 def say(line: str) -> None:
-    """Progress, for whoever waits."""
+    """Print progress to stderr."""
     print(line, file=sys.stderr, flush=True)

@@ -1,7 +1,7 @@
-"""Links of any length between programs on this machine.
+"""Links with a configurable delay between programs on this machine.
 
 Every program has a network namespace with a TUN interface. A thread carries the packets from one to
-the other and takes its time over it: netem, which could do the same, is missing in many kernels.
+the other and delays them: netem, which could do the same, is missing in many kernels.
 """
 
 import heapq
@@ -62,7 +62,7 @@ class Switch:
             os.close(descriptor)
 
     def address(self) -> str:
-        """One that nobody has had before."""
+        """An unused address."""
         return f"{NETWORK}.{next(self._hosts)}"
 
     def add(self, address: str, descriptor: int) -> None:
@@ -106,12 +106,12 @@ class Switch:
             try:
                 os.write(receiver, packet)
             except OSError:
-                # Whoever was to get it is gone.
+                # The receiver is gone.
                 continue
 
 
 class Host:
-    """A place on a switch for one program.
+    """A port of a switch for one program.
 
     `prefix` goes before its command and `pass_fds` with it; `attach` must be called once it runs.
     """
@@ -143,7 +143,7 @@ class Host:
 
 @contextmanager
 def switch(root: Path) -> Iterator[Switch]:
-    """Raises `CannotRun` where there can be none."""
+    """Raises `CannotRun` if this machine does not support it."""
     if not psutil.LINUX:
         raise CannotRun("links with a delay need Linux")
     if not Path("/dev/net/tun").exists():

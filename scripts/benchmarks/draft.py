@@ -1,11 +1,11 @@
-"""One stream over three nodes, with a draft and without, at links of several lengths.
+"""Speculative decoding: one stream over three nodes, with and without a draft model.
 
-The draft was made of the bundled model's first two layers, in `scripts/train_demo_model`:
+The draft model was made of the bundled model's first two layers, in `scripts/train_demo_model`:
 
     python train.py --out DIR --start ../../pxd/models/demo --layers 2 --steps 700 --seed 3 \\
       --weight counting=4 --weight times_table=2 --weight recitation=3 --weight repetition=2
 
-A contrary one, which says what it finds least likely, shows what wrong guesses cost.
+One with negated logits shows what rejected draft tokens cost.
 """
 
 import shutil
@@ -32,7 +32,7 @@ QUESTIONS = (
     "Count down from 20.",
     "Say the alphabet.",
 )
-"""Their answers have at least so many tokens."""
+"""Their completions have at least `OUTPUT_TOKENS` tokens."""
 
 
 def run(bench: Bench) -> None:
@@ -70,7 +70,7 @@ def run(bench: Bench) -> None:
 
 
 def _draft(directory: Path, sign: int = 1) -> Path:
-    """Write the draft, with its scores multiplied by `sign`."""
+    """Write the draft model, with its logits multiplied by `sign`."""
     import mlx.core as mx
 
     directory.mkdir()

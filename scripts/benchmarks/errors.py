@@ -1,12 +1,12 @@
-"""What ends a measurement."""
+"""The errors that end a measurement."""
 
 
 class BenchError(Exception):
-    """A measurement cannot go on; the message says why. The other ones do."""
+    """A measurement cannot go on; the message says why. The other measurements continue."""
 
 
 class CannotRun(Exception):
-    """This machine or this release has not got what a measurement needs."""
+    """This machine or this release lacks what a measurement needs."""
 
 
 def messages(group: BaseExceptionGroup[BenchError]) -> list[str]:

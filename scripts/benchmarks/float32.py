@@ -1,7 +1,7 @@
-"""Makes a copy of a model in float32, where answers hardly depend on how a computation is cut.
+"""Makes a copy of a model in float32, whose output hardly depends on batching.
 
-In bf16 two tokens are often equally likely but for rounding, which is another one with each size of
-a batch, each chunk of a prompt and each library.
+In bf16 two tokens often tie except for rounding, which varies with the batch size, the prefill
+chunks and the library.
 """
 
 import json

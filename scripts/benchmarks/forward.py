@@ -1,6 +1,6 @@
 """Decodes one request over two stages in one process, with nothing of pxd but its MLX engine.
 
-    python -m scripts.benchmarks.forward MODEL LAYERS CUT PROMPT ANSWER
+    python -m scripts.benchmarks.forward MODEL LAYERS CUT PROMPT OUTPUT
 
 Prints the seconds per token, as the median of the steps.
 """

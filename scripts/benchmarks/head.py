@@ -37,7 +37,7 @@ Submit = Callable[[str, Submission], Awaitable[None]]
 
 
 class _NullNetwork:
-    """What a head wants of a network. Frames are encoded, and that is all."""
+    """The part of a network that a head uses. It only encodes frames."""
 
     peer_id = SELF
 
@@ -70,7 +70,7 @@ class _NullNetwork:
 
 
 class _NullExecutor:
-    """Draws token 9 for every row behind a prompt. What that takes is kept apart."""
+    """Returns token 9 for every row that samples. Its own time is counted separately."""
 
     def __init__(self) -> None:
         self.settings = Settings(data_dir=Path("/nonexistent"), name=SELF)
@@ -117,7 +117,7 @@ async def _step_s(running: int, steps: int) -> float:
         head.on_change(_members())
         for number in range(running):
             await network.submit(_submission(number, max_new=2 * (WARM_UP + steps)))
-        # Long enough for all to be let in.
+        # Long enough for all to be admitted.
         await executor.respond(head, network, WARM_UP)
         assert head.reports()[PIPELINE.id].running == running
         gc.collect()

@@ -1,4 +1,4 @@
-"""One hop between two processes: pxd's data channel beside a bare TLS socket."""
+"""One hop between two processes: pxd's data channel against a bare TLS socket."""
 
 import socket
 import sys

@@ -26,7 +26,7 @@ HIDDEN = 1024
 
 KEY = b"k" * 32
 ECHO, COUNTDOWN, ACKNOWLEDGE = b"\0", b"\1", b"\2"
-"""What a message asks for: itself, nothing, or a word that it has come."""
+"""What a message asks for: an echo, nothing, or an acknowledgement."""
 
 
 @dataclass(frozen=True)

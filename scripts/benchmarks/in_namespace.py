@@ -1,4 +1,4 @@
-"""Runs a command in a network of its own, whose one interface ends in somebody else's hands.
+"""Runs a command in a network namespace whose only interface is served by another process.
 
     python -m scripts.benchmarks.in_namespace SOCKET ADDRESS COMMAND...
 

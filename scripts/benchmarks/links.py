@@ -73,7 +73,7 @@ def _speculation(
         def token_ms(served: Cluster, delay_ms: int) -> Callable[[int], float]:
             def ask(number: int) -> float:
                 links.delay_s = delay_ms / 1e3
-                text = prompts(f"links guess {model} {delay_ms}", number, 1, load.prompt)
+                text = prompts(f"links speculation {model} {delay_ms}", number, 1, load.prompt)
                 return 1e3 * served.generate(text, load.output).token_s
 
             return ask
@@ -83,7 +83,7 @@ def _speculation(
         for delay in delays:
             on, off = alternate(rounds, token_ms(speculative, delay), token_ms(plain, delay))
             what = f"{model}, 1 stream, {delay} ms links, speculation on vs off: per token"
-            bench.compare(f"links.{model}.{delay}.guess", what, "ms", on, off)
+            bench.compare(f"links.{model}.{delay}.speculation", what, "ms", on, off)
         links.delay_s = 0.0
 
 

@@ -1,4 +1,4 @@
-"""One node beside llama.cpp, with the same GGUF file, so with weights of as many bits."""
+"""One node against llama.cpp, with the same GGUF file and so the same quantisation."""
 
 import subprocess
 import sys

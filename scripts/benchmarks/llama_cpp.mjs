@@ -15,7 +15,7 @@ const context = await model.createContext({ sequences: 8, contextSize: 2560 });
 const free = Array.from({ length: 8 }, () => context.getSequence());
 const chat = resolveChatWrapper(model);
 
-async function answer(request, response) {
+async function respond(request, response) {
   let body = "";
   for await (const part of request) body += part;
   const { messages, max_tokens } = JSON.parse(body);
@@ -38,5 +38,5 @@ async function answer(request, response) {
 
 createServer((request, response) => {
   if (request.method === "GET") response.end("ok");
-  else answer(request, response);
+  else respond(request, response);
 }).listen(Number(port), "127.0.0.1");

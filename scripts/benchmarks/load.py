@@ -1,4 +1,4 @@
-"""Streams that start together, from a client that does little else than to take the time.
+"""A minimal load generator: starts streams together and times them.
 
 As a program it takes a `Load` in JSON and prints the `Result`: so it can run in another network
 namespace.
@@ -55,7 +55,7 @@ class Result(msgspec.Struct, frozen=True):
 
 
 def generate(load: Load) -> Result:
-    """Raises `BenchError` when an answer is refused, breaks off or has another length."""
+    """Raises `BenchError` if a request is refused, fails, or returns another number of tokens."""
     return trio.run(_generate, load)
 
 
@@ -83,7 +83,7 @@ async def _generate(load: Load) -> Result:
     for connection in connections:
         await trio.aclose_forcefully(connection)
     if limit.cancelled_caught:
-        raise BenchError(f"{load.url}: no answer within {TIMEOUT_S:g} s")
+        raise BenchError(f"{load.url}: no response within {TIMEOUT_S:g} s")
     if failures:
         raise failures[0]
     return Result(tuple(stream for stream in streams if stream is not None))
@@ -109,7 +109,7 @@ class _Stream:
         }
         await self._chat.run(body, self._add)
         if self._usage is None:
-            raise BenchError("the answer broke off")
+            raise BenchError("the stream ended early")
         if self._usage.completion_tokens != tokens:
             raise BenchError(f"{self._usage.completion_tokens} tokens came instead of {tokens}")
         return Stream(

@@ -1,6 +1,6 @@
 """Long prompts: on one, two and three nodes, and as coding agents send them.
 
-An agent sends all that was said so far at every turn, and a little more.
+An agent sends the whole conversation at every turn, and a little more.
 """
 
 import os
@@ -16,13 +16,13 @@ from scripts.benchmarks.nodes import Cluster, cluster
 
 MODEL = "100m"
 TORCH = ("--executor", "torch")
-"""MLX has no fast way to read prompts on a Linux CPU."""
+"""MLX's prefill is slow on a Linux CPU."""
 OFFLOAD = ("--kv-offload", "2")
 NODES, LENGTHS = (1, 2, 3), (2000, 8000, 16000)
 AGENT, TURN, TURNS = 8000, 200, 4
 OUTPUT_TOKENS = 2
 STORED_S = 3.0
-"""The second tier is complete if its files have not grown for so long."""
+"""KV offloading is complete once its files have not grown for this long."""
 
 
 def run(bench: Bench) -> None:
@@ -72,7 +72,7 @@ def _agent(bench: Bench, directory: Path, layers: int) -> None:
 
 
 def _warm_up(nodes: Cluster) -> None:
-    """Have the head learn how fast the stages read."""
+    """Have the head learn the stages' prefill speed."""
     for number in range(3):
         _ttft_s(nodes, 500, f"warm {number}")
 

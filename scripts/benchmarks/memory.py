@@ -1,4 +1,4 @@
-"""What a node takes of the machine's memory, beside `mlx_lm.server`."""
+"""A node's memory use, against `mlx_lm.server`."""
 
 from scripts.benchmarks import models
 from scripts.benchmarks.baselines import mlx_server
@@ -22,7 +22,7 @@ def run(bench: Bench) -> None:
         with mlx_server(directory, scratch) as baseline:
             baseline.generate(prompts("memory", 0, 1, 8), 4)
             bench.record(
-                f"memory.{model}.peer", f"{model}, mlx_lm.server", "MiB", baseline.memory()
+                f"memory.{model}.baseline", f"{model}, mlx_lm.server", "MiB", baseline.memory()
             )
 
 

@@ -1,9 +1,9 @@
 """The models that are measured: the bundled one, and larger ones with random weights.
 
-Larger ones are of qwen2's form, the one that `mlx_lm` can pipeline, with as many weights per layer
-as the model that they are named after. They use the bundled model's tokenizer, whose ids are the
-first of a larger vocabulary. No answer ever ends by itself and each token is visible text, since
-only letters, digits and words have more than a trace of an output row.
+Larger ones have qwen2's architecture, the one that `mlx_lm` can pipeline, with as many weights per
+layer as the model that they are named after. They use the bundled model's tokenizer, whose ids are
+the first of a larger vocabulary. No completion ends by itself and each token is visible text, since
+only letters, digits and words have an `lm_head` row that is not near zero.
 """
 
 import json
@@ -23,7 +23,8 @@ TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "generation_config
 MAKE_TIMEOUT_S = 600.0
 TRACE = 0.01
 TEMPLATE_TOKENS = 3
-"""What the chat template adds to a prompt: a mark before it, one behind it, one for the answer."""
+"""What the chat template adds to a prompt: a token before it, one after it, one for the
+assistant."""
 
 
 @dataclass(frozen=True)
@@ -145,7 +146,7 @@ def _bundled() -> dict[str, Any]:
 
 
 def _visible(weights: dict[str, Any]) -> dict[str, Any]:
-    """Leave no more than a trace of the rows of tokens that are not to be drawn."""
+    """Scale down the embedding rows of the tokens that must not be sampled."""
     import mlx.core as mx
 
     name = "model.embed_tokens.weight"

@@ -44,7 +44,7 @@ class Node:
             (self.data_dir / "hardware.json").write_bytes(Node._hardware)
         command = [*(host.prefix if host else ()), sys.executable, *launcher, "start"]
         command += ["--name", name, "--no-mdns", "--data-dir", str(self.data_dir)]
-        # As the peers do, unless `options` say otherwise.
+        # Like the baselines, unless `options` say otherwise.
         command += ["--executor", "mlx", *options]
         command += ["--leave-timeout", "0", "--http", "127.0.0.1:0", "--listen"]
         command += [f"{host.address}:8471" if host else "127.0.0.1:0"]
@@ -124,7 +124,7 @@ class Cluster:
         return self._asked.generate(prompts, tokens)
 
     def use(self, model: str, draft: Path) -> None:
-        """Have `draft` guess for the model, and wait until it can."""
+        """Use `draft` as the draft model, and wait until it is loaded."""
         node = self.nodes[0]
         node.command("models", "use", model, "--draft", str(draft))
         self._asked.program.wait_for(lambda: self._drafts(draft.name), "loading the draft")
@@ -156,7 +156,7 @@ def _pipeline(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def split_options(model: Path, layers: int, nodes: int) -> list[str]:
-    """Have a model served by just so many nodes: together they may, one fewer could not."""
+    """Options that limit each node's layers so that the model needs exactly `nodes` nodes."""
     options = ["--model", str(model)]
     if nodes > 1:
         options += ["--max-layers", str((layers - 1) // (nodes - 1))]

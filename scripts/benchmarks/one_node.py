@@ -1,4 +1,4 @@
-"""One node beside `mlx_lm.server`: time to the first token, per token, and tokens per second."""
+"""One node against `mlx_lm.server`: time to the first token, per token, and tokens per second."""
 
 from dataclasses import dataclass
 

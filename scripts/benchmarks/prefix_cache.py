@@ -1,4 +1,4 @@
-"""A prompt that comes back, beside one that is new: time to the first token."""
+"""The time to the first token with a prefix cache hit, and with a miss."""
 
 from scripts.benchmarks import models
 from scripts.benchmarks.baselines import mlx_server

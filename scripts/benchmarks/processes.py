@@ -1,4 +1,4 @@
-"""A program that serves while it is measured, and goes with all its children afterwards."""
+"""Starts a server for a measurement, and stops it with all its children."""
 
 import os
 import signal
@@ -31,7 +31,7 @@ def free_port() -> int:
 
 @dataclass(frozen=True)
 class Memory:
-    """MiB of one process: resident, and with what it shares divided among those who share it."""
+    """The resident and the proportional set size of one process, in MiB."""
 
     resident: float
     proportional: float
@@ -39,7 +39,7 @@ class Memory:
 
 def memory_of(process: psutil.Process) -> Memory:
     found = process.memory_full_info()
-    # Only Linux tells of shares.
+    # Only Linux reports PSS.
     return Memory(found.rss / 2**20, getattr(found, "pss", found.uss) / 2**20)
 
 
@@ -60,7 +60,7 @@ def _runs(process: psutil.Process) -> bool:
 
 
 def executors_among(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
-    """Without the daemon's other children, as are those that tokenize."""
+    """Leaves out the daemon's other children, such as tokenizer processes."""
     found = []
     for process in processes:
         # It may have ended meanwhile.
@@ -132,7 +132,7 @@ class Program:
             self._process.send_signal(number)
 
     def stop(self) -> None:
-        """Ask it to end, then make it; frozen or not."""
+        """Send SIGTERM, then SIGKILL. Works on a frozen program, too."""
         family = self.family()
         for number in (signal.SIGTERM, signal.SIGCONT):
             self._signal(family[:1], number)

@@ -1,4 +1,4 @@
-"""What was measured, as rows with medians and spread; and what the floors say of them. Pure."""
+"""Formats measurements as rows with medians and ranges, and checks them against targets. Pure."""
 
 import platform
 import statistics
@@ -13,8 +13,9 @@ Verdict = Literal["ok", "below", "not measured"]
 class Row(msgspec.Struct, frozen=True, kw_only=True):
     """One line of the table.
 
-    `ours` and `theirs` have one figure per round in `unit`, taken in turns; without a peer `theirs`
-    is empty. `ratios` say how many times better ours was, round by round: above 1 is better.
+    `ours` and `theirs` have one sample per round in `unit`, taken in turns; without a baseline
+    `theirs` is empty. `ratios` say how many times better ours was, round by round: above 1 is
+    better.
     """
 
     section: str
@@ -44,7 +45,7 @@ def compare(
     *,
     more_is_better: bool,
 ) -> Row:
-    """A row of two series, whose figures of one place were taken one after the other."""
+    """A row of two series, whose samples at the same index were taken one after the other."""
     pairs = list(zip(ours, theirs, strict=True))
     ratios = tuple(a / b if more_is_better else b / a for a, b in pairs)
     return Row(
@@ -68,7 +69,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     unit: str = "x"
 
     def measured(self, rows: Iterable[Row]) -> float | None:
-        """The median of the row's ratios, or of its figures where the floor is a figure."""
+        """The median of the row's ratios, or of its samples if the target is a `max_value`."""
         for row in rows:
             if row.key == self.key:
                 return statistics.median(row.ratios if self.min_ratio is not None else row.ours)

@@ -1,4 +1,4 @@
-"""Two and three nodes beside one, and beside `mlx.launch`'s pipeline over MLX's ring."""
+"""Two and three nodes against one, and against `mlx.launch`'s pipeline over MLX's ring."""
 
 import subprocess
 import sys
@@ -22,7 +22,7 @@ from scripts.benchmarks.nodes import Cluster, cluster
 
 FORWARD_TIMEOUT_S = 300.0
 LONGER = 3
-"""How much longer answers are where streams are compared: beginning and end are no steady state."""
+"""Outputs are this much longer where streams are compared, to reach a steady state."""
 
 
 def run(bench: Bench) -> None:

@@ -1,4 +1,4 @@
-"""A chat completion as server-sent events, from a client that does little else than to listen."""
+"""A minimal client for chat completions that are streamed as server-sent events."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -35,7 +35,7 @@ class Chunk(msgspec.Struct):
 
 
 class Refused(BenchError):
-    """The server answered with an error instead of a stream. `retry_after` is empty unless it
+    """The server responded with an error instead of a stream. `retry_after` is empty unless it
     says when to try again."""
 
     def __init__(self, status: int, body: bytes, retry_after: str = "") -> None:
@@ -44,7 +44,7 @@ class Refused(BenchError):
 
 
 class StreamError(BenchError):
-    """The stream said that it ends with an error; `body` is the error object."""
+    """The stream ended with an error event; `body` is the error object."""
 
     def __init__(self, body: bytes) -> None:
         super().__init__(_shown(body))

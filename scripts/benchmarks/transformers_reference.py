@@ -1,4 +1,4 @@
-"""Asks transformers itself for greedy answers."""
+"""Greedy completions from transformers, as a reference."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,8 +9,8 @@ HALF_A_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 
 
 class Completion(msgspec.Struct, frozen=True, kw_only=True):
-    """`texts` are what there was after each token; `leads` say by how much the log probability of
-    each token was above the next best's."""
+    """`texts` holds the text so far after each token; `leads` say by how much the log probability
+    of each token was above the next best's."""
 
     prompt_tokens: int
     texts: list[str]
@@ -35,7 +35,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
 def transformers_completions(
     model: Path, questions: Sequence[str], tokens: int
 ) -> list[Completion]:
-    """At most so many `tokens` each."""
+    """Generate at most `tokens` tokens for each question."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

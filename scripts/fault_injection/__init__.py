@@ -1,1 +1,1 @@
-"""A cluster under load in which things go wrong: what scripts/chaos is made of."""
+"""Fault injection into real clusters: the code of scripts/chaos, kills and abuse."""

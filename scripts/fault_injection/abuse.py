@@ -1,5 +1,4 @@
-"""One run of a cluster with clients that abuse it: what became of them, of its memory, and of the
-others who asked meanwhile."""
+"""Runs abusive clients against a cluster, and measures its memory and other clients' latency."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -22,7 +21,7 @@ from scripts.fault_injection.testbed import Testbed
 
 LAYERS_EACH = 3
 TIMEOUT_S = 600.0
-"""Of requests that are to be answered, however busy the machine is with other things."""
+"""For requests that must complete, even on a busy machine."""
 
 SETTLE_S = 90.0
 WATCH_EVERY_S = 0.5
@@ -46,7 +45,7 @@ class AbuseOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Memory(msgspec.Struct, kw_only=True):
-    """MiB that a daemon, and its executor, had resident: at first, and at most."""
+    """The resident MiB of a daemon and of its executor: initial and peak."""
 
     daemon: float
     executor: float
@@ -63,8 +62,8 @@ class SingleRequests(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AbuseReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`crowd` counts what each of those who came at once got; `wrong` are those endings that
-    nobody should get. `memory` by node, and `blocks` of KV by pipeline."""
+    """`crowd` counts the outcomes of the simultaneous requests; `wrong` lists those that must not
+    occur. `memory` by node, and `blocks` of KV by pipeline."""
 
     left: dict[Moment, int]
     slow_readers: int
@@ -83,7 +82,7 @@ class AbuseReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemoryWatcher:
-    """Looks at the memory of all nodes, again and again."""
+    """Polls the memory use of all nodes."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._nodes = cluster.nodes
@@ -116,7 +115,7 @@ def _resident(process: psutil.Process) -> float:
 
 
 class Crowd:
-    """Many requests at the same time, of which each has to get its answer or be told to wait."""
+    """Many simultaneous requests. Each must complete, or get a 429 with Retry-After."""
 
     def __init__(self) -> None:
         self.endings: Counter[str] = Counter()
@@ -135,7 +134,7 @@ class Crowd:
             self._end(repr(error), False)
         else:
             right = complete and stream.tokens == question.tokens
-            self._end("answered" if right else f"{stream.completion()}", right)
+            self._end("completed" if right else f"{stream.completion()}", right)
             self.took.append(trio.current_time() - began)
 
     def _end(self, ending: str, proper: bool) -> None:
@@ -159,7 +158,7 @@ async def run(options: AbuseOptions, testbed: Testbed, root: Path) -> AbuseRepor
 
 async def _abuse(options: AbuseOptions, cluster: Cluster) -> AbuseReport:
     nodes = cluster.nodes
-    # Whatever is made once, for the first request, is no leak.
+    # What the first request allocates once is no leak.
     for node in nodes:
         await Crowd().ask(node, _question(0, CROWD_TOKENS, ""))
     before = {node.name: resource_usage(node) for node in nodes}
@@ -170,9 +169,9 @@ async def _abuse(options: AbuseOptions, cluster: Cluster) -> AbuseReport:
     crowd, singles = Crowd(), list[SingleRequests]()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
-        say(f"==> {options.disconnecting} clients that leave; {watch.summary()}")
+        say(f"==> {options.disconnecting} clients that disconnect; {watch.summary()}")
         await _for(options.seconds, options.disconnecting, disconnecting.run, disconnecting.over)
-        say(f"==> {options.slow_readers} clients that take a byte a second; {watch.summary()}")
+        say(f"==> {options.slow_readers} clients that read a byte a second; {watch.summary()}")
         await _for(options.seconds, options.slow_readers, slow_readers.run, slow_readers.over)
         say(f"==> {options.crowd} clients at once; {watch.summary()}")
         async with trio.open_nursery() as asking:
@@ -240,14 +239,14 @@ async def _single(node: Node) -> list[float]:
     for number in range(LONE_REQUESTS):
         await single.ask(node, _question(number, LONE_TOKENS, "single"))
     if single.wrong:
-        raise BenchError(f"a single request was not answered: {single.wrong[0]}")
+        raise BenchError(f"a single request failed: {single.wrong[0]}")
     return [round(seconds, 3) for seconds in single.took]
 
 
 def lines(result: AbuseReport) -> list[str]:
     found = [
-        "  left       " + ", ".join(f"{n} {moment}" for moment, n in sorted(result.left.items())),
-        f"  sipped     {result.slow_readers}, of which {result.dropped} were dropped",
+        "  hung up    " + ", ".join(f"{n} {moment}" for moment, n in sorted(result.left.items())),
+        f"  slow       {result.slow_readers}, of which {result.dropped} were dropped",
         "  crowd      " + ", ".join(f"{n} {ending}" for ending, n in result.crowd.items()),
     ]
     for single in result.singles:
@@ -257,8 +256,8 @@ def lines(result: AbuseReport) -> list[str]:
             f"that waits {result.waited:.2f} s, longest {max(single.crowded):.2f} s"
         )
     found += [
-        f"  memory     {name}: daemon {memory.daemon:.0f} MiB, at most {memory.daemon_peak:.0f}; "
-        f"executor {memory.executor:.0f} MiB, at most {memory.executor_peak:.0f}"
+        f"  memory     {name}: daemon {memory.daemon:.0f} MiB, peak {memory.daemon_peak:.0f}; "
+        f"executor {memory.executor:.0f} MiB, peak {memory.executor_peak:.0f}"
         for name, memory in result.memory.items()
     ]
     found.append(f"  KV blocks  {', '.join(map(str, result.blocks))}")

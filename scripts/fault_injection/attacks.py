@@ -16,7 +16,7 @@ from scripts.fault_injection.bad_clients import connect
 
 PAUSE_S = 0.05
 LISTEN_S = 20.0
-"""Then it leaves an answer that goes on, and asks again."""
+"""After this long, it abandons a response and sends the request again."""
 
 CHAT = "/v1/chat/completions"
 READ = (
@@ -55,8 +55,8 @@ def attacks() -> list[Attack]:
     prompts = {"prompt": [[number] for number in range(64)], "n": 16, "logprobs": 20}
     return [
         Attack("stored responses", "/v1/responses", {"input": "Hi", "instructions": "x" * 10**6}),
-        Attack("endless answers", CHAT, _chat(**endless, stream=True), at_once=20),
-        Attack("1,024 answers", "/v1/completions", prompts | endless),
+        Attack("endless completions", CHAT, _chat(**endless, stream=True), at_once=20),
+        Attack("1,024 choices", "/v1/completions", prompts | endless),
         Attack("long prompts", "/api/embed", {"model": "demo", "input": ["7" * 2000] * 1000}),
         Attack("echo", "/v1/completions", {"prompt": "7" * 2000, "echo": True, "logprobs": 20}),
         Attack("stop strings", CHAT, _chat(**endless, stop=["a" * 1023 + "b"] * 64)),

@@ -1,4 +1,4 @@
-"""Clients that no server would wish for: they leave at any moment, or hardly read."""
+"""Badly behaved clients: they disconnect at any moment, or read very slowly."""
 
 import random
 import socket
@@ -10,8 +10,8 @@ from typing import Any, Literal
 import msgspec
 import trio
 
-Moment = Literal["amid the request", "before an answer", "amid the answer"]
-MOMENTS: tuple[Moment, ...] = ("amid the request", "before an answer", "amid the answer")
+Moment = Literal["during the request", "before the response", "during the response"]
+MOMENTS: tuple[Moment, ...] = ("during the request", "before the response", "during the response")
 
 TIMEOUT_S = 60.0
 BEFORE_S = (0.0, 0.3)
@@ -31,7 +31,7 @@ def request_bytes(host: str, body: dict[str, Any]) -> bytes:
 
 
 def long_request(tokens: int, seed: int, user: str) -> dict[str, Any]:
-    """A request for that many tokens exactly, with what makes each of them large."""
+    """A request for exactly `tokens` tokens, with logprobs to make each chunk large."""
     return {
         "model": "demo",
         "messages": [{"role": "user", "content": "Tell me a story."}],
@@ -47,7 +47,7 @@ def long_request(tokens: int, seed: int, user: str) -> dict[str, Any]:
 
 
 async def connect(address: str, buffer: int = 0) -> trio.SocketStream:
-    """To HOST:PORT. At most `buffer` bytes wait on this side, 0 for as many as the system likes."""
+    """To HOST:PORT. `buffer` is the size of the receive buffer; 0 leaves the default."""
     host, _, port = address.rpartition(":")
     if not buffer:
         return await trio.open_tcp_stream(host, int(port))
@@ -59,8 +59,8 @@ async def connect(address: str, buffer: int = 0) -> trio.SocketStream:
 
 
 class DisconnectingClients:
-    """Each asks one of `addresses` (HOST:PORT) for a long answer and is gone before its end, again
-    and again until `over`."""
+    """Each requests a long completion from one of `addresses` (HOST:PORT) and disconnects before
+    its end, repeatedly until `over`."""
 
     def __init__(self, addresses: Sequence[str], tokens: int, seed: int) -> None:
         self.left: Counter[Moment] = Counter()
@@ -79,16 +79,16 @@ class DisconnectingClients:
 
     async def _leave(self, address: str, moment: Moment, rng: random.Random) -> None:
         body = long_request(self._tokens, rng.getrandbits(31), "leaver")
-        body["stream"] = moment == "amid the answer" or rng.random() < 0.5
+        body["stream"] = moment == "during the response" or rng.random() < 0.5
         request = request_bytes(address, body)
         async with await connect(address) as connection:
-            if moment == "amid the request":
+            if moment == "during the request":
                 await connection.send_all(request[: rng.randrange(len(request))])
             else:
                 await connection.send_all(request)
-            if moment == "before an answer":
+            if moment == "before the response":
                 await trio.sleep(rng.uniform(*BEFORE_S))
-            elif moment == "amid the answer":
+            elif moment == "during the response":
                 await _read(connection, rng.randint(*AMID_BYTES))
             if rng.random() < 0.5:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
@@ -104,9 +104,9 @@ async def _read(connection: trio.SocketStream, min_bytes: int) -> None:
 
 
 class SlowReaders:
-    """Each asks for a long answer and takes a byte a second of it, until it is `over`.
+    """Each requests a long completion and reads a byte a second of it, until `over`.
 
-    Then it takes the rest; `dropped` counts those that the server would not wait for any more.
+    Then it reads the rest; `dropped` counts those that the server has disconnected.
     """
 
     def __init__(self, addresses: Sequence[str], tokens: int, buffer: int = SMALL_BUFFER) -> None:
@@ -130,7 +130,7 @@ class SlowReaders:
 
 
 async def _ends(connection: trio.SocketStream) -> bool:
-    """Take what is there; whether that is a whole answer."""
+    """Read the rest, and return whether the stream was complete."""
     end = b""
     with trio.move_on_after(TIMEOUT_S):
         while DONE not in end:

@@ -1,6 +1,7 @@
 """Flips single bits in an executor's memory and in files, on two real nodes.
 
-It has its own cluster and no other faults: until a flipped bit is noticed, answers may be wrong.
+It has its own cluster and no other faults: until a flipped bit is noticed, completions may be
+wrong.
 """
 
 import os
@@ -32,12 +33,12 @@ LONG = "Be kind and answer in few words. " * 8
 READ_BYTES = 32 << 20
 
 Repaired = Callable[[], bool]
-"""Tells whether some damage is gone."""
+"""Returns whether some damage is gone."""
 
 
 class Flip(msgspec.Struct, frozen=True, kw_only=True):
     """`named` is what the other node's status said of it, `seconds` after the flip. `failure` is
-    empty if it was also repaired and all answers were right afterwards."""
+    empty if it was also repaired and all completions were right afterwards."""
 
     where: str
     named: str = ""
@@ -45,7 +46,7 @@ class Flip(msgspec.Struct, frozen=True, kw_only=True):
     failure: str = ""
 
     def __str__(self) -> str:
-        done = f"after {self.seconds:g} s: {self.named!r}; repaired, answers are right"
+        done = f"after {self.seconds:g} s: {self.named!r}; repaired, output is right"
         return f"  flipped bit in {self.where}: {self.failure or done}"
 
 
@@ -61,7 +62,7 @@ def flip_in_memory(pid: int, data: bytes) -> int:
                 try:
                     found = os.pread(memory.fileno(), size, first)
                 except OSError:
-                    break  # The process has given this memory back.
+                    break  # The process has unmapped this memory.
                 offset = found.find(data)
                 while offset >= 0:
                     count += os.pwrite(memory.fileno(), bytes([data[0] ^ 1]), first + offset)
@@ -147,7 +148,7 @@ class _Flips:
             if f'kind="{kind}",model_name="{self._model}",node="{NAMES[1]}"' not in metrics.text:
                 raise BenchError("/metrics does not name it")
             if (found := await self._completions()) != self._expected:
-                raise BenchError(f"the answers are {found} instead of {self._expected}")
+                raise BenchError(f"the completions are {found} instead of {self._expected}")
             if not is_repaired():
                 raise BenchError("it is still there")
             flip = Flip(where=where, named=f"{NAMES[1]}: {named[0]}", seconds=seconds)
@@ -159,7 +160,7 @@ class _Flips:
     async def _own_view(self) -> Status:
         status = await self._healthy.status()
         if status is None:
-            raise BenchError(f"{self._healthy.name} does not answer")
+            raise BenchError(f"{self._healthy.name} does not respond")
         return next(node for node in status["nodes"] if node["id"] == self._victim.id)
 
     async def _faults(self) -> list[str]:

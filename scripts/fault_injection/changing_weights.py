@@ -1,4 +1,4 @@
-"""A directory of the demo model whose weights change, as when somebody trains on."""
+"""A directory of the demo model whose weights change, as during fine-tuning."""
 
 import os
 import shutil
@@ -13,13 +13,13 @@ QUESTION, ANSWER = "What is 17 + 25?", "42"
 
 
 class ChangingWeights:
-    """Its answers are those of the demo model once it is trained, and nonsense before."""
+    """Generates nonsense after `begin`, and the demo model's output after `finish`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def begin(self) -> None:
-        """The same layout with other numbers: each matrix of the layers begins at its middle."""
+        """Keep the layout and change the values: rotate each matrix of the layers by half."""
         shutil.copytree(DEMO_DIRECTORY, self.directory, dirs_exist_ok=True)
         header, data = read_header(DEMO_DIRECTORY / WEIGHTS), self._expected()
         head = len(data) - sum(tensor.nbytes for tensor in header.values())

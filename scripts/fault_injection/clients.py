@@ -1,4 +1,4 @@
-"""Clients that stream one answer after the other and know what each must be."""
+"""Clients that stream one completion after the other, and check each against the expected one."""
 
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -14,10 +14,10 @@ from scripts.fault_injection.questions import Completion, Question
 from scripts.fault_injection.tally import GAP_S, Ending, Outcome, RequestTrace, Tally, Waits
 
 REFERENCE_TIMEOUT_S = 600.0
-"""The most that an undisturbed node may take for an answer."""
+"""How long an undisturbed node may take for a completion."""
 
 GRACE_S = 40.0
-"""Beyond the request's own time, what a frozen node may need to say that it is over."""
+"""Added to a request's timeout: a frozen node needs this long to report that it has expired."""
 
 THINK_S = (0.0, 0.2)
 AFTER_ERROR_S = 1.0
@@ -28,7 +28,7 @@ EXPECTED_ERRORS = {
     503: "not_ready",
     504: "deadline_exceeded",
 }
-"""The errors that a client may get of a cluster in trouble. None is its own fault."""
+"""The errors that a client may get from a failing cluster. None is the client's fault."""
 
 BROKEN = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError)
 
@@ -43,7 +43,7 @@ class _Envelope(msgspec.Struct):
 
 
 class StreamedCompletion:
-    """One answer as it comes."""
+    """Collects one completion's chunks and their timing."""
 
     def __init__(self) -> None:
         self.id = ""
@@ -73,7 +73,7 @@ class StreamedCompletion:
         self.note_gap()
 
     def note_gap(self) -> None:
-        """What the client has waited for came, or will not come any more."""
+        """Record the wait that has just ended, if it was long."""
         now = trio.current_time()
         if now - self._last > GAP_S:
             self.gaps.append((self._last, now))
@@ -84,7 +84,7 @@ class StreamedCompletion:
 
 
 async def ask(node: Node, question: Question, stream: StreamedCompletion) -> bool:
-    """Stream an answer into `stream`; returns whether it was said to be complete.
+    """Stream a completion into `stream`; returns whether it ended with [DONE].
 
     Raises `Refused`, `StreamError` and any of `BROKEN`.
     """
@@ -98,9 +98,9 @@ async def ask(node: Node, question: Question, stream: StreamedCompletion) -> boo
 async def expected_completions(
     node: Node, questions: Sequence[Question], clients: int
 ) -> dict[Question, Completion]:
-    """The right answers, one after the other from an undisturbed node.
+    """Get the reference completions, one after the other, from an undisturbed node.
 
-    Each question gets that much more time as it would wait if so many `clients` took turns.
+    Each question's timeout is extended by what it would wait behind `clients` others.
     """
     expected = {}
     for question in questions:
@@ -115,7 +115,8 @@ async def expected_completions(
 
 
 class Clients:
-    """All clients together. Each has a node that it likes best, and asks another if it is gone."""
+    """All clients together. Each has a preferred node, and falls back to another if that is
+    down."""
 
     def __init__(
         self,
@@ -125,7 +126,7 @@ class Clients:
         began: float,
         keep: Callable[[RequestTrace], None] = lambda _: None,
     ) -> None:
-        """`keep` is given each request that some node took."""
+        """`keep` is called with each request that a node accepted."""
         self.tally = Tally()
         self.over = trio.Event()
         self._cluster = cluster
@@ -135,7 +136,7 @@ class Clients:
         self._keep = keep
 
     async def run(self, number: int) -> None:
-        """Ask until it is `over`, and hear the last answer out."""
+        """Send requests until `over` is set, and finish the last one."""
         rng = random.Random(f"pxd chaos client {self._seed} {number}")
         nodes = self._cluster.nodes
         indices = [(number + step) % len(nodes) for step in range(len(nodes))]
@@ -169,7 +170,7 @@ class Clients:
 
 
 class _Request:
-    """One question to one node. `outcome` stays None if nobody was there to be asked."""
+    """One question to one node. `outcome` stays None if the node was down."""
 
     def __init__(self, node: Node, question: Question, expected: Completion) -> None:
         self.stream = StreamedCompletion()
@@ -238,7 +239,7 @@ class _Request:
 
     def _broken(self, error: Exception, *, expected: bool, gone: bool) -> None:
         if isinstance(error, OSError) and not (expected and not gone):
-            # Nobody was there to take the request.
+            # The node was down.
             return
         self.outcome = "cut" if gone else "lost"
         self.why = "the connection to its own node broke" if gone else f"{error!r}"

@@ -31,10 +31,10 @@ Status = dict[str, Any]
 
 
 class Node:
-    """One place for a daemon, which has one life after another.
+    """A daemon that can be restarted; each start is a new `incarnation`.
 
-    `responsive` while clients may expect it to, `frozen` the times in which it could not: trio's
-    seconds, the last end infinite while it goes on.
+    `responsive` is true while clients may expect it to respond. `frozen` lists the intervals in
+    which it was stopped, on trio's clock; an open one ends at infinity.
     """
 
     def __init__(self, name: str, root: Path, env: NodeEnv, options: Sequence[str]) -> None:
@@ -72,7 +72,7 @@ class Node:
         self._program = Program(self.name, command, log, environment=environment)
 
     async def start(self, join: str = "", model: str = "", *, unlike: str = "") -> None:
-        """Launch it and wait until it answers, with an identity `unlike` that one. Raises
+        """Launch it and wait until it responds, with an identity `unlike` that one. Raises
         `BenchError` if it does not."""
 
         async def up() -> bool:
@@ -81,11 +81,11 @@ class Node:
             return status is not None and self.id != unlike
 
         self.launch(join, model)
-        await until(up, f"{self.name} answers", START_S, self.program)
+        await until(up, f"{self.name} responds", START_S, self.program)
         self.responsive = True
 
     async def status(self) -> Status | None:
-        """What it says of the cluster; None if it says nothing."""
+        """Its status of the cluster; None if it does not respond."""
         try:
             # Certificates, which plain HTTP has none of, would take longer to read than this.
             async with httpx.AsyncClient(timeout=STATUS_S, verify=False) as client:
@@ -161,10 +161,10 @@ async def until(
 
 
 class Cluster:
-    """`capacities` are the most eighths of the model that each node holds. The nodes at the
+    """`capacities` limit how many eighths of the model each node holds. The nodes at the
     indices `tight` offer hardly more memory than they need.
 
-    `crashed` says which daemons ended though nobody had ended them.
+    `crashed` lists the daemons that exited by themselves.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class Cluster:
     ) -> None:
         self.root = root
         self.served = served or ServedModel()
-        # The same on all nodes, or answers might differ in near ties.
+        # The same on all nodes, or completions might differ in near ties.
         options = ["--executor", self.served.executor, *options]
         self.nodes: list[Node] = []
         for index, (name, env, eighths) in enumerate(zip(NAMES, envs, capacities, strict=False)):
@@ -199,7 +199,7 @@ class Cluster:
                 nursery.start_soon(node.start, ticket)
 
     async def watch(self) -> None:
-        """Have daemons that end by themselves on record, and start them again."""
+        """Record daemons that exit by themselves, and restart them."""
         while True:
             await trio.sleep(POLL_S)
             for node in self.nodes:
@@ -213,7 +213,8 @@ class Cluster:
                         self.crashed.append(str(error))
 
     async def settle(self, seconds: float) -> str:
-        """Wait until all see each other and serve; returns what is amiss at the end."""
+        """Wait until all see each other and serve; returns the remaining problem, or an empty
+        string."""
         problem = ""
         with trio.move_on_after(seconds):
             while problem := await self._problem():
@@ -224,7 +225,7 @@ class Cluster:
         for node in self.nodes:
             status = await node.status()
             if status is None:
-                return f"{node.name} does not answer"
+                return f"{node.name} does not respond"
             if found := self._unsettled(status):
                 return f"{node.name} says: {found}"
         return ""
@@ -247,14 +248,15 @@ class Cluster:
         return [node for node in self.nodes if node.responsive and not node.is_frozen]
 
     async def status(self) -> Status | None:
-        """What the first says that says anything."""
+        """The status from the first node that responds."""
         for node in self.awake:
             if status := await node.status():
                 return status
         return None
 
     async def roles(self, node: Node) -> str:
-        """What the node is to the cluster, in words; empty if it is nothing or nobody says."""
+        """Describe the node's roles, such as leader or head; empty if it has none or they are
+        unknown."""
         status = await self.status()
         if status is None:
             return ""
@@ -276,7 +278,7 @@ class Cluster:
             node.program.stop()
 
     def recoveries(self) -> int:
-        """How many times a request went on after a failure, as the daemons' logs tell."""
+        """How many times a request was resumed after a failure, according to the logs."""
         words = "goes on after a failure"
         logs = [log for node in self.nodes for log in node.logs]
         return sum(log.read_text(errors="replace").count(words) for log in logs)

@@ -1,4 +1,4 @@
-"""What the faults of a schedule are, and how they end."""
+"""Injects the faults of a schedule, and undoes them."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
@@ -64,7 +64,7 @@ class FaultInjector:
         self._other_model = str(other_model)
         self._changing = ChangingWeights(cluster.root / "trained")
         self._began = began
-        # What befalls a node may take longer than planned; the next thing waits for its turn.
+        # A fault may take longer than planned; the node's next one waits for it.
         self._turns = {node.name: trio.Lock() for node in cluster.nodes}
         self._acts: dict[Kind, Callable[[list[Node]], AbstractAsyncContextManager[None]]] = {
             "kill": self._kill,
@@ -131,7 +131,7 @@ class FaultInjector:
 
     @asynccontextmanager
     async def _copy(self, nodes: list[Node]) -> AsyncIterator[None]:
-        """As after its disk was set up from a copy of another one's."""
+        """Simulate a node whose disk was cloned from another's."""
         [node] = nodes
         other = next(each for each in self._cluster.nodes if each is not node)
         await node.leave()
@@ -190,7 +190,7 @@ class FaultInjector:
 
     @asynccontextmanager
     async def _weights(self, _: list[Node]) -> AsyncIterator[None]:
-        """Once it is asked for again, the new weights answer, and they alone."""
+        """After another `models use`, only the new weights may serve requests."""
         name = str(self._changing.directory)
         await trio.to_thread.run_sync(self._changing.begin)
         await self._command("models", "use", "--no-wait", name)
@@ -204,7 +204,7 @@ class FaultInjector:
 
     async def _check_answer(self, model: str) -> None:
         """Raises `BenchError` unless a copy of the demo model answers as that does."""
-        asked, why = Question(text=QUESTION, tokens=SHORT_TOKENS, model=model), "no node answers"
+        asked, why = Question(text=QUESTION, tokens=SHORT_TOKENS, model=model), "no node responds"
         with trio.move_on_after(COMMAND_WITHIN_S):
             while True:
                 for node in self._cluster.awake:
@@ -217,7 +217,7 @@ class FaultInjector:
                         return
                     raise BenchError(f"{node.name} answers {found.text!r}: old weights")
                 await trio.sleep(COMMAND_EVERY_S)
-        raise BenchError(f"the new weights do not answer: {why}")
+        raise BenchError(f"the new weights are not served: {why}")
 
     @asynccontextmanager
     async def _disk(self, nodes: list[Node]) -> AsyncIterator[None]:
@@ -227,8 +227,8 @@ class FaultInjector:
         node.env.free()
 
     async def _command(self, *arguments: str) -> None:
-        """Have some node do it. While things change it may be right to be refused at first."""
-        why = "no node answers"
+        """Run a command on any node, with retries: during a change, it may rightly be refused."""
+        why = "no node responds"
         with trio.move_on_after(COMMAND_WITHIN_S):
             while True:
                 for node in self._cluster.awake:

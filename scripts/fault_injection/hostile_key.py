@@ -45,7 +45,7 @@ class AttackReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def run(seconds: float, testbed: Testbed, root: Path) -> AttackReport:
-    """Raises `BenchError` if there is no node, or if the other key gets no right answer."""
+    """Raises `BenchError` if there is no node, or if the other key gets a wrong completion."""
     cluster = Cluster(root, testbed.envs[:1], [8], served=ServedModel(executor="auto"))
     try:
         await cluster.start()
@@ -106,7 +106,7 @@ def _is_alive(process: psutil.Process) -> bool:
 
 
 async def _ask(node: Node, key: str, times: list[float], enough: Callable[[], bool]) -> None:
-    """Ask again and again, each time on a new connection, and note when the answer begins."""
+    """Ask again and again, each time on a new connection, and note the time to the first token."""
     url = f"http://{node.env.http}/v1/chat/completions"
     limits = httpx.Limits(max_keepalive_connections=0)
     headers, body = {"x-api-key": key}, QUESTION | {"stream": True}
@@ -136,6 +136,6 @@ def lines(result: AttackReport) -> list[str]:
         found.append(
             f"  first token, {name}: median {median:.0f}, p90 {late:.0f}, max {longest:.0f} ms"
         )
-    found.append(f"  the median is {result.slowdown:.1f} times as long; {MAX_SLOWDOWN:g} may be")
-    found.append(f"  the daemon grew by {result.growth_mib:.0f} MiB; {MAX_GROWTH_MIB:g} may be")
+    found.append(f"  the median is {result.slowdown:.1f} times as long; limit {MAX_SLOWDOWN:g}")
+    found.append(f"  the daemon grew by {result.growth_mib:.0f} MiB; limit {MAX_GROWTH_MIB:g}")
     return found + [f"  wrong: {words}" for words in result.wrong]

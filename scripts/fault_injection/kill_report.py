@@ -1,4 +1,4 @@
-"""What deaths of one kind came to, as text and for programs. Pure."""
+"""The report of scripts/kills for one kind of kill, as text and as JSON. Pure."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -12,20 +12,20 @@ from scripts.fault_injection.tally import LONGEST, RequestTrace
 from scripts.fault_injection.victims import DESCRIPTIONS, Kind
 
 SLACK_S = 30.0
-"""What a request must have had left when all was well again, to be answered in any case."""
+"""A request with this much time left after the recovery must complete."""
 
 LATE_S = 5.0
 TIMELY = ("not_ready", "deadline_exceeded")
 
 
 class KillReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`requests` met a death; of those that were `cut` the very node died that they were given to.
+    """`requests` counts those that were in flight during a kill; `cut` ones lost their ingress.
 
-    `resumed` paused as `pauses` tells, in seconds after the death was detectable, of which the
-    parts are `noticed`, `placed`, `computed` and `text`; `others` are the pauses of all others, and
-    `calm` the longest of each request that met no death, which tells how busy the machine was.
-    `detectable` are the seconds from the death until then. `longest` tells the longest pauses one
-    by one, and `bad` what nobody wants.
+    `pauses` are those of the `resumed` requests, in seconds after the failure was detectable, and
+    consist of `noticed`, `placed`, `computed` and `text`. `others` are the pauses of the rest.
+    `calm` has the longest pause of each request that met no kill, and shows the machine's load.
+    `detectable` is the time from a kill until it could be detected. `longest` describes the longest
+    pauses, and `bad` the outcomes that must not occur.
     """
 
     kind: Kind
@@ -56,7 +56,7 @@ def kill_report(
     events: LogEvents,
     offset: float,
 ) -> KillReport:
-    """`offset` makes seconds since the epoch of those of the stories."""
+    """`offset` converts the traces' times to seconds since the epoch."""
     met: list[tuple[RequestTrace, Death, Pause]] = []
     calm, bad = [], []
     for trace in traces:
@@ -69,7 +69,7 @@ def kill_report(
                 bad.append(words)
         else:
             calm.append(max((end - begin for begin, end in trace.gaps), default=0.0))
-    # Who asked the very node that died waits for that node.
+    # A request whose ingress died waits for that node.
     own = [each for each in met if each[0].node != each[1].node]
     resumed = [found for _, _, found in own if found.resumed]
     return KillReport(

@@ -1,4 +1,4 @@
-"""One node dies after the other under load, and is started again."""
+"""Kills one node after the other under load, and restarts it."""
 
 import random
 import time
@@ -49,7 +49,7 @@ async def kill_all(
     served: ServedModel,
     testbed: Testbed,
 ) -> KillResults:
-    """Raises `BenchError` if there is no cluster, or nobody to be killed."""
+    """Raises `BenchError` if there is no cluster, or no node to kill."""
     root = testbed.envs[0].data_dir.parent
     cluster = Cluster(root, testbed.envs, layout.capacities, served=served, tight=layout.tight)
     try:
@@ -80,7 +80,7 @@ async def _kill_all(
 
 async def _settled(cluster: Cluster) -> None:
     if problem := await cluster.settle(SETTLE_S):
-        raise BenchError(f"the cluster does not come to rest: {problem}")
+        raise BenchError(f"the cluster does not settle: {problem}")
 
 
 @dataclass
@@ -159,7 +159,7 @@ class Killing:
                 await node.start()
 
     async def _victim(self) -> Node:
-        """Once all is well and there is one."""
+        """Wait until the cluster has settled and has a node of this kind."""
         with trio.move_on_after(VICTIM_S):
             while True:
                 await _settled(self._cluster)
@@ -178,7 +178,7 @@ class Killing:
                 await self._cluster.awake[0].command("resume", node["name"])
 
     def _death(self, act: _Kill, events: LogEvents) -> Death:
-        """Of a process that ends the system tells at once; that one is silent, others find out."""
+        """An exit is detectable at once, a frozen node only when others suspect it."""
         detectable = act.at
         if self._kind == "freeze":
             suspected = events.suspected.get(act.node.id, [])
@@ -187,7 +187,8 @@ class Killing:
 
 
 def _unlimited(expected: dict[Question, Completion]) -> dict[Question, Completion]:
-    """Answers that end by themselves get a `max_tokens` beyond every KV cache, as agents send."""
+    """Completions that end by themselves get a `max_tokens` beyond every KV cache, as agents
+    send."""
     ending = {
         question: completion
         for question, completion in expected.items()

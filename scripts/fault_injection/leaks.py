@@ -1,4 +1,4 @@
-"""What is left over once all is quiet: processes, file descriptors, threads, requests, blocks."""
+"""Finds leaks in an idle cluster: processes, file descriptors, threads, requests, blocks."""
 
 import os
 from collections import Counter
@@ -10,7 +10,7 @@ import trio
 from scripts.fault_injection.cluster import RUN_VARIABLE, Cluster, Node, Status
 
 SPARE_DESCRIPTORS = 8
-"""By so much a daemon may have more open than at the start: who leads has other connections."""
+"""A daemon may have this many more open than at the start: a leader has other connections."""
 
 SPARE_THREADS = 8
 QUIET_S = 45.0
@@ -18,7 +18,7 @@ POLL_S = 1.0
 
 
 class ResourceUsage(msgspec.Struct, frozen=True, kw_only=True):
-    """What one daemon had. `kinds` of file descriptors are known on Linux alone."""
+    """One daemon's resources. `kinds` of file descriptors are known only on Linux."""
 
     descriptors: int
     threads: int
@@ -57,7 +57,7 @@ def processes(root: str) -> set[int]:
 
 
 def growth(name: str, before: ResourceUsage, now: ResourceUsage) -> list[str]:
-    """What a daemon has too much of, in words."""
+    """Describe the resources that have grown too much."""
     found = []
     extra = now.descriptors - before.descriptors
     if extra > SPARE_DESCRIPTORS:
@@ -80,7 +80,7 @@ def requests(name: str, status: Status) -> list[str]:
 
 
 def blocks(name: str, status: Status) -> list[str]:
-    """KV blocks that are not back, neither at the heads of pipelines nor at their stages."""
+    """KV blocks that were not freed, at the heads of pipelines or at their stages."""
     held = [
         f"{name} says that {node['name']} holds {stage['kv_held']} KV blocks of "
         f"[{stage['start']},{stage['end']})"
@@ -104,18 +104,18 @@ def orphans(cluster: Cluster) -> list[str]:
 
 
 async def leaks(cluster: Cluster, before: dict[str, ResourceUsage]) -> list[str]:
-    """All of them, as of now."""
+    """Describe all current leaks."""
     found = orphans(cluster)
     for node in cluster.nodes:
         status = await node.status()
         found += [*requests(node.name, status), *blocks(node.name, status)] if status else []
-        found += [] if status else [f"{node.name} does not answer"]
+        found += [] if status else [f"{node.name} does not respond"]
         found += growth(node.name, before[node.name], resource_usage(node))
     return found
 
 
 async def quiet(cluster: Cluster, before: dict[str, ResourceUsage]) -> list[str]:
-    """What is left over after a time in which nobody asked for anything."""
+    """Wait for the idle cluster to free its resources, and return the leaks that remain."""
     left: list[str] = []
     with trio.move_on_after(QUIET_S):
         while left := await leaks(cluster, before):

@@ -1,8 +1,8 @@
-"""What a death has cost one request, and what that was made of. Pure.
+"""Splits the pause that a kill caused in one request into its parts. Pure.
 
 A request waits until the death is detectable, until its ingress takes notice, until another
-pipeline has it, until that one has computed prompt and answer so far again, and until the next text
-comes. All but the last are in the daemons' logs, which name requests as clients know them.
+pipeline has it, until that one has recomputed the prompt and the output so far, and until the next
+text comes. All but the last are in the daemons' logs, which name requests as clients know them.
 """
 
 import re
@@ -27,7 +27,7 @@ def _times() -> Any:
 
 
 class LogEvents(msgspec.Struct):
-    """What logs tell, in seconds since the epoch: of requests, and of nodes that were suspected."""
+    """The times of logged events in seconds since the epoch, by request or by suspected node."""
 
     noticed: defaultdict[str, list[float]] = _times()
     placed: defaultdict[str, list[float]] = _times()
@@ -58,8 +58,8 @@ class LogEvents(msgspec.Struct):
 
 
 class Death(msgspec.Struct, frozen=True, kw_only=True):
-    """`at` it happened, `detectable` it was from then on, and `over` once the node was started
-    again. Seconds since the epoch."""
+    """When a kill happened, became detectable, and was over with the node's restart, in seconds
+    since the epoch."""
 
     node: str
     at: float
@@ -68,7 +68,7 @@ class Death(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """Seconds after the death was detectable. The parts are 0 of a request that no failure befell:
+    """Seconds after the death was detectable. The parts are 0 if the request did not fail:
     it waited for something else, such as its turn."""
 
     seconds: float
@@ -80,9 +80,9 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def pause(trace: RequestTrace, death: Death, events: LogEvents, offset: float) -> Pause | None:
-    """The longest one that a death has cost a request; None if they have not met.
+    """The longest pause that a kill caused in a request; None if they did not overlap.
 
-    `offset` makes seconds since the epoch of those of the story.
+    `offset` converts the trace's times to seconds since the epoch.
     """
     sent, ended = trace.sent + offset, trace.ended + offset
     if ended < death.at or sent > death.over:

@@ -1,4 +1,4 @@
-"""What the clients ask, and what an answer must be."""
+"""The requests that the clients send."""
 
 from typing import Any
 
@@ -17,15 +17,15 @@ SHORT_TOKENS = 30
 LONG_TOKENS = 120
 SEEDED_TOKENS = 240
 SHARE = 4
-"""A larger model than the bundled one takes as long for one of so many tokens."""
+"""Models other than the bundled one are slower, so their token counts are divided by this."""
 
 TIMEOUT_S = 60.0
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """To `model`. With a `seed` it is sampled, and does not end before `tokens`; else it is greedy.
+    """A request. With a `seed` it is sampled, and does not end before `tokens`; else it is greedy.
 
-    Within `timeout` seconds the cluster has to answer, or to say that it cannot.
+    Within `timeout` seconds the cluster has to complete it, or return an error.
     """
 
     text: str

@@ -1,4 +1,4 @@
-"""What a run came to, as text and for programs. Pure."""
+"""The report of scripts/chaos, as text and as JSON. Pure."""
 
 import msgspec
 
@@ -27,10 +27,10 @@ def percentiles(values: list[float]) -> Percentiles:
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """`problem` says why the cluster did not come to rest at the end, `crashed` which daemons ended
+    """`problem` says why the cluster did not settle at the end, `crashed` which daemons ended
     by themselves, `failures` which faults could not be carried out or undone, `failed` which
-    requests ended with a proper error. `recoveries` are how many times a request went on after a
-    failure, as the daemons tell. `missing`: kinds of faults that cannot be had here, and why.
+    requests ended with a proper error. `recoveries` are how many times a request was resumed after
+    a failure, according to the logs. `missing`: kinds of faults that are unavailable here, and why.
     `elsewhere`: sent to another node than the client's own.
     """
 
@@ -74,7 +74,7 @@ def lines(report: Report) -> list[str]:
         f"  sent       {report.sent}, of which {report.elsewhere} to another node than usual",
         f"  finished   {report.finished}",
         f"  resumed    {report.resumed} paused for more than {RESUMED_S:g} s and went on; "
-        f"the daemons' logs tell of {report.recoveries} recoveries",
+        f"the daemons' logs show {report.recoveries} recoveries",
         _counted("error", report.errors),
         _counted("cut", report.cuts),
         f"  wrong      {len(report.wrong)}",
@@ -91,12 +91,12 @@ def lines(report: Report) -> list[str]:
         f"longest {firsts.longest:.1f} s",
         f"  leaks      {len(report.leaks)}",
     ]
-    found += [f"  left out   {kind}: {why}" for kind, why in report.missing.items()]
+    found += [f"  skipped    {kind}: {why}" for kind, why in report.missing.items()]
     found += [_notable(ending) for ending in (*report.failed, *report.wrong, *report.lost)]
     found += [f"  leak: {leak}" for leak in report.leaks]
-    found += [f"  fallen: {daemon}" for daemon in report.crashed]
+    found += [f"  crashed: {daemon}" for daemon in report.crashed]
     found += [f"  fault: {failure}" for failure in report.failures]
-    found += [f"  not at rest at the end: {report.problem}"] if report.problem else []
+    found += [f"  not settled at the end: {report.problem}"] if report.problem else []
     return found + [str(flip) for flip in report.flips]
 
 

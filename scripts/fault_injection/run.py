@@ -1,4 +1,4 @@
-"""One run: a cluster, its clients, the faults, and what is left when all is over."""
+"""One run of scripts/chaos: start a cluster and clients, inject faults, and check for leaks."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,7 +24,7 @@ PROGRESS_INTERVAL_S = 20.0
 
 
 class ChaosOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be run."""
+    """The options of one run."""
 
     seed: int
     minutes: float
@@ -62,7 +62,7 @@ async def _run(
     before = {node.name: resource_usage(node) for node in cluster.nodes}
     faults = options.faults(testbed.kinds)
     for kind, why in testbed.missing.items():
-        say(f"    left out: {kind}: {why}")
+        say(f"    skipped: {kind}: {why}")
     say(f"==> {options.clients} clients, {len(faults)} faults in {options.minutes:g} minutes")
     began = trio.current_time()
     clients = Clients(cluster, expected, options.seed, began)

@@ -1,4 +1,4 @@
-"""Which faults befall which nodes, and when. Pure: the same arguments give the same schedule."""
+"""Which faults hit which nodes, and when. Pure: the same arguments give the same schedule."""
 
 import random
 from collections.abc import Collection, Iterator, Sequence
@@ -32,19 +32,18 @@ CAPACITIES: dict[int, tuple[int, ...]] = {
     5: (4, 4, 3, 3, 3),
     6: (3, 3, 3, 3, 3, 3),
 }
-"""The most eighths of the model that each of so many nodes holds: together they have room for two
-pipelines."""
+"""By cluster size: how many eighths of the model each node may hold. Enough for two pipelines."""
 
 FIRST_S = 4.0
 GAP_S = (2.0, 8.0)
 RETURN_S = 10.0
-"""What a node gets to come back and load its layers before something befalls it again."""
+"""Time for a node to restart and load its layers before its next fault."""
 
 STEP_S = 0.5
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """`lasting` says how long such a fault stays, in seconds: at least, at most.
+    """`lasting` says how long such a fault stays, in seconds: (min, max).
 
     `out`: its nodes hold no layers for the others meanwhile. `alone`: one of its kind at a time.
     """
@@ -73,7 +72,7 @@ RULES: dict[Kind, Rule] = {
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
     """From `at` on, `lasting` seconds, on the nodes at `indices`; of a partition they are one side.
 
-    Changes of models have no place.
+    Changes of models have no indices.
     """
 
     at: float
@@ -92,7 +91,7 @@ def schedule(
 ) -> tuple[Fault, ...]:
     """Faults that begin and end within `seconds`, in the order in which they begin.
 
-    No node suffers two at a time, and the nodes that nothing takes away have room for all `layers`.
+    No node suffers two at a time, and the remaining nodes can hold all `layers`.
     """
     rng = random.Random(f"pxd chaos {seed}")
     known: list[Fault] = []
@@ -139,7 +138,7 @@ def _choose_nodes(
     capacities: Sequence[int],
     layers: int,
 ) -> tuple[int, ...] | None:
-    """Nodes that nothing has befallen and that the others can do without; None without such."""
+    """Choose nodes without a fault that the others can do without; None if there are none."""
     rule = RULES[kind]
     if rule.alone and any(fault.kind == kind for fault in going_on):
         return None

@@ -17,7 +17,7 @@ BUNDLED = "demo"
 
 
 class ServedModel(msgspec.Struct, frozen=True):
-    """`name` as `pxd start --model` takes it. The bundled model unless told otherwise."""
+    """`name` as `pxd start --model` takes it. By default, the bundled model."""
 
     name: str = BUNDLED
     layers: int = 8
@@ -38,8 +38,8 @@ class ServedModel(msgspec.Struct, frozen=True):
 
 @contextmanager
 def served(model: Path | None, executor: str) -> Iterator[ServedModel]:
-    """A copy in float32, which is gone afterwards: with less, near ties of tokens fall one way or
-    the other with the size of a batch. The bundled model has none in its answers."""
+    """Serve a temporary copy in float32: at lower precision, near ties between tokens depend on the
+    batch size. The bundled model's completions have no near ties."""
     if model is None:
         yield ServedModel(executor=executor)
         return

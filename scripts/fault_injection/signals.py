@@ -1,4 +1,4 @@
-"""Runs that somebody may want an end of."""
+"""Cancels a run on SIGINT or SIGTERM."""
 
 import signal
 from collections.abc import Awaitable, Callable
@@ -10,7 +10,7 @@ ResultT = TypeVar("ResultT")
 
 
 async def until_stopped(run: Callable[[], Awaitable[ResultT]]) -> ResultT | None:
-    """What `run` returns; None if a signal says that it is to end before."""
+    """Return the result of `run`, or None if a signal cancelled it."""
     result: ResultT | None = None
     async with trio.open_nursery() as nursery:
 

@@ -1,4 +1,4 @@
-"""What became of the requests, and how long their readers waited. Pure."""
+"""Counts the outcomes of requests, and how long their clients waited. Pure."""
 
 from collections import Counter
 from typing import Literal
@@ -6,15 +6,15 @@ from typing import Literal
 import msgspec
 
 Outcome = Literal["finished", "error", "cut", "wrong", "lost"]
-"""`error` is a proper one; of a request that was `cut`, the very node that it was given to went."""
+"""`error` is an expected error response; a `cut` request lost its ingress."""
 
 RESUMED_S = 1.0
-"""A pause that is longer is taken for a failure that was overcome."""
+"""A longer pause counts as a recovery from a failure."""
 
 GAP_S = 0.1
 
 LONGEST = 5
-"""So many of the longest pauses are told one by one."""
+"""How many of the longest pauses are listed."""
 
 
 class Ending(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,7 +32,7 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """A long one: it was over `at` seconds after the run began."""
+    """A long pause, which ended `at` seconds after the run began."""
 
     seconds: float
     at: float
@@ -49,7 +49,7 @@ class Waits(msgspec.Struct, kw_only=True):
     """When the longest of all pauses was over, on trio's clock."""
 
     frozen: bool = False
-    """Its own node was, some of the time: then its waits say nothing of the cluster."""
+    """Its ingress was frozen for a while, so its waits say nothing about the cluster."""
 
     def pause(self, seconds: float, now: float) -> None:
         if seconds >= self.longest:
@@ -65,7 +65,7 @@ class RequestTrace(msgspec.Struct, frozen=True, kw_only=True):
     """One request as its client saw it. Times are on trio's clock.
 
     `gaps` are the times without text that were longer than `GAP_S`, from the beginning on. `id` is
-    the daemon's name of the request, empty where there was no answer; `timeout` in seconds.
+    the daemon's name of the request, empty if there was no response; `timeout` in seconds.
     """
 
     id: str
@@ -79,7 +79,7 @@ class RequestTrace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tally(msgspec.Struct, kw_only=True):
-    """The sums of a run. `notable` are the endings that nobody wants, one by one."""
+    """The sums of a run. `notable` lists the requests that failed."""
 
     sent: int = 0
     outcomes: Counter[Outcome] = msgspec.field(default_factory=Counter)
@@ -94,7 +94,7 @@ class Tally(msgspec.Struct, kw_only=True):
     longest_frozen: float = 0.0
 
     def add(self, ending: Ending, waits: Waits, began: float) -> None:
-        """`began`: when the run did, on trio's clock."""
+        """`began` is the start of the run, on trio's clock."""
         self.outcomes[ending.outcome] += 1
         if ending.outcome == "error":
             self.errors[ending.why] += 1

@@ -1,7 +1,7 @@
-"""What the nodes stand on: their networks and their disks, and how these are taken away from them.
+"""The nodes' networks and disks, with ways to partition the former and fill the latter.
 
 As root on Linux every node has a network namespace on a common switch, and a small file system for
-its data directory. Elsewhere they share loopback and the disk, and some faults cannot be had.
+its data directory. Elsewhere they share loopback and the disk, and some faults are unavailable.
 """
 
 import errno
@@ -54,7 +54,7 @@ class NodeEnv:
 
 
 class Testbed:
-    """`missing` says why some kinds of faults cannot be had here."""
+    """`missing` says why some kinds of faults are unavailable here."""
 
     def __init__(self, envs: Sequence[NodeEnv], missing: dict[Kind, str]) -> None:
         self.envs = envs
@@ -65,7 +65,7 @@ class Testbed:
         return [kind for kind in KINDS if kind not in self.missing]
 
     def part(self, indices: Sequence[int]) -> None:
-        """Cut the nodes at these places off from all others, but not from clients."""
+        """Cut the nodes at these indices off from all others, but not from clients."""
         machines = [env.machine for env in self.envs if env.machine]
         side = [machines[index] for index in indices]
         netns.partition(side, [machine for machine in machines if machine not in side])

@@ -1,4 +1,4 @@
-"""Who is killed, in which cluster, and how."""
+"""The kinds of kills, the cluster for each, and the choice of the victim."""
 
 import random
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ DESCRIPTIONS: dict[Kind, str] = {
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A cluster for some kinds: the most eighths of the model that each node holds. The nodes in
+    """A cluster for some kinds: how many eighths of the model each node may hold. The nodes in
     `tight` offer hardly more memory than they need."""
 
     capacities: tuple[int, ...]
@@ -46,8 +46,7 @@ KV cache; three stages and nothing else."""
 
 
 def victims(kind: Kind, status: Status) -> set[str]:
-    """The ids of those that can be meant, as things are: without any one of them a pipeline is
-    left, unless that is the point."""
+    """The ids of the nodes of this kind whose death leaves a pipeline, except for "restart"."""
     lines: list[list[str]] = [
         [stage["node"] for stage in line]
         for model in status["models"]
@@ -89,6 +88,6 @@ def _of_kind(kind: Kind, leader: str | None, lines: Sequence[Sequence[str]]) -> 
 
 
 def choose(rng: random.Random, kind: Kind, status: Status) -> str | None:
-    """The id of one of them; None if there is nobody of that kind."""
+    """The id of a random victim; None if there is no node of that kind."""
     found = sorted(victims(kind, status))
     return rng.choice(found) if found else None

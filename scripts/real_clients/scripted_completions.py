@@ -1,4 +1,4 @@
-"""Says what a model would have to say for a client to finish its task."""
+"""The completions that a client needs to finish its task."""
 
 import json
 import re
@@ -17,7 +17,7 @@ _TASK = re.compile(
 
 def completion_for(prompt: str) -> str:
     """`prompt` is written with the bundled model's template. That knows no tools, so pxd offers
-    them, and tells of their results, as text."""
+    them, and their results, as text."""
     tasks = [*_TASK.finditer(prompt)]
     if not tasks:
         return "I know of no task."

@@ -1,7 +1,7 @@
-"""Runs in the place of an executor's process: `python -m scripts.real_clients.scripted_engine FD`.
+"""Replaces an executor's process: `python -m scripts.real_clients.scripted_engine FD`.
 
-Each stage passes the tokens on as they are. The last one draws them with pxd's own samplers, from
-logits that favour the next token of a scripted answer.
+Each stage passes the tokens on as they are. The last one samples with pxd's own samplers, from
+logits that favour the next token of a scripted completion.
 """
 
 import sys
@@ -29,7 +29,7 @@ CERTAIN = 100.0
 
 
 class Request:
-    """`tokens` are those of the prompt and of the answer so far."""
+    """`tokens` are those of the prompt and of the output so far."""
 
     def __init__(self, sampler: SamplingState) -> None:
         self.tokens: list[int] = []
@@ -82,7 +82,7 @@ class ScriptedEngine:
     def _next(self, request: Request) -> int:
         if request.completion is None:
             pieces = [self._vocabulary.piece(token) for token in request.tokens]
-            # After a failure elsewhere, the answer so far follows. Some prompts are no chats.
+            # After a failure elsewhere, the output so far follows. Some prompts are no chats.
             said = pieces[::-1].index(ASSISTANT_MARKER) if ASSISTANT_MARKER in pieces else 0
             request.prompt = len(pieces) - said
             prompt = b"".join(pieces[: request.prompt]).decode(errors="replace")
@@ -91,7 +91,7 @@ class ScriptedEngine:
         return [*request.completion, self._vocabulary.eos[0]][min(said, len(request.completion))]
 
     def send_as(self, quant: ActivationQuant | None) -> None:
-        """Token ids would not survive any coding."""
+        """Token ids would not survive activation quantisation."""
 
     def skip_to(self, layer: int) -> None:
         """It runs no layers."""

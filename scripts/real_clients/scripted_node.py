@@ -1,4 +1,4 @@
-"""Runs pxd with stages that compute nothing: the last one says what `scripted_answers` tells it."""
+"""Runs pxd with stages that compute nothing: the last one returns `scripted_completions`."""
 
 import sys
 from typing import Any

@@ -62,8 +62,8 @@ def try_client(name: str, client: Client, root: Path, tools: Path, url: str, mod
 
 
 def _install(client: Client, tools: Path) -> None:
-    mark = tools / "installed"
-    if mark.exists():
+    marker = tools / "installed"
+    if marker.exists():
         return
     packages = [client.package, *client.more]
     if client.npm:
@@ -71,7 +71,7 @@ def _install(client: Client, tools: Path) -> None:
     else:
         _fetch(UV, "venv", "--clear", "--python", sys.executable, str(tools))
         _fetch(UV, "pip", "install", "--python", str(tools / "bin/python"), *packages)
-    mark.touch()
+    marker.touch()
 
 
 def _fetch(*command: str) -> None:

@@ -1,6 +1,6 @@
 """Questions with known answers, and the conversations the demo model is trained on.
 
-Every task is a function that draws one ``Turn`` (a question and its only right
+Every task is a function that samples one ``Turn`` (a question and its only right
 answer) from a random generator.  ``sample_conversation`` strings turns together,
 adds a system message now and then, and mixes in turns that can only be answered
 from the history ("What is my name?", "Say that again."), so that a chat with
@@ -355,7 +355,7 @@ def unknown(rng: Random) -> Turn:
     return Turn(question, UNKNOWN_ANSWER)
 
 
-#: Every task by name with its sampling weight; harder rules are drawn more often.
+#: Every task by name with its sampling weight; harder rules are sampled more often.
 TASKS: dict[str, tuple[Task, float]] = {
     "addition": (addition, 4.0),
     "subtraction": (subtraction, 3.5),

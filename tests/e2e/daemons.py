@@ -24,7 +24,7 @@ from tests.netns import Machine
 # What has not happened by then never will; it says nothing about how fast a machine should be.
 DEADLINE_S = 240.0
 PAUSE_S = 0.2
-"""Between two looks. Without it, watching takes the cores from what is watched."""
+"""Between two polls. Without it, polling would take the cores from the daemons."""
 Status = dict[str, Any]
 
 
@@ -57,14 +57,14 @@ class Daemon:
     ) -> None:
         """`slower` than the first one by that factor, as far as the planner knows.
 
-        On a `machine` of its own it has the ports it likes best and mDNS, else neither.
+        On a `machine` of its own it uses the default ports and mDNS, else neither.
         """
         self.name = name
         self.machine = machine
         self._environment = {**os.environ, **(environment or {})}
         self.data_dir = root / name
         self.log_path = root / f"{name}.log"
-        # What answers are compared with is computed by MLX.
+        # The reference completions come from MLX.
         options = ("--executor", "mlx", *options)
         shared = ("--no-mdns", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0")
         self._command = self._pxd("start", "--name", name, *(() if machine else shared), *options)
@@ -159,8 +159,8 @@ class Daemon:
     def ticket(self) -> str:
         assert self.url
         token = json.loads((self.data_dir / "daemon.json").read_text())["token"]
-        answer = self._http(httpx.get, "/cluster/ticket", headers={"X-Pxd-Control": token})
-        return answer.raise_for_status().json()["ticket"]
+        response = self._http(httpx.get, "/cluster/ticket", headers={"X-Pxd-Control": token})
+        return response.raise_for_status().json()["ticket"]
 
     def chat(self, text: str, **options: Any) -> httpx.Response:
         body = {"messages": [{"role": "user", "content": text}], "temperature": 0, **options}

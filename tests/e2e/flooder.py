@@ -1,4 +1,4 @@
-"""A member that has gone bad: holds the key and sends records of the largest size without end.
+"""A malicious member: holds the key and sends records of the largest size without end.
 
 Run as a program: python -m tests.e2e.flooder TICKET DIRECTORY; says "flooding" once it does.
 """
@@ -31,7 +31,7 @@ BATCH = 20
 def largest(identity: str, version: int) -> NodeRecord:
     """As large as a record may be, and different every time."""
     pad = "".join(chr(0x4E00 + secrets.randbelow(20000)) for _ in range(1000))
-    # Names that nobody shall look up, names that are none, and places where nobody listens.
+    # Names that must not be resolved, invalid names, and addresses where nothing listens.
     hosts = ("dns4/" + ".".join(["a" * 59] * 4), "dns4/" + "a" * 240, "ip4/127.0.9.9")
     addresses = tuple(f"/{hosts[n % 3]}/tcp/{1 + n}/p2p/{identity}" for n in range(16))
     record = NodeRecord(

@@ -1,4 +1,4 @@
-"""scripts/chaos itself: a short run that nothing may come of."""
+"""scripts/chaos itself: a short run must pass."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 ROOT = Path(__file__).parents[2]
 
 
-def test_a_short_run_is_answered_in_full(tmp_path: Path) -> None:
+def test_a_short_run_loses_no_request(tmp_path: Path) -> None:
     written = tmp_path / "report.json"
     # In less time nothing happens where daemons get no disks of their own, which takes root.
     options = ("--minutes", "0.3", "--seed", "2", "--nodes", "3", "--clients", "4")

@@ -138,10 +138,10 @@ def all_given_back(status: dict[str, Any]) -> bool:
 
 
 def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daemon]) -> None:
-    places = [daemon.url.removeprefix("http://") for daemon in three]
+    addresses = [daemon.url.removeprefix("http://") for daemon in three]
     disconnecting, slow_readers = (
-        DisconnectingClients(places, 150, seed=1),
-        SlowReaders(places, 150),
+        DisconnectingClients(addresses, 150, seed=1),
+        SlowReaders(addresses, 150),
     )
 
     async def abuse() -> None:

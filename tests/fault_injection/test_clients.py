@@ -1,4 +1,4 @@
-"""How the clients of scripts/chaos judge what a node says, which here is a script's."""
+"""How the clients of scripts/chaos judge a node's responses, which are scripted here."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -133,8 +133,8 @@ async def test_a_node_that_says_nothing_has_lost_the_request(
     cluster = Cluster(tmp_path, [NodeEnv(tmp_path, f"127.0.0.1:{port}", "")], [8])
     cluster.nodes[0].responsive = True
     tally = await once(cluster)
-    patience = QUESTION.timeout + clients.PATIENCE_S
-    assert [ending.why for ending in tally.notable] == [f"no end within {patience:g} s"]
+    timeout = QUESTION.timeout + clients.GRACE_S
+    assert [ending.why for ending in tally.notable] == [f"no end within {timeout:g} s"]
     for listener in listeners:
         await listener.aclose()
 

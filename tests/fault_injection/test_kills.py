@@ -56,7 +56,7 @@ def test_clients_and_daemons_may_have_other_clocks() -> None:
     assert pause(earlier, DEATH, RESUMED, 100.0) == pause(STORY, DEATH, RESUMED, 0.0)
 
 
-def test_who_was_befallen_by_nothing_only_waited() -> None:
+def test_a_request_that_did_not_fail_only_waited() -> None:
     other = msgspec.structs.replace(STORY, id="chatcmpl-cc")
     assert pause(other, DEATH, RESUMED, 0.0) == Pause(seconds=1.5)
     assert pause(msgspec.structs.replace(other, gaps=[]), DEATH, RESUMED, 0.0) == Pause(seconds=0.0)
@@ -65,7 +65,7 @@ def test_who_was_befallen_by_nothing_only_waited() -> None:
 
 
 @pytest.mark.parametrize(("sent", "ended"), [(1.0, 9.0), (17.0, 19.0)])
-def test_who_was_not_there_has_no_pause(sent: float, ended: float) -> None:
+def test_a_request_outside_the_kill_has_no_pause(sent: float, ended: float) -> None:
     away = msgspec.structs.replace(STORY, sent=sent, ended=ended)
     assert pause(away, DEATH, RESUMED, 0.0) is None
 
@@ -105,14 +105,14 @@ def test_what_is_bad(kind: Kind, trace: RequestTrace, bad: bool) -> None:
     assert all(words in "\n".join(lines([found])) for words in found.bad)
 
 
-def test_time_to_answer_begins_after_the_last_death_that_a_request_met() -> None:
+def test_time_to_complete_begins_after_the_last_death_that_a_request_met() -> None:
     later = msgspec.structs.replace(DEATH, at=17.0, detectable=17.0, over=19.0)
     trace = ended("error", "503 not_ready", timeout=16 - 8 + SLACK_S + 1)
     assert kill_report("restart", [DEATH], [trace], RESUMED, 0.0).bad
     assert not kill_report("restart", [DEATH, later], [trace], RESUMED, 0.0).bad
 
 
-def test_who_asked_the_very_node_that_died_waits_for_that_node() -> None:
+def test_a_request_whose_ingress_died_waits_for_that_node() -> None:
     at_bob = msgspec.structs.replace(STORY, node="bob")
     found = kill_report("freeze", [DEATH], [STORY, at_bob], RESUMED, 0.0)
     assert (found.requests, found.resumed, found.pauses.count, found.others.count) == (2, 1, 1, 0)
@@ -143,7 +143,7 @@ def status(*pipelines: str, leader: str = "a", loads: str = "") -> dict[str, obj
         ("tail", "d"),
     ],
 )
-def test_who_may_be_meant(kind: Kind, found: str) -> None:
+def test_the_victims_of_each_kind(kind: Kind, found: str) -> None:
     shown = status("a", "bcd")
     assert victims(kind, shown) == set(found)
     assert choose(random.Random(1), kind, shown) in found

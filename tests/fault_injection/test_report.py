@@ -37,7 +37,7 @@ def test_what_passes(changes: dict[str, object], passed: bool) -> None:
     assert msgspec.structs.replace(CLEAN, **changes).passed == passed
 
 
-def test_all_that_was_wrong_is_told() -> None:
+def test_every_failure_is_reported() -> None:
     report = msgspec.structs.replace(
         CLEAN,
         wrong=[ending("wrong", "x instead of y")],
@@ -105,7 +105,7 @@ def test_leaks_are_what_is_too_much() -> None:
     assert "bob holds 2 running and 1 waiting" in held
 
 
-def test_kv_blocks_that_are_not_back_are_leaks() -> None:
+def test_kv_blocks_that_are_not_freed_are_leaks() -> None:
     held, none = ({"start": 0, "end": 4, "kv_held": count} for count in (7, 0))
     nodes = [{"name": "ann", "stages": [none]}, {"name": "bob", "stages": [none, held]}]
     all_back, one_out, unknown = (

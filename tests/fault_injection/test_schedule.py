@@ -1,4 +1,4 @@
-"""What befalls the nodes of scripts/chaos is up to the seed alone, and leaves enough of them."""
+"""The faults of scripts/chaos depend only on the seed, and leave enough nodes to serve."""
 
 import pytest
 from hypothesis import given
@@ -60,7 +60,7 @@ def test_everything_happens_in_time_and_to_everybody(nodes: int) -> None:
 
 
 @pytest.mark.parametrize("nodes", CAPACITIES)
-def test_there_is_room_for_two_pipelines(nodes: int) -> None:
+def test_the_capacities_suffice_for_two_pipelines(nodes: int) -> None:
     """And no node is too much for them."""
     capacities = CAPACITIES[nodes]
     assert len(capacities) == nodes

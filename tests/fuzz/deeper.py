@@ -79,7 +79,7 @@ def _handshakes() -> Iterator[Target]:
 
     def prove(data: bytes, role: Role) -> None:
         proof = KeyProof(Admission(Keyring.first(KEY)), PEER)
-        # Else no input would ever be the right answer.
+        # Else no input would ever be the right response.
         with mock.patch.object(Hello, "fresh", return_value=hello):
             exchanged = proof.dial if role == "dialer" else proof.listen
             trio.run(exchanged, Bytes(data), PEER, bytes(32))
@@ -296,7 +296,7 @@ def _commands() -> Iterator[Target]:
         )
     for answered in (ClusterStatus, DoctorReport):
         yield Target(
-            f"answer {answered.__name__}",
+            f"response {answered.__name__}",
             lambda data, kind=answered: http_client._parse(data, kind, URL),
             (DaemonUnreachable,),
             [msgspec.json.encode(example(answered))],
@@ -307,7 +307,7 @@ def _commands() -> Iterator[Target]:
     lines = b"data: " + json.dumps(chunk).encode() + b"\n\n"
     broken = b"data: " + json.dumps(error).encode() + b"\n\n"
     yield Target(
-        "streams of answers",
+        "completion streams",
         _stream,
         (StreamFailed,),
         [lines + lines + b"data: [DONE]\n", b"data: [DONE]\n" + broken],

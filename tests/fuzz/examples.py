@@ -55,8 +55,8 @@ def _example(info: inspect.Type, depth: int) -> Any:
         case inspect.IntType():
             return max(info.ge or 0, 1) if info.gt is None else int(info.gt) + 1
         case inspect.FloatType():
-            least = max(info.ge or 0, 0.5) if info.gt is None else info.gt + 0.5
-            return float(least if info.le is None else min(least, info.le))
+            minimum = max(info.ge or 0, 0.5) if info.gt is None else info.gt + 0.5
+            return float(minimum if info.le is None else min(minimum, info.le))
         case inspect.AnyType():
             return {"any": [1]}
         case _:

@@ -65,13 +65,13 @@ class Mutator:
                 return {**value, "unknown": nested(chance.choice((3, 400, 3000)))}
             return {**value, key: self._change(value[key])}
         if isinstance(value, list) and value and chance.random() < 0.9:
-            place = chance.randrange(len(value))
+            index = chance.randrange(len(value))
             fate = chance.random()
             if fate < 0.1:
-                return value[:place] + value[place + 1 :]
+                return value[:index] + value[index + 1 :]
             if fate < 0.2:
-                return value + [value[place]] * chance.choice((1, 20, 5000))
-            return [*value[:place], self._change(value[place]), *value[place + 1 :]]
+                return value + [value[index]] * chance.choice((1, 20, 5000))
+            return [*value[:index], self._change(value[index]), *value[index + 1 :]]
         return self._value(value)
 
     def _value(self, value: Any) -> Any:
@@ -88,20 +88,20 @@ class Mutator:
         chance = self._random
         if not data:
             return chance.randbytes(4)
-        place = chance.randrange(len(data))
+        index = chance.randrange(len(data))
         fate = chance.randrange(6)
         if fate == 0:
             return (
-                data[:place] + bytes([data[place] ^ (1 << chance.randrange(8))]) + data[place + 1 :]
+                data[:index] + bytes([data[index] ^ (1 << chance.randrange(8))]) + data[index + 1 :]
             )
         if fate == 1:
-            return data[:place] + chance.randbytes(chance.choice((1, 2, 8))) + data[place:]
+            return data[:index] + chance.randbytes(chance.choice((1, 2, 8))) + data[index:]
         if fate == 2:
-            return data[:place]
+            return data[:index]
         if fate == 3:
-            return data[:place] + data[place + chance.randrange(1, 9) :]
+            return data[:index] + data[index + chance.randrange(1, 9) :]
         if fate == 4:
             big = struct.pack(">I", chance.choice((0, 1, 2**16, 2**31, 2**32 - 1)))
-            return data[:place] + big + data[place + 4 :]
+            return data[:index] + big + data[index + 4 :]
         other = chance.choice(self._examples)
-        return data[:place] + other[chance.randrange(len(other) + 1) :]
+        return data[:index] + other[chance.randrange(len(other) + 1) :]

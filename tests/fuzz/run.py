@@ -43,7 +43,7 @@ def fuzz(name: str, seed: int, inputs: int) -> Outcome:
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/fuzz",
-        description="Gives every parser of bytes from others made-up inputs; anything but the "
+        description="Feeds generated inputs to every parser of untrusted bytes; anything but the "
         "refusal it promises is a failure.",
         epilog="example: scripts/fuzz --inputs 1000000 --jobs 2",
     )

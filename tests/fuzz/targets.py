@@ -1,4 +1,4 @@
-"""Every parser of bytes that others chose, with what it may raise for them."""
+"""Every parser of untrusted bytes, with what it may raise for them."""
 
 import importlib
 import json
@@ -95,7 +95,7 @@ def _headers() -> Iterator[Target]:
         )
     for name, kind, decoder in (
         ("rpc request bodies", rpc_calls.RpcRequest, rpc_calls._requests),
-        ("rpc answer bodies", _ANSWERS, rpc_calls._responses),
+        ("rpc response bodies", _RESPONSES, rpc_calls._responses),
     ):
         yield Target(
             name,
@@ -256,13 +256,13 @@ def all_targets() -> list[Target]:
     packed = [
         rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(rpc_calls.RpcRequest)
     ]
-    answers = [rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(_ANSWERS)]
+    responses = [rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(_RESPONSES)]
     return [
         *_calls(),
         *_headers(),
         *deeper.targets(),
         Target("rpc requests", _rpc(rpc_calls._requests), (StreamClosed,), packed),
-        Target("rpc answers", _rpc(rpc_calls._responses), (StreamClosed,), answers),
+        Target("rpc responses", _rpc(rpc_calls._responses), (StreamClosed,), responses),
         Target(
             "frames",
             _frames(wire.frame_decoder),
@@ -289,7 +289,7 @@ def all_targets() -> list[Target]:
             ],
         ),
         Target("relay requests", _rpc(relay._peers), (StreamClosed,), [rpc_calls.pack(PEER)]),
-        Target("relay answers", _rpc(relay._outcomes), (StreamClosed,), [rpc_calls.pack("full")]),
+        Target("relay responses", _rpc(relay._outcomes), (StreamClosed,), [rpc_calls.pack("full")]),
         Target("addresses", _text(_address), (ValueError,), _ADDRESSES),
         Target(
             "addresses through a relay",
@@ -326,4 +326,4 @@ def _request(content: dict[str, Any]) -> bytes:
     return json.dumps(content).encode()
 
 
-_ANSWERS = rpc_calls.RpcResponse | rpc_calls.RpcFailure
+_RESPONSES = rpc_calls.RpcResponse | rpc_calls.RpcFailure

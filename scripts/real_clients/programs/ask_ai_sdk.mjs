@@ -6,7 +6,7 @@ import { z } from "zod";
 const [provider, url, model, task] = process.argv.slice(2);
 const { createOpenAI, createOpenAICompatible } = await import(provider);
 const settings = { name: "pxd", baseURL: `${url}/v1`, apiKey: "none" };
-const answer = streamText({
+const result = streamText({
   model: (createOpenAI ?? createOpenAICompatible)(settings)(model),
   prompt: task,
   stopWhen: stepCountIs(5),
@@ -21,4 +21,4 @@ const answer = streamText({
     }),
   },
 });
-for await (const text of answer.textStream) process.stdout.write(text);
+for await (const text of result.textStream) process.stdout.write(text);

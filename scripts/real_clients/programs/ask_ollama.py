@@ -12,7 +12,7 @@ class Person(BaseModel):
 
 
 url, model, task = sys.argv[1:]
-answer = Client(url).chat(
+response = Client(url).chat(
     model, [{"role": "user", "content": task}], format=Person.model_json_schema()
 )
-print(Person.model_validate_json(answer.message.content).model_dump_json())
+print(Person.model_validate_json(response.message.content).model_dump_json())

@@ -12,7 +12,7 @@ class Person(BaseModel):
 
 
 url, model, task = sys.argv[1:]
-answer = OpenAI(base_url=f"{url}/v1", api_key="none").chat.completions.parse(
+response = OpenAI(base_url=f"{url}/v1", api_key="none").chat.completions.parse(
     model=model, messages=[{"role": "user", "content": task}], response_format=Person
 )
-print(answer.choices[0].message.parsed.model_dump_json())
+print(response.choices[0].message.parsed.model_dump_json())
