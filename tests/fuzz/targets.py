@@ -256,13 +256,13 @@ def all_targets() -> list[Target]:
     packed = [
         rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(rpc_calls.RpcRequest)
     ]
-    responses = [rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(_RESPONSES)]
+    bodies = [rpc_calls.pack(msgspec.msgpack.decode(data)) for data in encoded(_RESPONSES)]
     return [
         *_calls(),
         *_headers(),
         *deeper.targets(),
         Target("rpc requests", _rpc(rpc_calls._requests), (StreamClosed,), packed),
-        Target("rpc responses", _rpc(rpc_calls._responses), (StreamClosed,), responses),
+        Target("rpc responses", _rpc(rpc_calls._responses), (StreamClosed,), bodies),
         Target(
             "frames",
             _frames(wire.frame_decoder),
