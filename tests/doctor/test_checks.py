@@ -24,7 +24,7 @@ from pxd.p2p.measure.clock_offset import ClockOffset
 from pxd.serving.status_types import ModelView
 from pxd.views import formats
 
-from .patients import IDS, facts, levels, only, peer, record, status
+from .fakes import IDS, facts, levels, only, peer, record, status
 
 BEN, CARL, DORA = (peer(n, f"10.0.0.{i}") for i, n in enumerate(("ben", "carl", "dora"), 2))
 GIB = 1 << 30

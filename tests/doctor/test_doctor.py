@@ -20,7 +20,7 @@ from pxd.settings import Settings
 from tests.p2p.nodes import Nodes, eventually
 from tests.serving.views import view
 
-from .patients import ETH, discovered, heard, levels, status
+from .fakes import ETH, discovered, heard, levels, status
 
 DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("mlx",))
 ORDER = [

@@ -9,7 +9,7 @@ from pxd.doctor import firewall
 from pxd.doctor.firewall import MDNS, Firewall, Port, how_to_open
 from pxd.doctor.firewall_rules import Obstacle
 
-from .patients import only
+from .fakes import only
 from .test_firewall_rules import DATA, LISTEN, UFW, ruleset
 
 PORTS = [LISTEN, DATA, MDNS]

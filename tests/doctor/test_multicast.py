@@ -14,7 +14,7 @@ from pxd.doctor.multicast_probe import MulticastResult
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.settings import Settings
 
-from .patients import (
+from .fakes import (
     ETH,
     TUNNEL,
     discovered,
