@@ -49,13 +49,13 @@ class Conversation:
         self.client = client
         self.options = dict(options or {})
         self.system = system
-        self._said: list[dict[str, str]] = []
+        self._history: list[dict[str, str]] = []
         self.summary = CompletionStats()
         self.on_reasoning: Callable[[str], None] = lambda _: None
 
     def forget(self) -> None:
         """Start over; the system message stays."""
-        self._said = []
+        self._history = []
 
     def transcript(self) -> str:
         """What was said, as Markdown."""
@@ -63,7 +63,7 @@ class Conversation:
 
     def _messages(self) -> list[dict[str, str]]:
         system = [{"role": "system", "content": self.system}] if self.system else []
-        return [*system, *self._said]
+        return [*system, *self._history]
 
     def ask(self, question: str) -> Generator[str, None, None]:
         """Stream the completion. What arrives is added to the history even if the rest fails.
@@ -72,7 +72,7 @@ class Conversation:
         """
         self.summary = CompletionStats()
         message = {"role": "user", "content": question}
-        answer: list[str] = []
+        pieces: list[str] = []
         began = time.monotonic()
         request: dict[str, Any] = {
             "default_temperature": DEFAULT_TEMPERATURE,
@@ -85,11 +85,11 @@ class Conversation:
                 for chunk in chunks:
                     text = self._read(chunk, began)
                     if text:
-                        answer.append(text)
+                        pieces.append(text)
                         yield text
         finally:
-            if answer:
-                self._said += [message, {"role": "assistant", "content": "".join(answer)}]
+            if pieces:
+                self._history += [message, {"role": "assistant", "content": "".join(pieces)}]
 
     def _read(self, chunk: dict[str, Any], began: float) -> str:
         summary = self.summary

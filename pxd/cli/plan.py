@@ -76,16 +76,16 @@ def plan(
     if machines:
         _list_machines(as_json=as_json)
         return
-    from pxd.cli.plan_inputs import request_from_daemon, request_from_file, with_shares
+    from pxd.cli.plan_inputs import query_from_daemon, query_from_file, with_shares
     from pxd.views.plan import PlanView
     from pxd.views.plan_report import make_report, to_json
 
     wanted = _wanted(what_if or [])
     if cluster is not None:
-        request = request_from_file(cluster, model)
+        query = query_from_file(cluster, model)
     else:
-        request = request_from_daemon(Client(node, data_dir), model)
-    report = make_report(with_shares(request, param_ratio, kv_ratio), strategy, wanted)
+        query = query_from_daemon(Client(node, data_dir), model)
+    report = make_report(with_shares(query, param_ratio, kv_ratio), strategy, wanted)
     if as_json:
         print_json(to_json(report))
     else:

@@ -14,10 +14,10 @@ from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning
 from pxd.views.formats import unique_names
-from pxd.views.plan_report import PlanRequest
+from pxd.views.plan_report import PlanQuery
 
 
-def request_from_file(path: Path, model: str | None) -> PlanRequest:
+def query_from_file(path: Path, model: str | None) -> PlanQuery:
     """Raises `UsageError`."""
     if model is None:
         raise UsageError("--cluster needs a model to plan for: name it with --model")
@@ -31,24 +31,22 @@ def request_from_file(path: Path, model: str | None) -> PlanRequest:
         settings=PLAN_SETTINGS,
         links=cluster.links,
     )
-    return PlanRequest(model, inputs, {}, cluster.machines, cluster.order)
+    return PlanQuery(model, inputs, {}, cluster.machines, cluster.order)
 
 
-def request_from_daemon(client: Client, model: str | None) -> PlanRequest:
+def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     """Raises `CommandError`."""
     live = client.get("/cluster/planning", Planning)
     names = unique_names(live.names)
     if model is None:
-        return PlanRequest(live.model, live.inputs, names)
+        return PlanQuery(live.model, live.inputs, names)
     # A node's measured speed depends on the model that it ran.
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)
     cost = _model(model, all_mlx=False)
-    return PlanRequest(
-        model, msgspec.structs.replace(live.inputs, model=cost, offers=offers), names
-    )
+    return PlanQuery(model, msgspec.structs.replace(live.inputs, model=cost, offers=offers), names)
 
 
-def with_shares(request: PlanRequest, weights: float | None, kv: float | None) -> PlanRequest:
+def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> PlanQuery:
     """Replace the shares of memory for weights and KV caches; None keeps the usual one.
 
     Raises `UsageError`.
@@ -56,7 +54,7 @@ def with_shares(request: PlanRequest, weights: float | None, kv: float | None) -
     for option, share in (("--param-ratio", weights), ("--kv-ratio", kv)):
         if share is not None and not 0 < share <= 1:
             raise UsageError(f"{option} must be above 0 and at most 1, not {share:g}")
-    usual = request.inputs.settings
+    usual = query.inputs.settings
     weights = usual.weight_share if weights is None else weights
     kv = usual.kv_share if kv is None else kv
     if weights + kv > 1:
@@ -64,8 +62,8 @@ def with_shares(request: PlanRequest, weights: float | None, kv: float | None) -
             f"--param-ratio {weights:g} and --kv-ratio {kv:g} together exceed the memory"
         )
     shares = msgspec.structs.replace(usual, weight_share=weights, kv_share=kv)
-    inputs = msgspec.structs.replace(request.inputs, settings=shares)
-    return msgspec.structs.replace(request, inputs=inputs)
+    inputs = msgspec.structs.replace(query.inputs, settings=shares)
+    return msgspec.structs.replace(query, inputs=inputs)
 
 
 def _model(name: str, *, all_mlx: bool) -> ModelCost:

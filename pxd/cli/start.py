@@ -39,7 +39,7 @@ _JOIN = "PXD_JOIN"
 HELP = with_examples(
     "Run a node here, in the foreground, until Ctrl-C or `pxd stop`. "
     "Keys and the cluster are remembered: from the second time on, `pxd start` is enough.",
-    ("pxd start", "start a new cluster, or rejoin the last one"),
+    ("pxd start", "start a cluster, or rejoin the last one"),
     ("pxd start --join TICKET", "join the cluster of that ticket"),
     ("pxd start --model Qwen/Qwen3-8B", "start and serve this model"),
     ("pxd start --memory 8", "offer at most 8 GiB"),

@@ -224,6 +224,6 @@ def _free_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
 
 
 def _neighbours(loops: Sequence[multicast_probe.MulticastResult]) -> list[Finding]:
-    hosts = sorted({host for each in loops for host in each.answers})
+    hosts = sorted({host for each in loops for host in each.responders})
     text = f"pxd runs on this network at {formats.listed(hosts)}"
     return [findings.ok("neighbours", text)] if hosts else []

@@ -1,6 +1,6 @@
 """Finds this machine's firewalls, the ports that they block, and the commands that open them.
 
-The tools called here only read. Most of them answer only root; the doctor then says how to look.
+The tools called here only read. Most need root; the doctor then prints the command to run.
 """
 
 import os
@@ -81,8 +81,8 @@ async def _linux(ports: Sequence[Port]) -> list[Firewall]:
         ("nftables", "nft list ruleset", nft_chains),
         ("iptables", "iptables -S INPUT", iptables_chains),
     ):
-        if answer := await run(*list_command.split()):
-            code, text = answer
+        if result := await run(*list_command.split()):
+            code, text = result
             if code:
                 found.append(Firewall(name, list_command=f"sudo {list_command}"))
             elif chains := [chain for chain in read(text) if chain.rules or chain.drops]:
@@ -97,9 +97,9 @@ def _filter(name: str, chains: Sequence[Chain], ports: Sequence[Port]) -> Firewa
 
 async def _ufw(ports: Sequence[Port]) -> Firewall | None:
     list_command = "ufw status verbose"
-    if (answer := await run(*list_command.split())) is None:
+    if (result := await run(*list_command.split())) is None:
         return None
-    code, text = answer
+    code, text = result
     if code == 0:
         return _filter("ufw", ufw_chains(text), ports) if "Status: active" in text else None
     try:
@@ -132,8 +132,8 @@ def _is_in(port: Port, specs: str) -> bool:
 
 async def _macos(ports: Sequence[Port]) -> list[Firewall]:
     found = []
-    _, answer = await run(MAC_FILTER, "--getglobalstate") or (0, "")
-    if state := re.search("State = ([12])", answer):
+    _, result = await run(MAC_FILTER, "--getglobalstate") or (0, "")
+    if state := re.search("State = ([12])", result):
         all_blocked = state[1] == "2"
         rule = "it blocks all incoming connections" if all_blocked else "it asks for each program"
         obstacle = Obstacle(rule, "", sure=all_blocked)
@@ -182,9 +182,9 @@ def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
     for each in firewalls:
         if blocked := [port for port in each.ports(sure=False) if port in ports]:
             return f"{each.name} on this machine may be why; {_remedy(each, blocked)}"
-    if looks := [each.list_command for each in firewalls if each.list_command]:
+    if commands := [each.list_command for each in firewalls if each.list_command]:
         what = f"check whether a firewall on this machine blocks {which}:"
-        return "\n".join([what, *looks])
+        return "\n".join([what, *commands])
     return (
         "no firewall on this machine keeps them out, so check the network between the machines: "
         f"routers, switches and cloud rules must let {which} through, and Wi-Fi guest networks "

@@ -54,7 +54,7 @@ def _neighbours(
     facts: Facts, loops: Sequence[MulticastResult], firewalls: Firewalls
 ) -> list[Finding]:
     heard = {each.peer for each in facts.discovered.heard}
-    answered = {host for loop in loops for host in loop.answers}
+    answered = {host for loop in loops for host in loop.responders}
     near = [peer for peer in facts.live if _is_near(facts, peer)]
     silent = [peer for peer in near if not answered & peer.hosts]
     # A firewall here may block answers to the test's query, but not what mDNS itself hears.

@@ -18,12 +18,12 @@ TRIES = 2
 
 
 class MulticastResult(msgspec.Struct, frozen=True):
-    """The test of one interface. `failure` is empty if the packet came back. `answers` are the
+    """The test of one interface. `failure` is empty if the packet came back. `responders` are the
     hosts of other pxd nodes that answered the query."""
 
     interface: LocalAddress
     failure: str = ""
-    answers: tuple[str, ...] = ()
+    responders: tuple[str, ...] = ()
 
 
 def query() -> bytes:

@@ -57,11 +57,11 @@ async def ask(network: Network, facts: Facts) -> list[DialBackReport]:
     async def one(peer: Peer) -> None:
         request = DialBack(facts.ports[1])
         try:
-            answer = await network.call(peer.id, DIAL, request, timeout=ASK_TIMEOUT_S)
+            response = await network.call(peer.id, DIAL, request, timeout=ASK_TIMEOUT_S)
         except NetworkError as error:
             found.append(DialBackReport(peer, (), str(error)))
         else:
-            tried = (result for result in answer.results if result.listen != "skipped")
+            tried = (result for result in response.results if result.listen != "skipped")
             found.append(DialBackReport(peer, tuple(tried)))
 
     async with trio.open_nursery() as nursery:

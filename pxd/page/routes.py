@@ -1,6 +1,6 @@
 """Serves the web page at `/`, and its assets and endpoints under `/page/`.
 
-The browser is told to run and to load nothing but these files, so that text from a model or from
+The browser may run and load nothing but these files, so that text from a model or from
 another node can do no harm even if it got into the page as HTML.
 """
 
@@ -84,7 +84,7 @@ class Page:
         self._checked_at = -FRESH_S
 
     def routes(self, others: Endpoint) -> list[RuledRoute]:
-        """`others` answers clients at `/` that are no browsers."""
+        """`others` serves clients at `/` that are not browsers."""
 
         async def root(request: Request) -> Response:
             browser = "text/html" in request.headers.get("accept", "") and request.method == "GET"
@@ -126,15 +126,15 @@ class Page:
             shown = self._templates.get_template("refused.html").render(reason=error.message)
             return Response(shown, error.status, HEADERS | NOT_STORED, "text/html")
         # Nobody but the browser sees what follows the `#`.
-        answer = RedirectResponse(f"/#signed-in={session.key}", 303, HEADERS | NOT_STORED)
-        answer.set_cookie(
+        response = RedirectResponse(f"/#signed-in={session.key}", 303, HEADERS | NOT_STORED)
+        response.set_cookie(
             cookie_name(request),
             session.cookie,
             secure=request.url.scheme == "https",
             httponly=True,
             samesite="strict",
         )
-        return answer
+        return response
 
     def _private(self, name: str, find: Callable[[], Awaitable[object]]) -> RuledRoute:
         """A part of the page for browsers that are signed in."""

@@ -20,8 +20,8 @@ class PlanView:
 
     def __init__(self, report: PlanReport) -> None:
         self._report = report
-        self._request = report.request
-        self._inputs = report.request.inputs
+        self._query = report.query
+        self._inputs = report.query.inputs
         self._plan = report.plan
         self._memory = {offer.id: offer.memory for offer in self._inputs.offers}
 
@@ -30,7 +30,7 @@ class PlanView:
         model, shares = self._inputs.model, self._inputs.settings
         yield Text.assemble(
             ("pxd plan ", f"bold {BLUE}"),
-            (clean(self._request.model), "bold"),
+            (clean(self._query.model), "bold"),
             f"  {plural(model.layers, 'layer')}, {gib(model.total_bytes)} of weights",
         )
         yield Text(
@@ -60,7 +60,7 @@ class PlanView:
     ) -> RenderResult:
         stages, times = pipeline.stages, estimate.stages
         total = self._inputs.model.layers
-        machines = [clean(self._request.machines.get(stage.node, "")) for stage in stages]
+        machines = [clean(self._query.machines.get(stage.node, "")) for stage in stages]
         yield Text()
         peak = f"{rate(estimate.tokens_per_s)} tokens/s with {plural(estimate.requests, 'request')}"
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(f"{peak} at once")
@@ -111,7 +111,7 @@ class PlanView:
         )
 
     def _name(self, node: str) -> str:
-        return clean(self._request.names.get(node, node))
+        return clean(self._query.names.get(node, node))
 
     def _added(self, candidate: WhatIfCandidate) -> str:
         return clean(candidate.machine) or f"another like {self._name(candidate.like or '')}"

@@ -15,7 +15,7 @@ from pxd.views.formats import GIB
 from pxd.views.one_more_machine import WhatIfResult, one_more, tokens_per_s
 
 
-class PlanRequest(msgspec.Struct, frozen=True):
+class PlanQuery(msgspec.Struct, frozen=True):
     model: str
     inputs: PlanInputs
     names: Mapping[str, str] = {}
@@ -27,25 +27,23 @@ class PlanRequest(msgspec.Struct, frozen=True):
 
 
 class PlanReport(msgspec.Struct, frozen=True):
-    request: PlanRequest
+    query: PlanQuery
     plan: ClusterPlan
     one_more: WhatIfResult
     strategy: str
     """`water_fill_only` if the cluster file gives the order of the nodes."""
 
 
-def make_report(
-    request: PlanRequest, strategy: Strategy, wanted: Sequence[MachineSpec]
-) -> PlanReport:
+def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
     """Plan as asked, and again with one more machine."""
-    if request.order:
+    if query.order:
         more = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
-        chosen = _in_order(request.inputs, request.order)
-        return PlanReport(request, chosen, more, "water_fill_only")
+        chosen = _in_order(query.inputs, query.order)
+        return PlanReport(query, chosen, more, "water_fill_only")
     planner = partial(plan_cluster, strategy=strategy)
-    found = planner(request.inputs)
-    more = one_more(request.inputs, request.machines, found, planner, wanted)
-    return PlanReport(request, found, more, strategy)
+    found = planner(query.inputs)
+    more = one_more(query.inputs, query.machines, found, planner, wanted)
+    return PlanReport(query, found, more, strategy)
 
 
 def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
@@ -72,7 +70,7 @@ def capacity(
 
 def to_json(report: PlanReport) -> dict[str, Any]:
     """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
-    inputs, plan = report.request.inputs, report.plan
+    inputs, plan = report.query.inputs, report.plan
     used = {
         stage.node: stage.weight_bytes + stage.kv_bytes
         for pipeline in plan.pipelines
@@ -80,7 +78,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     }
     return {
         "model": {
-            "name": report.request.model,
+            "name": report.query.model,
             "layers": inputs.model.layers,
             "weight_gib": inputs.model.total_bytes / GIB,
         },

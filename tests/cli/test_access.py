@@ -72,7 +72,7 @@ def test_kick_list_and_undo(server: LiveServer) -> None:
     listed = json.loads(pxd("kick", "--list", "--json").stdout)
     assert listed == {"bans": [{"id": PEERS["ben"], "name": "ben", "by": PEERS["anna"]}]}
     pardoned = pxd("kick", "--undo", "ben")
-    assert "may come in again" in pardoned.stdout
+    assert "may join again" in pardoned.stdout
     assert not server.daemon.access.bans
 
 

@@ -88,7 +88,7 @@ def test_a_server_that_ends_mid_stream(server: LiveServer) -> None:
     with closing(Conversation(Client(server.url)).ask("hi")) as pieces:
         assert next(pieces) == "so"
         server.set(server.daemon.shutdown)
-        with pytest.raises(StreamFailed, match="during the answer"):
+        with pytest.raises(StreamFailed, match="during the response"):
             next(pieces)
 
 
@@ -235,7 +235,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     terminal.expect("tokens")
     terminal.expect("> ")
     terminal.type("/system Be kind.\r")
-    terminal.expect("from now on")
+    terminal.expect("System prompt set")
     terminal.expect("> ")
     terminal.type("/model other\r")
     terminal.expect("other is not served, but demo")

@@ -116,7 +116,7 @@ def test_control_needs_the_token_of_that_daemon(
     result = pxd(*arguments, "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
     assert f"{server.url} is not the daemon of {default_instance}" in result.stderr
-    write_daemon_file(default_instance, server.url, token="of another life")
+    write_daemon_file(default_instance, server.url, token="of another incarnation")
     result = pxd(*arguments)
     assert result.exit_code == 1
     assert "does not hold the token" in result.stderr

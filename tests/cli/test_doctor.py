@@ -58,7 +58,7 @@ def test_all_is_well(server: LiveServer) -> None:
 
 
 def test_a_problem_comes_with_commands_to_copy(server: LiveServer) -> None:
-    slow = warning("clock", "the clock of ben is 7 s ahead", "put the wrong one right")
+    slow = warning("clock", "the clock of ben is 7 s ahead", "correct the wrong one")
     server.daemon.examined = report(BLOCKED, slow)
     result = pxd("doctor", "--node", server.url)
     assert result.exit_code == 1
@@ -146,7 +146,7 @@ def test_another_machine(server: LiveServer, alone: list[object]) -> None:
 
 
 def test_a_daemon_that_refuses(server: LiveServer, default_instance: Path) -> None:
-    write_daemon_file(default_instance, server.url, token="of another life")
+    write_daemon_file(default_instance, server.url, token="of another incarnation")
     result = pxd("doctor", "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
     assert "does not hold the token" in result.stderr

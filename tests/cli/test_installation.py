@@ -75,7 +75,7 @@ def test_a_single_file_is_left_to_its_owner(home: Path, monkeypatch: pytest.Monk
     monkeypatch.setenv("PXD_FILE", "/usr/local/bin/pxd")
     result = pxd(home, "update")
     assert result.returncode == 1
-    assert "in the place of /usr/local/bin/pxd" in result.stderr
+    assert "replace /usr/local/bin/pxd" in result.stderr
     result = pxd(home, "uninstall", "--keep")
     assert result.returncode == 0, result.stderr
     assert "/usr/local/bin/pxd is all that is left" in result.stdout

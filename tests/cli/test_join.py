@@ -108,11 +108,11 @@ def test_an_invitation_shows_the_code_and_how_it_ended(
 ) -> None:
     write_daemon_file(default_instance, server.url)
     assert '"code": "482190371"' in pxd("invite", "--json").stdout
-    for state, words in (("expired", "nobody came"), ("void", "wrong ones came from 10.0.0.9")):
+    for state, words in (("expired", "nobody joined"), ("void", "wrong ones came from 10.0.0.9")):
         monkeypatch.setattr(
             server.daemon,
             "invited",
-            lambda state=state: invite.Invited("482190371", state, 0.0, "", ("10.0.0.9",)),
+            lambda state=state: invite.InvitationStatus("482190371", state, 0.0, "", ("10.0.0.9",)),
         )
         result = pxd("invite")
         assert result.exit_code == 1

@@ -156,15 +156,15 @@ def test_the_shape_of_the_report(plan: Plan) -> None:
     (pipeline,) = report["pipelines"]
     assert all(stage.keys() == {"node", "start", "end"} for stage in pipeline)
     predicted = report["predicted"]
-    (figures,) = predicted["pipelines"]
-    assert predicted["tokens_per_s"] == figures["tokens_per_s"] > 0
-    assert figures["ttft_ms"] > figures["token_ms"] > 0
-    assert figures["requests"] >= 1
-    assert figures["bottleneck"] in {stage["node"] for stage in pipeline}
-    assert [stage["node"] for stage in figures["stages"]] == [stage["node"] for stage in pipeline]
+    (metrics,) = predicted["pipelines"]
+    assert predicted["tokens_per_s"] == metrics["tokens_per_s"] > 0
+    assert metrics["ttft_ms"] > metrics["token_ms"] > 0
+    assert metrics["requests"] >= 1
+    assert metrics["bottleneck"] in {stage["node"] for stage in pipeline}
+    assert [stage["node"] for stage in metrics["stages"]] == [stage["node"] for stage in pipeline]
     assert all(
         stage["decode_ms"] > 0 and stage["prefill_ms"] > 0 and stage["hop_ms"] >= 0
-        for stage in figures["stages"]
+        for stage in metrics["stages"]
     )
     by_id = {node["id"]: node for node in report["nodes"]}
     assert by_id["a"]["memory_gib"] == 24
@@ -239,7 +239,7 @@ def test_an_order_that_cannot_hold_the_model(plan: Plan) -> None:
 
 
 def test_the_order_decides_where_capacity_is_tight(tmp_path: Path) -> None:
-    """Only the larger node has room for the head beside its layers."""
+    """Only the larger node can hold `lm_head` beside its layers."""
     config = {
         "hidden_dim": 1024,
         "intermediate_dim": 4096,

@@ -55,4 +55,4 @@ def test_a_download_shows_bytes_speed_and_time_left(monkeypatch: pytest.MonkeyPa
     after = "m: ben [0,2) has 2.0 GiB of 4.0 GiB (102 MiB/s, 20 s left)"
     assert shown(0.5) == after
     now = 15.0
-    assert shown(0.5) == after, "news come only now and then"
+    assert shown(0.5) == after, "updates come only now and then"

@@ -1,4 +1,4 @@
-"""What systemd and launchd are told, and how their answers are read."""
+"""The commands sent to systemd and launchd, and how their output is read."""
 
 import os
 import plistlib

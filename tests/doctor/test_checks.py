@@ -184,8 +184,8 @@ def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert only(versions_and_files.files(facts(), {"gone": gone})).level == "problem"
     made_here = facts(own=record("me", models=(HeldModel("gone"),)))
     assert versions_and_files.files(made_here, {"gone": gone}) == []
-    lender = msgspec.structs.replace(BEN, record=record("ben", models=(HeldModel("gone"),)))
-    coming = only(versions_and_files.files(facts(lender, CARL), {"gone": gone}))
+    holder = msgspec.structs.replace(BEN, record=record("ben", models=(HeldModel("gone"),)))
+    coming = only(versions_and_files.files(facts(holder, CARL), {"gone": gone}))
     assert (coming.level, "from ben" in coming.text) == ("note", True)
     from huggingface_hub import constants
 

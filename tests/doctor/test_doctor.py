@@ -240,8 +240,8 @@ async def test_a_part_that_hangs_or_fails_costs_only_itself(
 
 
 def test_a_check_that_fails_says_so_in_its_place() -> None:
-    def disk(figures: list[Finding]) -> list[Finding]:
-        return [figures[0]]
+    def disk(found: list[Finding]) -> list[Finding]:
+        return [found[0]]
 
     full = problem("disk", "it is full", "free some")
     assert run_check(disk, [full]) == [full]

@@ -26,7 +26,7 @@ Answers = dict[str, tuple[int, str]]
 
 
 @pytest.fixture
-def answers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Answers:
+def responders(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Answers:
     """What the system's tools say, by their first two words; others are not installed."""
     found: Answers = {}
 
@@ -39,15 +39,15 @@ def answers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Answers:
     return found
 
 
-async def test_a_front_end_speaks_for_the_rules_beneath(answers: Answers) -> None:
-    answers |= {"ufw": (0, UFW.format(rules="")), "nft": (0, ruleset("drop"))}
+async def test_a_front_end_speaks_for_the_rules_beneath(responders: Answers) -> None:
+    responders |= {"ufw": (0, UFW.format(rules="")), "nft": (0, ruleset("drop"))}
     [found] = await firewall.detect(PORTS)
     assert (found.name, found.ports(sure=True)) == ("ufw", [LISTEN, DATA])
 
 
-async def test_a_front_end_that_is_off_says_nothing(answers: Answers) -> None:
-    answers |= {"ufw": (0, "Status: inactive"), "firewall-cmd": (252, "not running")}
-    answers["nft"] = 0, ruleset("tcp dport 8471 drop")
+async def test_a_front_end_that_is_off_says_nothing(responders: Answers) -> None:
+    responders |= {"ufw": (0, "Status: inactive"), "firewall-cmd": (252, "not running")}
+    responders["nft"] = 0, ruleset("tcp dport 8471 drop")
     [found] = await firewall.detect(PORTS)
     assert (found.name, found.ports(sure=True)) == ("nftables", [LISTEN])
 
@@ -63,44 +63,44 @@ async def test_a_front_end_that_is_off_says_nothing(answers: Answers) -> None:
     ],
 )
 async def test_firewalld(
-    answers: Answers, target: str, services: str, ports: str, blocked: list[Port]
+    responders: Answers, target: str, services: str, ports: str, blocked: list[Port]
 ) -> None:
     zone = FIREWALLD.format(target=target, services=services, ports=ports)
-    answers |= {"firewall-cmd --state": (0, "running"), "firewall-cmd --list-all": (0, zone)}
+    responders |= {"firewall-cmd --state": (0, "running"), "firewall-cmd --list-all": (0, zone)}
     [found] = await firewall.detect(PORTS)
     assert (found.name, found.ports(sure=True)) == ("firewalld", blocked)
 
 
-async def test_nothing_there_and_nothing_set(answers: Answers) -> None:
+async def test_nothing_there_and_nothing_set(responders: Answers) -> None:
     assert await firewall.detect(PORTS) == []
-    answers |= {"nft": (0, ""), "iptables": (0, "-P INPUT ACCEPT\n")}
+    responders |= {"nft": (0, ""), "iptables": (0, "-P INPUT ACCEPT\n")}
     assert await firewall.detect(PORTS) == []
 
 
-async def test_not_being_root(answers: Answers, tmp_path: Path) -> None:
-    answers |= {"ufw": REFUSED, "nft": REFUSED, "iptables": REFUSED}
+async def test_not_being_root(responders: Answers, tmp_path: Path) -> None:
+    responders |= {"ufw": REFUSED, "nft": REFUSED, "iptables": REFUSED}
     assert [each.list_command for each in await firewall.detect(PORTS)] == [
         "sudo ufw status verbose"
     ]
     (tmp_path / "ufw.conf").write_text("# the usual\nENABLED=no\n")
-    looks = [each.list_command for each in await firewall.detect(PORTS)]
-    assert looks == ["sudo nft list ruleset", "sudo iptables -S INPUT"]
+    commands = [each.list_command for each in await firewall.detect(PORTS)]
+    assert commands == ["sudo nft list ruleset", "sudo iptables -S INPUT"]
 
 
 @pytest.mark.parametrize(("state", "sure", "unsure"), [(0, [], []), (1, [], PORTS), (2, PORTS, [])])
 async def test_macos(
-    answers: Answers,
+    responders: Answers,
     monkeypatch: pytest.MonkeyPatch,
     state: int,
     sure: list[Port],
     unsure: list[Port],
 ) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
-    answers[firewall.MAC_FILTER] = 0, f"Firewall is as it is. (State = {state})"
+    responders[firewall.MAC_FILTER] = 0, f"Firewall is as it is. (State = {state})"
     found = await firewall.detect(PORTS)
     assert [port for each in found for port in each.ports(sure=True)] == sure
     assert [port for each in found for port in each.ports(sure=False)] == unsure
-    answers["pfctl"] = 0, "Status: Enabled for 0 days"
+    responders["pfctl"] = 0, "Status: Enabled for 0 days"
     assert (await firewall.detect(PORTS))[-1].list_command == "sudo pfctl -s rules"
 
 
@@ -156,16 +156,16 @@ def test_what_cannot_be_determined() -> None:
     found = only(firewall.firewall([HIDDEN], False, 8471))
     assert found.level == "note"
     assert "sudo nft list ruleset" in found.remedy
-    doubt = blocking("the macOS firewall", LISTEN, sure=False)
-    assert only(firewall.firewall([doubt], None, 8471)).level == "note"
-    assert only(firewall.firewall([doubt], True, 8471)).level == "ok"
+    uncertain = blocking("the macOS firewall", LISTEN, sure=False)
+    assert only(firewall.firewall([uncertain], None, 8471)).level == "note"
+    assert only(firewall.firewall([uncertain], True, 8471)).level == "ok"
     assert only(firewall.firewall(None, None, 8471)).level == "note"
 
 
 def test_how_to_open_goes_by_what_was_found() -> None:
-    doubt = blocking("iptables", LISTEN, sure=False)
+    uncertain = blocking("iptables", LISTEN, sure=False)
     assert "see `firewall`" in how_to_open([blocking("ufw", LISTEN)], [LISTEN])
-    assert "iptables on this machine may be why" in how_to_open([doubt], [LISTEN])
+    assert "iptables on this machine may be why" in how_to_open([uncertain], [LISTEN])
     assert "sudo nft list ruleset" in how_to_open([HIDDEN], [LISTEN])
     assert "routers" in how_to_open([], [LISTEN, DATA])
     assert "TCP 8471 and 8472" in how_to_open(None, [LISTEN, DATA])

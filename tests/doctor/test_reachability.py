@@ -85,7 +85,7 @@ def test_only_the_data_port_is_shut() -> None:
     asked = [tried(BEN, ("10.0.0.1", "ok", "refused"))]
     found = reach(facts(BEN), asked, [])
     assert levels(found) == {"reach": "ok", "data-port": "warning"}
-    assert "slower way" in found[1].text
+    assert "slower path" in found[1].text
     assert "TCP 8472" in found[1].remedy
 
 

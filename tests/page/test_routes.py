@@ -1,4 +1,4 @@
-"""Who gets the page, what the browser is told to forbid, and that names cannot act."""
+"""Who gets the page, its security headers, and that names cannot execute."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -112,15 +112,15 @@ def test_only_a_machine_that_is_here_can_be_resumed(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("settings", "told"),
+    ("settings", "hint"),
     [
-        ({}, "answers nobody on other machines"),
+        ({}, "is not reachable from other machines"),
         ({"http": "0.0.0.0:8470"}, "the key is the password"),
     ],
 )
-def test_whoever_makes_a_key_learns_how_it_is_used(settings: dict[str, str], told: str) -> None:
+def test_whoever_makes_a_key_learns_how_it_is_used(settings: dict[str, str], hint: str) -> None:
     with client_of(FakeDaemon(**settings)) as client:
-        assert told in client.get("/", headers=BROWSER | {"x-pxd-control": TOKEN}).text
+        assert hint in client.get("/", headers=BROWSER | {"x-pxd-control": TOKEN}).text
 
 
 def test_another_site_cannot_have_text_rendered(client: httpx.Client) -> None:

@@ -15,7 +15,7 @@ from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare
 from pxd.views.formats import GIB, rate, short_time
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
-from pxd.views.plan_report import PlanReport, PlanRequest
+from pxd.views.plan_report import PlanQuery, PlanReport
 
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}
 MACHINES = {"a": "rtx-4090", "b": "2x rtx-3090"}
@@ -55,7 +55,7 @@ def fitting() -> PlanReport:
         ]
     )
     inputs = PlanInputs(model=MODEL, offers=OFFERS, settings=PLAN_SETTINGS)
-    return PlanReport(PlanRequest("big", inputs, NAMES, MACHINES), plan, more, "auto")
+    return PlanReport(PlanQuery("big", inputs, NAMES, MACHINES), plan, more, "auto")
 
 
 def short() -> PlanReport:
@@ -133,8 +133,8 @@ def test_a_shortage() -> None:
 def test_names_of_strangers_steer_no_terminal(
     width: int, names: dict[str, str], machines: dict[str, str], report: PlanReport
 ) -> None:
-    request = msgspec.structs.replace(report.request, names=names, machines=machines)
-    drawn = draw(msgspec.structs.replace(report, request=request), width)
+    query = msgspec.structs.replace(report.query, names=names, machines=machines)
+    drawn = draw(msgspec.structs.replace(report, query=query), width)
     assert all(cell_len(line) <= width for line in drawn.splitlines())
     assert all(c.isprintable() or c == "\n" for c in drawn)
 

@@ -61,7 +61,7 @@ def troubled_status() -> ClusterStatus:
 
 
 def measured_status() -> ClusterStatus:
-    """One pipeline with figures, and a node that stands by for its second stage."""
+    """One pipeline with metrics, and a node that stands by for its second stage."""
     predicted = SpeedMetrics(
         prompt_tokens=1024,
         ttft_ms=400.0,

@@ -1,4 +1,4 @@
-"""Why a node is told to be alone."""
+"""The hints on why a node is alone."""
 
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
@@ -28,9 +28,9 @@ def test_a_node_that_is_alone_says_why() -> None:
     foreign = DiscoveryStatus(
         "", (), (DiscoveredNode("x", ("/ip4/10.0.0.9/tcp/8471/p2p/x",), 3.0),)
     )
-    [another, look] = hinted(foreign)
+    [another, doctor] = hinted(foreign)
     assert "another cluster key is on this network, at 10.0.0.9" in another
-    assert "pxd doctor" in look
+    assert "pxd doctor" in doctor
     assert hinted(foreign, connected=True) == []
     assert "no route" in hinted(DiscoveryStatus("no route", (), ()))[0]
     dial = Refusal("10.0.0.2:8471", "y", "connection refused", 990.0)

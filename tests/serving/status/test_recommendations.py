@@ -1,4 +1,4 @@
-"""Which models are proposed for which machines."""
+"""Which models are recommended for which machines."""
 
 from pxd.cluster.records import Device, NodeRecord
 from pxd.serving.status.recommendations import READABLE, recommend
