@@ -25,13 +25,13 @@ DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """All exceptions that msgspec's decoders raise for invalid bytes. `DecodeError` alone does not
 cover strings that are not UTF-8 and values that are nested too deeply."""
 MAX_COUNT = (1 << 48) - 1
-"""The greatest `Count`."""
+"""The max `Count`."""
 
 _COUNTS_AHEAD_S = 86400.0
 
 
 def max_count(now: float) -> int:
-    """The greatest count that this node accepts from others at `now`, in seconds since the epoch.
+    """The max count that this node accepts from others at `now`, in seconds since the epoch.
 
     It is the number of milliseconds from 1970 to one day from now. It limits counters that every
     member may raise, such as key generations, so that a malicious member cannot use them up: a
@@ -45,7 +45,7 @@ class WireError(Exception):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """The most bytes that a peer can make us allocate with one frame."""
+    """The max bytes that a peer can make us allocate with one frame."""
 
     header: int = 8 << 20
     body: int = 256 << 20
@@ -75,8 +75,8 @@ class Tensor(msgspec.Struct, frozen=True, omit_defaults=True):
     """Type and shape of a frame's body: row-major, little-endian, no padding.
 
     With a `quant`, the shape is ``(rows, columns)`` and `dtype` is the type before and after. The
-    body then holds one f32 scale per row, finite and not negative, followed by one byte per number,
-    to be multiplied by its row's scale. fp8 means e4m3 without infinities.
+    body then holds one f32 scale per row, finite and not negative, followed by one byte per
+    element, to be multiplied by its row's scale. fp8 means e4m3 without infinities.
     """
 
     dtype: DType
@@ -85,7 +85,7 @@ class Tensor(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def __post_init__(self) -> None:
         if self.quant is not None and (self.dtype == "i32" or len(self.shape) != 2):
-            raise ValueError("only rows of floating-point numbers can be coded")
+            raise ValueError("only rows of floating-point values can be quantised")
 
     @property
     def scale_bytes(self) -> int:
@@ -107,7 +107,7 @@ MAX_GRAMMAR = 1 << 17
 MAX_CONTEXT = 1 << 20
 """The max tokens of a request, so that its `History` fits in a header."""
 MAX_PROMPT_LOGPROBS = 1 << 16
-"""The most tokens of a prompt with log probabilities, for the same reason."""
+"""The max tokens of a prompt with logprobs, for the same reason."""
 MAX_VECTOR_BYTES = 1 << 16
 
 Pooling = Literal["mean", "weightedmean", "lasttoken"]
@@ -145,17 +145,17 @@ def scored_tokens(task: Task) -> tuple[int, ...]:
 
 
 class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How a request's tokens are drawn; `pxd.engine.sampling` says in which order these apply.
+    """How a request's tokens are sampled; `pxd.engine.sampling` says in which order these apply.
 
-    Temperature 0 is greedy, and `top_k` 0 allows all tokens. The random number for a token depends
-    only on `seed` and the token's position, so a replay on another pipeline or in another batch
-    draws the same token. Penalties also depend on earlier tokens, see `History`. Tokens in
-    `suppressed` are not drawn at positions below `min_length`, which includes the prompt.
-    `logprobs` asks for the log probabilities of that many likeliest tokens besides that of the
-    drawn one; None asks for none. An answer with a `grammar` fits it; `pxd.chat.grammars` writes it
-    for llguidance.
+    Temperature 0 is greedy, and `top_k` 0 allows all tokens. The noise for a token depends only on
+    `seed` and the token's position, so the same logits give the same token on any pipeline and in
+    any batch. Penalties also depend on earlier tokens, see `History`. Tokens in `suppressed` are
+    not sampled at positions below `min_length`, which includes the prompt. `logprobs` asks for the
+    log probabilities of that many likeliest tokens besides that of the sampled one; None asks for
+    none. `grammar` constrains the output (structured output); `pxd.chat.grammars` writes it for
+    llguidance.
 
-    With a `penalty_window`, all penalties count that many last tokens of prompt and answer, as in
+    With a `penalty_window`, all penalties count that many last tokens of prompt and output, as in
     llama.cpp. With 0, they count as in vLLM.
     """
 
@@ -180,7 +180,7 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def needs_history(self) -> bool:
-        """Whether a token depends on the answer so far, and not only on the logits."""
+        """Whether a token depends on the output so far, and not only on the logits."""
         return self.has_penalties or bool(self.grammar)
 
 
@@ -193,22 +193,22 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 MAX_DRAFT_TOKENS = 16
-"""The most tokens of a row that the head has only guessed."""
+"""The max draft tokens of a row."""
 MAX_SCORED = 256
-"""The most positions of a step whose next tokens are given. Each needs logits for all tokens."""
+"""The max prompt tokens that a step scores. Each needs logits over the whole vocabulary."""
 MAX_VECTORS = 16
-"""The most vectors that a step computes, so that they fit in a header."""
+"""The max embeddings that a step computes, so that they fit in a header."""
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
     """One request's share of a step: `count` positions starting at `position`.
 
     The rows' positions follow each other in the step's tensor, in row order. For each of the row's
-    last `num_samples` positions, the last stage draws the next token.
+    last `num_samples` positions, the last stage samples the next token.
 
-    With several draws, all tokens after the first of these positions are guesses, unless they are
-    given. The request's next row can take back wrong ones: it then begins at an earlier position,
-    and every stage forgets what it has from there on.
+    With several samples, all tokens after the first of these positions are draft tokens, unless a
+    `Score` task scores them. The request's next row can roll back rejected ones: it then begins at
+    an earlier position, and every stage truncates its KV there.
     """
 
     request: Count
@@ -217,21 +217,21 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     num_samples: Annotated[int, msgspec.Meta(ge=0, le=MAX_SCORED)]
 
     def num_draft_tokens(self, num_scored: int) -> int:
-        """How many of the tokens are guesses if the request has so many that are given."""
+        """How many of the tokens are draft tokens, if the request scores `num_scored` tokens."""
         return max(min(self.num_samples - 1, self.position + self.count - 1 - num_scored), 0)
 
 
 MAX_SAMPLES = 4096
-"""The most draws of a step, over all of its rows."""
+"""The max samples of a step, over all of its rows."""
 
 
 class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """A request that first appears with this step; its first row has position `cached`.
 
     The positions before `cached` come from the blocks `hits`, in order. Blocks that are at the same
-    place in the request's own table stay where they are. The others are copied before anything else
-    in this step. Only requests with penalties or a grammar have a `history`. A request that
-    `drafts` guesses all of its tokens, so it may take back any of them.
+    index in the request's own block table stay where they are. The others are copied before
+    anything else in this step. Only requests with penalties or a grammar have a `history`. A
+    request that `drafts` runs on a draft model, so it may roll back any of its tokens.
     """
 
     request: Count
@@ -244,9 +244,9 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class NewBlocks(msgspec.Struct, frozen=True, array_like=True):
-    """More blocks for a request's table, in the order of its positions.
+    """More blocks for a request's block table, in the order of its positions.
 
-    The previous content of a granted block is forgotten, unless it is among the request's `hits`.
+    The previous content of such a block is discarded, unless it is among the request's `hits`.
     """
 
     request: Count
@@ -259,9 +259,9 @@ BlockHash = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
 class BlockCopy(msgspec.Struct, frozen=True, array_like=True):
-    """Blocks to copy to or from slots of the second tier, pair by pair. Stored ones get `names`.
+    """KV offloading: blocks to store in slots or to load from them, pairwise. A store has `hashes`.
 
-    Each stage answers with one `CopyDone`, in the order of the events.
+    Each stage replies with one `CopyDone`, in the order of the events.
     """
 
     event: Count
@@ -275,10 +275,10 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
 
     `tensor` is i32 ``(tokens,)`` on the way into stage 0 and ``(tokens, hidden)`` after it. Step
     numbers grow within a session, and every stage runs steps in that order. It applies `releases`
-    first, then `new_requests`, and then runs the rows, if any. `session` identifies one life of the
-    head's scheduler: when it changes, a stage forgets all requests of the old one. `store` copies
-    blocks as they are before the openings. `load` fills blocks that are already granted and that no
-    row of this step uses. Both may continue while later steps run.
+    first, then `new_requests`, and then runs the rows, if any. `session` identifies one incarnation
+    of the head's scheduler: when it changes, a stage forgets all requests of the old one. `store`
+    offloads blocks as they are before `new_requests`. `load` fills blocks that are already
+    allocated and that no row of this step uses. Both may continue while later steps run.
     """
 
     pipeline: Identifier
@@ -299,8 +299,8 @@ Logprob = Annotated[float, msgspec.Meta(ge=MIN_LOGPROB, le=0)]
 class Logprobs(msgspec.Struct, frozen=True, array_like=True):
     """Natural logarithms of the model's own probabilities, before temperature, bias and penalties.
 
-    `token` belongs to the drawn token; `top` are the likeliest tokens, likeliest first. Less likely
-    or impossible tokens have `MIN_LOGPROB`.
+    `token` belongs to the sampled token; `top` are the likeliest tokens, likeliest first. Less
+    likely or impossible tokens have `MIN_LOGPROB`.
     """
 
     token: Logprob
@@ -308,7 +308,7 @@ class Logprobs(msgspec.Struct, frozen=True, array_like=True):
 
 
 Vector = Annotated[bytes, msgspec.Meta(max_length=MAX_VECTOR_BYTES)]
-"""Numbers of type f32, little-endian."""
+"""An embedding: f32 values, little-endian."""
 
 
 NackCode = Literal[
@@ -353,10 +353,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SampledToken(msgspec.Struct, frozen=True, array_like=True):
-    """The token drawn for `request`; `position` is its place in the sequence.
+    """The token sampled for `request`; `position` is its index in the sequence.
 
-    With a `failure`, no token can be drawn for this request, here or anywhere else. A request with
-    `pooling` gets a `vector`, and the token means nothing.
+    With a `failure`, no token can be sampled for this request, here or anywhere else. An `Embed`
+    task gets a `vector`, and the token means nothing.
     """
 
     request: Count
@@ -370,7 +370,7 @@ class SampledToken(msgspec.Struct, frozen=True, array_like=True):
 class Sampled(msgspec.Struct, frozen=True, tag="sampled", kw_only=True):
     """The result of a step, sent by the last stage directly to the head.
 
-    It has one token for each draw of the step's rows, in row order and then by position.
+    It has one token for each sample of the step's rows, in row order and then by position.
     """
 
     pipeline: Identifier
@@ -393,7 +393,7 @@ MAX_OFFLOADED_BLOCKS = 32768
 
 
 class OffloadedBlocks(msgspec.Struct, frozen=True, tag="offloaded-blocks", kw_only=True):
-    """Tells the head what a stage's second tier holds when a session begins, by slot.
+    """Reports to the head which blocks a stage has offloaded when a session begins, by slot.
 
     The least recently written come first.
     """
@@ -404,7 +404,7 @@ class OffloadedBlocks(msgspec.Struct, frozen=True, tag="offloaded-blocks", kw_on
 
 
 class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
-    """Tells the head that a stage could not run a step, or could not pass it on.
+    """Reports to the head that a stage could not run a step, or could not pass it on.
 
     The requests of the step are always lost. `requests` names others that lost their state on that
     stage; with code executor-died it is every request of the pipeline. After out-of-memory, a
@@ -421,7 +421,7 @@ class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
 
 
 ToHead = Sampled | CopyDone | OffloadedBlocks | Nack
-"""What stages tell the head of their pipeline."""
+"""What stages send to the head of their pipeline."""
 
 Finish = Literal["stop", "length"]
 
@@ -429,11 +429,11 @@ Finish = Literal["stop", "length"]
 class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defaults=True):
     """New tokens of a request, from the head to the ingress.
 
-    `index` is the place of the first of `tokens` among the request's generated tokens, counted from
-    0 and including those that the ingress submitted. `cached` is how many positions of the
-    submitted tokens needed no computing, and comes with the first new token. `logprobs` has
-    one entry per token, or none if nobody asked. `failure` says why the head gave up the request;
-    the ingress may submit it again elsewhere. `vector` is what a request with `pooling` gets.
+    `index` is the index of the first of `tokens` among the request's generated tokens, counted from
+    0 and including those that the ingress submitted. `cached` is how many of the submitted tokens
+    came from the prefix cache, and comes with the first new token. `logprobs` has one entry per
+    token, or none if nobody asked. `failure` says why the head gave up the request; the ingress may
+    submit it again elsewhere. `vector` is the result of an `Embed` task.
     """
 
     request: Identifier

@@ -72,16 +72,16 @@ class Caller:
     ) -> None:
         self.name, self.key, self.is_owner = name, key, owner
         self.is_client = owner or key is not None or not asks
-        self.is_admitted = owner or (self.is_client and quotas.connections.take(name, 1))
+        self.is_admitted = owner or (self.is_client and quotas.connections.acquire(name, 1))
         self._quotas = quotas
         self._held = 0
 
     def close(self) -> None:
         """Give back all that the request holds."""
         if self.is_admitted and not self.is_owner:
-            self._quotas.connections.give_back(self.name, 1)
+            self._quotas.connections.release(self.name, 1)
         if self._held:
-            self._quotas.memory.give_back(self.name, self._held)
+            self._quotas.memory.release(self.name, self._held)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
         """Who it is to the cluster. A request's own `cache_salt` divides the cache further."""
@@ -124,7 +124,7 @@ class Caller:
                 f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
                 "fewer prompts, ask for fewer log probabilities, or stream them"
             )
-        if not self._quotas.memory.take(self.name, size):
+        if not self._quotas.memory.acquire(self.name, size):
             raise Overloaded(
                 "your requests hold their share of this node's memory; send fewer at once, or ask "
                 "for fewer answers, embeddings or log probabilities"

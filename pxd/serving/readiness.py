@@ -1,4 +1,4 @@
-"""Tells whether a pipeline can take requests, from the records of its nodes."""
+"""Determines whether a pipeline can take requests, from the records of its nodes."""
 
 import msgspec
 
@@ -12,11 +12,11 @@ from pxd.wire import MAX_CONTEXT
 class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     """`states` has one word per stage. `lost` means that a node is gone, so that waiting is useless
     until there is another plan. Once `ready`, `kv_tokens` is the capacity of the smallest stage,
-    and `offload_slots` the size of the smallest second tier in blocks. `prefix_cache` says whether
-    all stages can reuse the KV blocks of earlier requests, and `can_rollback` whether all can take
-    positions back. Caches made under other `wire_settings` are of no use. `decode_s` is the time of
-    all stages together for one token, 0 if not known. `warning` is what looks wrong with the model,
-    though it answers."""
+    and `offload_slots` the smallest offloading capacity in blocks. `prefix_cache` says whether
+    all stages can reuse the KV blocks of earlier requests, and `can_rollback` whether all can roll
+    back. Caches made under other `wire_settings` are of no use. `decode_s` is the time of all
+    stages together for one token, 0 if not known. `warning` is what looks wrong with the model,
+    though it serves."""
 
     ready: bool
     lost: bool

@@ -162,11 +162,11 @@ class FakeIngress:
             if self.scripts
             else echo(text if isinstance(prompt, str) else texts[-1])
         )
-        generate = FakeAnswer(len(self.answers), "demo", len(text.split()), script)
-        generate.prompt, generate.cached = text, self.cached
-        generate.prompt_logprobs = self.prompt_logprobs
-        self.answers.append(generate)
-        return generate
+        stream = FakeAnswer(len(self.answers), "demo", len(text.split()), script)
+        stream.prompt, stream.cached = text, self.cached
+        stream.prompt_logprobs = self.prompt_logprobs
+        self.answers.append(stream)
+        return stream
 
 
 def stage(start: int, end: int, state: str = "ready", **more: object) -> StageReport:

@@ -1,4 +1,4 @@
-"""Loads a draft model for pipelines that start at this node, if requested and memory allows."""
+"""Chooses a draft model for pipelines that start at this node, if requested and memory allows."""
 
 import math
 from collections.abc import Iterator
@@ -19,99 +19,103 @@ from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.readiness import readiness, stage_report
 
 KV_TOKENS = 16384
-"""How many tokens of all requests together a draft can hold. Longer ones have none."""
-LARGEST = 0.25
-"""`auto` takes no model that is larger than this part of the one that it guesses for."""
-AGAIN_S = 30.0
+"""How many tokens of all requests together a draft model can hold. Longer ones do not use it."""
+MAX_SIZE_RATIO = 0.25
+"""`auto` takes no model that is larger than this fraction of the target model."""
+RETRY_S = 30.0
 
 
-class _Found(msgspec.Struct, frozen=True):
-    """The draft found for a model, or `problem`, and for what. `again` is when to look again."""
+class _Choice(msgspec.Struct, frozen=True):
+    """The draft model found for `key`, or a `problem`. `retry_at` is when to try again."""
 
     key: object
     draft: ModelPlan | None = None
     problem: str = ""
-    again: float = math.inf
+    retry_at: float = math.inf
 
 
 class DraftModelChooser:
-    """Chooses the drafts, one for each model. Their stages run like all others of this node."""
+    """Chooses a draft model for each target model. Their stages run like all others of this
+    node."""
 
     def __init__(self, cluster: Cluster, models: ModelSource, stages: StageHost) -> None:
         self._cluster = cluster
         self._models = models
         self._stages = stages
-        self._found: dict[str, _Found] = {}
+        self._found: dict[str, _Choice] = {}
         stages.drafts = self.planned
 
     async def run(self) -> None:
-        """Look for drafts at every change, until cancelled."""
+        """Choose again at every change, until cancelled."""
         while True:
             event = self._cluster.changed.event
             before, plan = self._found, self._cluster.plan
             here = [model for model in (plan.models if plan else ()) if self._begins_here(model)]
-            self._found = {model.name: await self._look(model) for model in here}
+            self._found = {model.name: await self._choose(model) for model in here}
             if self._found != before:
                 self._stages.reconcile_again()
             self._cluster.report_problem("draft", self._problems(plan) if plan else "")
-            with trio.move_on_after(AGAIN_S):
+            with trio.move_on_after(RETRY_S):
                 await event.wait()
 
     def _begins_here(self, model: ModelPlan) -> bool:
         return any(pipeline.head == self._cluster.me for pipeline in model.pipelines)
 
-    async def _look(self, model: ModelPlan) -> _Found:
-        wish = self._cluster.choice.draft_of(model.name)
+    async def _choose(self, model: ModelPlan) -> _Choice:
+        requested = self._cluster.choice.draft_of(model.name)
         here = tuple(held.name for held in self._cluster.record.models)
-        key = model.fingerprint, wish, here if wish == AUTO else ()
+        key = model.fingerprint, requested, here if requested == AUTO else ()
         before = self._found.get(model.name)
-        if before and before.key == key and trio.current_time() < before.again:
+        if before and before.key == key and trio.current_time() < before.retry_at:
             return before
-        if wish == OFF:
-            return _Found(key)
+        if requested == OFF:
+            return _Choice(key)
         try:
-            if wish == AUTO:
-                return _Found(key, await self._best(model, here))
-            if not await self._models.shares_vocabulary(model.name, wish):
-                raise ModelError(f"{wish} has another vocabulary")
-            return _Found(key, await self._describe(wish))
+            if requested == AUTO:
+                return _Choice(key, await self._best(model, here))
+            if not await self._models.shares_vocabulary(model.name, requested):
+                raise ModelError(f"{requested} has another vocabulary")
+            return _Choice(key, await self._describe(requested))
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-            problem = f"there is no draft for {model.name}: {error}"
-            return _Found(key, None, problem, trio.current_time() + AGAIN_S)
+            problem = f"there is no draft model for {model.name}: {error}"
+            return _Choice(key, None, problem, trio.current_time() + RETRY_S)
 
     def _problems(self, plan: Plan) -> str:
-        """Why drafts that people want do not run."""
+        """Why requested draft models do not run."""
         placed = {pipeline.id for _, pipeline in self.planned(plan)}
         found = [found.problem for found in self._found.values()]
-        for model, draft, line in self._wanted(plan):
-            if DRAFT_PREFIX + line.id not in placed:
-                found.append(f"there is no room here for {draft.name}, the draft of {model.name}")
+        for model, draft, pipeline in self._wanted(plan):
+            if DRAFT_PREFIX + pipeline.id not in placed:
+                found.append(f"no memory is left for {draft.name}, the draft model of {model.name}")
                 continue
-            state = readiness(line, self._cluster.members, tested=False)
-            own = stage_report(self._cluster.record, DRAFT_PREFIX + line.id)
-            stuck = [model.name] if state.ready and not state.can_rollback else []
-            stuck += [draft.name] if own and own.state == "ready" and not own.can_rollback else []
-            found += [f"{name} cannot take guesses back, so a draft is no use" for name in stuck]
+            state = readiness(pipeline, self._cluster.members, tested=False)
+            own = stage_report(self._cluster.record, DRAFT_PREFIX + pipeline.id)
+            unable = [model.name] if state.ready and not state.can_rollback else []
+            unable += [draft.name] if own and own.state == "ready" and not own.can_rollback else []
+            found += [
+                f"{name} cannot roll back its KV cache, so a draft model is no use"
+                for name in unable
+            ]
         return "; ".join(filter(None, found))
 
     def _wanted(self, plan: Plan) -> Iterator[tuple[ModelPlan, ModelPlan, PipelinePlan]]:
-        """The models with pipelines that begin here, their drafts, and these pipelines."""
+        """The models with pipelines that begin here, their draft models, and these pipelines."""
         for model in plan.models:
             draft = self._found[model.name].draft if model.name in self._found else None
-            for line in model.pipelines:
-                if draft is not None and line.head == self._cluster.me:
-                    yield model, draft, line
+            for pipeline in model.pipelines:
+                if draft is not None and pipeline.head == self._cluster.me:
+                    yield model, draft, pipeline
 
     async def _best(self, model: ModelPlan, names: tuple[str, ...]) -> ModelPlan | None:
         """The largest model here with the same vocabulary that is small enough."""
-        most = LARGEST * (await self._models.cost(model.name)).total_bytes
+        max_bytes = MAX_SIZE_RATIO * (await self._models.cost(model.name)).total_bytes
         fitting: list[tuple[int, str]] = []
         problem: ModelError | ExecutorError | None = None
         for name in names:
             try:
                 if name != model.name and await self._models.shares_vocabulary(model.name, name):
                     size = (await self._models.cost(name)).total_bytes
-                    fitting += [(size, name)] if size <= most else []
+                    fitting += [(size, name)] if size <= max_bytes else []
             except (ModelError, ExecutorError) as error:
                 problem = error
         if problem is not None and not fitting:
@@ -131,15 +135,15 @@ class DraftModelChooser:
         )
 
     def planned(self, plan: Plan) -> Iterator[tuple[ModelPlan, PipelinePlan]]:
-        """The drafts for which `plan` leaves memory on this node."""
+        """The draft models for which `plan` leaves memory on this node."""
         me, record = self._cluster.me, self._cluster.record
         left = usable_bytes(record.memory, PLAN_SETTINGS) - all_claims(plan.models)[me]
-        for _, draft, line in self._wanted(plan):
+        for _, draft, pipeline in self._wanted(plan):
             assert draft.basis is not None, "`_describe` gives it one"
-            position = sum(draft.basis.inputs.model.kv_bytes_per_token)
-            stage = StagePlan(me, 0, draft.layers, position * min(KV_TOKENS, draft.context))
+            token_bytes = sum(draft.basis.inputs.model.kv_bytes_per_token)
+            stage = StagePlan(me, 0, draft.layers, token_bytes * min(KV_TOKENS, draft.context))
             size = stage_bytes(draft, stage)
             fits = record.max_layers is None or draft.layers <= record.max_layers
             if fits and size <= left:
                 left -= size
-                yield draft, PipelinePlan(DRAFT_PREFIX + line.id, (stage,))
+                yield draft, PipelinePlan(DRAFT_PREFIX + pipeline.id, (stage,))

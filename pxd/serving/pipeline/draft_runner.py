@@ -16,12 +16,12 @@ from pxd.wire import Nack, Sampled, ToHead
 log = logging.getLogger("pxd.serving.draft")
 
 LATE_S, LATE_FACTOR = 0.25, 10.0
-"""Requests stop waiting for a step of the draft that takes so long, and so many times longer than
-others."""
+"""Requests stop waiting for a step of the draft model that takes so long, and so many times longer
+than others."""
 
 
 class DraftRunner:
-    """`draft` is None while none is ready. It begins anew with every life of its stage."""
+    """`draft` is None while none is ready. It is replaced whenever its stage restarts."""
 
     def __init__(self, pipeline: PipelinePlan, stages: StageHost) -> None:
         self.draft: DraftModel | None = None
@@ -31,36 +31,42 @@ class DraftRunner:
         self._session = 0
         self._sent = math.inf
         self._token = RunningMedian(warm_up=1, needed=1, window=32)
-        self._draws = False
+        self._is_decode = False
 
     def on_change(self, report: StageReport | None) -> None:
-        """Begin or end as the report of the draft's stage demands."""
+        """Start or stop drafting, according to the report of the draft model's stage."""
         if report is None or report.state != "ready" or not report.can_rollback:
             self.draft = None
         elif self.draft is None:
             self.draft = DraftModel(report.kv_tokens)
             self._session, self._sent = secrets.randbits(47), math.inf
-            log.info("%s guesses for %s", report.model, self.pipeline.removeprefix(DRAFT_PREFIX))
+            log.info(
+                "%s is the draft model of %s",
+                report.model,
+                self.pipeline.removeprefix(DRAFT_PREFIX),
+            )
 
-    def with_costs(self, passes: LoneDecodes) -> DraftModel | None:
-        """The draft, told how long passes take now."""
+    def with_costs(self, decodes: LoneDecodes) -> DraftModel | None:
+        """The draft model, updated with the current step costs."""
         if self.draft is not None:
-            plain = passes.plain
-            self.draft.costs = StepCosts(plain, passes.verify, self._token.value) if plain else None
+            plain = decodes.plain
+            self.draft.costs = (
+                StepCosts(plain, decodes.verify, self._token.value) if plain else None
+            )
             self.draft.late = self.late_at <= trio.current_time()
         return self.draft
 
     @property
     def late_at(self) -> float:
-        """When requests stop waiting for the step under way; infinity if there is none."""
+        """When requests stop waiting for the step in flight; infinity if there is none."""
         return self._sent + max(LATE_S, LATE_FACTOR * self._token.value)
 
     async def feed(self) -> None:
-        """Give the draft its next step, if there is one."""
+        """Give the draft model its next step, if there is one."""
         step = self.draft.schedule() if self.draft is not None else None
         if step is not None:
             self._sent = trio.current_time()
-            self._draws = len(step.tokens) == 1
+            self._is_decode = len(step.tokens) == 1
             frame = step.frame(self.pipeline, self._session)
             await self._stages.feed(self._node, *frame)
 
@@ -68,10 +74,10 @@ class DraftRunner:
         if self.draft is None or frame.session != self._session:
             return
         if isinstance(frame, Sampled):
-            if self._draws:
+            if self._is_decode:
                 self._token.add(trio.current_time() - self._sent)
             self.draft.step_done(frame.tokens)
         elif isinstance(frame, Nack):
-            log.warning("the draft cannot go on: %s: %s", frame.code, frame.reason)
+            log.warning("the draft model failed: %s: %s", frame.code, frame.reason)
             self.draft.step_failed()
         self._sent = math.inf

@@ -1,8 +1,8 @@
-"""Runs a pipeline from its first stage: `Head.run` schedules steps and hands out their tokens.
+"""Runs a pipeline from its first stage: `Head.run` schedules steps and delivers their tokens.
 
-A *session* is one life of a pipeline's scheduler. It begins when all stages are ready and ends when
-one no longer is. Every request then goes back to its ingress, which submits it again. The stages
-forget a session when they see the next one.
+A *session* is one incarnation of a pipeline's scheduler. It begins when all stages are ready and
+ends when one no longer is. Every request then goes back to its ingress, which submits it again. The
+stages forget a session when they see the next one.
 """
 
 import logging
@@ -54,9 +54,9 @@ Sessions begin with smaller steps for this long after a death, and with still sm
 next."""
 
 MAX_TOKENS = 1 << 23
-"""The most tokens of all requests together, as submitted. A token takes about 36 bytes."""
+"""The max tokens of all requests together, as submitted. A token takes about 36 bytes."""
 MIN_TOKENS = 1 << 10
-"""The least that a request counts for."""
+"""The min tokens that a request counts for."""
 
 
 class _Client:
@@ -68,14 +68,19 @@ class _Client:
         self.ingress, self.request = ingress, submission.request
         self.tenant, self.source = submission.tenant, submission.tenant or ingress
         self.waits_since: float | None = now
-        """None once a step has had it."""
+        """None once it has been in a step."""
         self.index = submission.generated
         held = len(submission.tokens) + len(scored_tokens(submission.task))
         self.tokens = max(held, MIN_TOKENS)
 
 
 class Head:
-    """Runs one pipeline."""
+    """Runs one pipeline.
+
+    Every request that `submit` accepts ends exactly once: with an `Output` that has a finish or a
+    failure, or by `cancel`. Its outputs are in order and have no gaps. No request outlives its
+    deadline or its session, and frames of an earlier session are ignored.
+    """
 
     def __init__(
         self,
@@ -84,7 +89,7 @@ class Head:
         outbox: Outbox,
         waited: Callable[[float], None],
     ) -> None:
-        """`waited` is told how many seconds each request waited for its first step."""
+        """`waited` is called with the seconds that each request waited for its first step."""
         self.pipeline = pipeline
         self._waited = waited
         self.cancel_scope = trio.CancelScope()
@@ -92,7 +97,7 @@ class Head:
         self._outbox = outbox
         self._state: Readiness | None = None
         self._scheduler: Scheduler | None = None
-        self._drafter = DraftRunner(pipeline, stages)
+        self._draft_runner = DraftRunner(pipeline, stages)
         self._session = 0
         self._timings = PipelineTimings()
         self._frames: deque[tuple[str, ToHead]] = deque()
@@ -107,16 +112,16 @@ class Head:
         self._deaths: deque[float] = deque(maxlen=MAX_CAUTION)
 
     async def run(self) -> None:
-        """Schedule steps, have the stages run them, and hand out the tokens, until cancelled."""
+        """Schedule steps, have the stages run them, and deliver the tokens, until cancelled."""
         with self.cancel_scope:
             while True:
                 self._wake, began = trio.Event(), trio.current_time()
                 generated = self._take_frame()
                 self._check_deadlines()
-                while (step := self._next_step()) is not None:
+                while (step := self._schedule()) is not None:
                     await self._stages.feed(self.pipeline.head, *step)
-                await self._drafter.feed()
-                # Submit the next step to the stages before telling the clients.
+                await self._draft_runner.feed()
+                # Submit the next step to the stages before delivering tokens.
                 for result in generated:
                     self._deliver(result)
                 if not self._frames:
@@ -130,8 +135,8 @@ class Head:
         self._wake.set()
 
     def take_draft(self, frame: ToHead) -> None:
-        """Take a frame from the pipeline's draft."""
-        self._drafter.take(frame)
+        """Take a frame from the pipeline's draft model."""
+        self._draft_runner.take(frame)
         self._wake.set()
 
     def _take_frame(self) -> list[Generated]:
@@ -154,9 +159,9 @@ class Head:
         elif frame.code == "executor-died":
             self.close_session(Failure.of(frame.code, frame.reason))
         elif frame.code == "frames-lost":
-            if self._timings.under_way or self._scheduler.kv_cache.offload.copying:
+            if self._timings.in_flight or self._scheduler.kv_cache.offload.copying:
                 self.close_session(Failure.of(frame.code, frame.reason))
-                # The stages are as ready as before, so no news of them will do it.
+                # The stages are as ready as before, so no update of their records will reopen it.
                 if self._state is not None:
                     self._open_session(self._state)
         else:
@@ -175,16 +180,16 @@ class Head:
         for number in failed:
             self._fail(number, failure)
 
-    def _next_step(self) -> tuple[Step, Buffer] | None:
+    def _schedule(self) -> tuple[Step, Buffer] | None:
         """The next step in the form that stages receive; None if there is none, or if it pays to
-        wait for the draft."""
+        wait for the draft model."""
         scheduler, state, now = self._scheduler, self._state, trio.current_time()
         if scheduler is None or state is None:
             return None
         limits = step_limits(
             self._timings,
             state,
-            self._drafter,
+            self._draft_runner,
             stages=len(self.pipeline.stages),
             speculate=self._stages.settings.speculate,
             shared=self._tenants.count(now) > 1,
@@ -237,16 +242,16 @@ class Head:
         client = self._clients.pop(number, None)
         if client is not None:
             del self._numbers[client.ingress, client.request]
-            self._quota.give_back(client.source, client.tokens)
+            self._quota.release(client.source, client.tokens)
             self._tenants.ended(client.tenant, trio.current_time())
-            if self._drafter.draft is not None:
-                self._drafter.draft.release(number)
+            if self._draft_runner.draft is not None:
+                self._draft_runner.draft.release(number)
         return client
 
     def _next_deadline(self, began: float) -> float:
-        """When to look again. Since `began`, requests know whether the draft is late."""
+        """When to wake up. If the draft model was late at `began`, that is already handled."""
         request = self._scheduler.next_deadline if self._scheduler else math.inf
-        late = self._drafter.late_at
+        late = self._draft_runner.late_at
         again = trio.current_time() + STEP_DEADLINE_S / 4
         return min(request, late if late > began else math.inf, again)
 
@@ -273,7 +278,7 @@ class Head:
         """Queue a request.
 
         Raises `CallFailed` with code not-ready, duplicate, overloaded, never-fits or one-at-a-time.
-        The last: another request over which an executor died still awaits its first token.
+        The last means that another suspect of an executor's death still awaits its first token.
         """
         scheduler = self._scheduler
         if scheduler is None:
@@ -282,13 +287,15 @@ class Head:
         if (ingress, submission.request) in self._numbers:
             raise CallFailed("duplicate", "the head already has a request of this name")
         if submission.suspect and self._suspect in self._clients:
-            raise CallFailed(ONE_AT_A_TIME, "another request that an executor died over goes first")
+            raise CallFailed(
+                ONE_AT_A_TIME, "another request that may have crashed an executor goes first"
+            )
         prompt = len(submission.tokens)
         if prompt + submission.max_new <= len(scored_tokens(submission.task)):
-            raise CallFailed("never-fits", "more tokens are given than the request may have")
+            raise CallFailed("never-fits", "it scores more tokens than it may have")
         number, now = self._next_request, trio.current_time()
         client = _Client(ingress, submission, now)
-        if not self._quota.take(client.source, client.tokens):
+        if not self._quota.acquire(client.source, client.tokens):
             raise CallFailed("overloaded", "this pipeline holds too many requests already")
         request = EngineRequest(
             number=number,
@@ -307,7 +314,7 @@ class Head:
         try:
             scheduler.add(request)
         except (NeverFits, QueueFull) as error:
-            self._quota.give_back(client.source, client.tokens)
+            self._quota.release(client.source, client.tokens)
             code = "never-fits" if isinstance(error, NeverFits) else "overloaded"
             raise CallFailed(code, str(error)) from error
         self._next_request += 1
@@ -342,9 +349,11 @@ class Head:
                 self.close_session(Failure.of("executor-died", state.reason))
             else:
                 self.close_session(Failure("session-closed", state.reason[:MAX_REASON]))
-        head, draft = members.get(self.pipeline.head), self._drafter.draft
-        self._drafter.on_change(stage_report(head.record, self._drafter.pipeline) if head else None)
-        if self._drafter.draft is not draft:
+        head, draft = members.get(self.pipeline.head), self._draft_runner.draft
+        self._draft_runner.on_change(
+            stage_report(head.record, self._draft_runner.pipeline) if head else None
+        )
+        if self._draft_runner.draft is not draft:
             self._wake.set()
 
     def connection_lost(self, peer: str) -> None:
@@ -372,7 +381,7 @@ class Head:
         self._timings = PipelineTimings()
         self._wake.set()
         log.info(
-            "pipeline %s serves: %d KV token positions, %d blocks in the second tier",
+            "pipeline %s serves: KV cache of %d tokens, %d blocks for offloading",
             self.pipeline.id,
             state.kv_tokens,
             state.offload_slots,
@@ -380,7 +389,7 @@ class Head:
 
     def close_session(self, failure: Failure) -> None:
         """Give every request back to its ingress, which may submit it again elsewhere."""
-        if failure.code == "executor-died" and self._timings.under_way:
+        if failure.code == "executor-died" and self._timings.in_flight:
             self._deaths.append(trio.current_time())
         # Queued requests were in no step, so they did not cause the executor's death.
         queued = set(self._scheduler.queued) if self._scheduler else set()
@@ -399,7 +408,7 @@ class Head:
             self._fail(number, not_started if number in queued else failure)
 
     def heartbeat(self) -> None:
-        """Tell every ingress that its requests are still running, and how far they are."""
+        """Report to every ingress that its requests are still running, and how far they are."""
         for client in list(self._clients.values()):
             self._outbox.put(client.ingress, Output(request=client.request, index=client.index))
 

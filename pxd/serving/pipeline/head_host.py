@@ -46,7 +46,7 @@ class HeadHost:
                 head.heartbeat()
 
     def apply(self, plan: Plan) -> None:
-        """Follow a new plan: keep the heads that it still needs, close others, start new ones."""
+        """Apply a new plan: keep the heads that it still needs, close others, start new ones."""
         wanted = {
             pipeline.id: (pipeline, model.name)
             for model in plan.models

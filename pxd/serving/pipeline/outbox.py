@@ -12,7 +12,7 @@ log = logging.getLogger("pxd.serving.head")
 
 SEND_AGAIN_S = 0.5
 MAX_SCORES = 1 << 12
-"""The most log probabilities in one frame, so that they fit into its header."""
+"""The max logprobs in one frame, so that they fit into its header."""
 MAX_WAITING = 1 << 14
 """How many requests may have tokens that one ingress has not taken yet."""
 

@@ -2,19 +2,19 @@
 
 
 class Quota:
-    """Lends at most `limit` in all, and to each holder at most as much as then remains free.
+    """Grants at most `limit` in all, and to each holder at most as much as then remains free.
 
-    A single holder can thus get half, and the next one at least half of the rest. As holders give
-    back and take again, their shares become equal (Choudhury and Hahne 1998). Nothing is reserved
-    for holders that are absent.
+    A single holder can thus get half, and the next one at least half of the rest. As holders
+    release and acquire again, their shares become equal (Choudhury and Hahne 1998). Nothing is
+    reserved for holders that are absent.
     """
 
     def __init__(self, limit: int) -> None:
         self._free = limit
         self._held: dict[str, int] = {}
 
-    def take(self, holder: str, amount: int) -> bool:
-        """Take `amount`. Returns False, and takes nothing, if that exceeds the limits."""
+    def acquire(self, holder: str, amount: int) -> bool:
+        """Acquire `amount`. Returns False, and acquires nothing, if that exceeds the limits."""
         held = self._held.get(holder, 0) + amount
         if held > self._free - amount:
             return False
@@ -22,7 +22,7 @@ class Quota:
         self._held[holder] = held
         return True
 
-    def give_back(self, holder: str, amount: int) -> None:
+    def release(self, holder: str, amount: int) -> None:
         self._free += amount
         self._held[holder] -= amount
         if not self._held[holder]:

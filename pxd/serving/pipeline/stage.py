@@ -108,7 +108,9 @@ class StageContext(ABC):
         try:
             await self.network.send(head, frame)
         except NetworkError as error:
-            log.warning("cannot tell the head %s that a step failed (%s): %s", head, code, error)
+            log.warning(
+                "cannot report to the head %s that a step failed (%s): %s", head, code, error
+            )
 
 
 class StageRunner:
@@ -127,9 +129,9 @@ class StageRunner:
         self.finished = trio.Event()
         self.timings = StageTimings()
         self._executor: WorkerExecutor | None = None
-        self._room = trio.Semaphore(MAX_IN_FLIGHT)
+        self._slots = trio.Semaphore(MAX_IN_FLIGHT)
         self._running: deque[tuple[Step, float]] = deque()
-        # Unbounded, but `_room` limits how many results there can be.
+        # Unbounded, but `_slots` limits how many results there can be.
         self._send_result, self._results = trio.open_memory_channel[_Result](math.inf)
         self._idle_since = 0.0
         self._latest: Step | None = None
@@ -170,7 +172,7 @@ class StageRunner:
         self._quant = self._choose_quant()
         self._skip(pipeline.stages[index - 1].end - self.stage.start if index else 0)
         untested = self._host.requires_self_test and self.stage.start == 0 and not model.resumes
-        # Figures of the whole pipeline say nothing about another pipeline.
+        # Metrics of the whole pipeline say nothing about another pipeline.
         self.set(
             pipeline=pipeline.id,
             wire_dtype=self._quant or "native",
@@ -237,7 +239,7 @@ class StageRunner:
             "prefill_s": self.timings.prefill_s,
             **msgspec.structs.asdict(head.metrics),
         }
-        # A figure not measured (again) yet keeps its last reported value.
+        # A metric not measured (again) yet keeps its last reported value.
         self.set(kv=head.kv, **{name: value for name, value in measured.items() if value})
 
     def publish_test(self, *, passed: bool, warning: str) -> None:
@@ -249,15 +251,15 @@ class StageRunner:
         """Have the executor run a step; waits while `MAX_IN_FLIGHT` steps are already in flight."""
         try:
             # `acquire` would let all other tasks run before each step.
-            self._room.acquire_nowait()
+            self._slots.acquire_nowait()
         except trio.WouldBlock:
-            await self._room.acquire()
+            await self._slots.acquire()
         if self.report.state != "ready" or self._executor is None:
-            self._room.release()
+            self._slots.release()
             await self._nack(step, "not-ready", self.report.reason or self.report.state)
             return
         if step.rows:
-            # Before the step: after a long pause, a check should precede the first answer.
+            # Before the step: after a long pause, a check should precede the first token.
             self._checks.used()
             self._check_if_due()
         if step.store is not None:
@@ -265,7 +267,7 @@ class StageRunner:
         self._latest = step
         self._submitted += 1
         self._running.append((step, trio.current_time()))
-        # If the executor has died, all of its steps are answered together.
+        # If the executor has died, all of its steps are nacked together.
         with contextlib.suppress(ExecutorDied):
             if self._sent_quant != self._quant:
                 self._executor.send_as(self._quant)
@@ -326,7 +328,7 @@ class StageRunner:
             with self.cancel_scope:
                 await self._keep_running()
         finally:
-            self._lose()
+            self._take_lost_steps()
             self.finished.set()
 
     async def _keep_running(self) -> None:
@@ -353,7 +355,7 @@ class StageRunner:
                 hangs=self._hangs,
                 reason=what[:2000],
             )
-            lost = self._lose()
+            lost = self._take_lost_steps()
             if self._fault and not lost and self._latest is not None:
                 # Later stages have cached what followed from wrong results: the session must end.
                 lost = [self._latest]
@@ -418,8 +420,8 @@ class StageRunner:
             log.warning("%s is served, but %s", self.model.name, info.warning)
         self.set(
             state="ready",
-            # Until its test is over, a doubt of the first stage would mean that it failed. What the
-            # test has found is true after a restart, too.
+            # Until its test is over, a warning from the first stage would mean that it failed. What
+            # the test has found is true after a restart, too.
             warning="" if self.report.untested else self.report.warning or info.warning,
             progress=1.0,
             kv_tokens=info.kv_tokens,
@@ -433,7 +435,7 @@ class StageRunner:
         )
         async with trio.open_nursery() as nursery:
             self._serving = nursery.cancel_scope
-            nursery.start_soon(self._pass_on)
+            nursery.start_soon(self._forward_results)
             nursery.start_soon(self._report_offload, executor)
             nursery.start_soon(self._watch_memory, executor)
             death = await executor.wait_died()
@@ -448,10 +450,10 @@ class StageRunner:
         if done - self.report.progress >= 0.05 or done >= 1.0 or words != self.report.reason:
             self.set(progress=min(max(done, 0.0), 1.0), reason=words)
 
-    async def _pass_on(self) -> None:
+    async def _forward_results(self) -> None:
         """Send each step's result to the next stage or to the head."""
         async for step, result in self._results:
-            self._room.release()
+            self._slots.release()
             if step.pipeline != self.pipeline.id:
                 await self._nack(step, "unknown-pipeline", "this stage serves another pipeline now")
             elif isinstance(result, Nack):
@@ -459,29 +461,29 @@ class StageRunner:
             elif isinstance(result, ExecutorError):
                 await self._nack(step, "executor-failed", str(result))
             elif isinstance(result, Sampled):
-                await self._tell_head(result)
+                await self._send_to_head(result)
             else:
                 try:
                     await self._host.network.send(self._next or self.pipeline.head, *result)
                 except NetworkError as error:
                     await self._nack(step, "unreachable", f"next stage: {error}")
 
-    async def _tell_head(self, frame: ToHead) -> None:
+    async def _send_to_head(self, frame: ToHead) -> None:
         try:
             await self._host.network.send(self.pipeline.head, frame)
         except NetworkError as error:
             log.warning("the head of %s is unreachable: %s", self._label(), error)
 
     async def frames_lost(self, peer: str) -> None:
-        """Tell the head if results sent to `peer` may be lost: it would wait for them."""
-        # Every stage tells the head of steps that failed and of copied blocks.
+        """Nack the latest step if results sent to `peer` may be lost: it would wait for them."""
+        # Every stage reports failed steps and finished copies to the head.
         step, receivers = self._latest, (self._next, self.pipeline.head)
         if peer in receivers and step is not None and step.pipeline == self.pipeline.id:
             await self._nack(step, "frames-lost", f"the data channel to {peer} broke")
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            await self._tell_head(report)
+            await self._send_to_head(report)
 
     async def _watch_memory(self, executor: WorkerExecutor) -> None:
         """Report the executor's KV memory whenever steps may have changed it."""
@@ -505,8 +507,8 @@ class StageRunner:
     ) -> None:
         await self._host.nack(self.pipeline.head, step, code, reason, requests)
 
-    def _lose(self) -> list[Step]:
-        """Forget the steps given to the executor, and return them."""
+    def _take_lost_steps(self) -> list[Step]:
+        """Forget the steps submitted to the executor, and return them."""
         lost = []
         with contextlib.suppress(trio.WouldBlock):
             while True:
@@ -514,7 +516,7 @@ class StageRunner:
         lost += [step for step, _ in self._running]
         self._running.clear()
         for _ in lost:
-            self._room.release()
+            self._slots.release()
         return lost
 
     def _label(self) -> str:

@@ -41,19 +41,20 @@ class StageHost(StageContext):
     ) -> None:
         super().__init__(network, cluster, models, open_executor, settings)
         self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
-        """The drafts that this node runs beside its stages of a plan, where memory is left."""
+        """The draft models that this node runs beside its stages of a plan, where memory is
+        left."""
         self._slowdown = Slowdown()
         self._runners: dict[str, StageRunner] = {}
         self._plan: Plan | None = None
         self._plan_changed = trio.Event()
 
     def apply(self, plan: Plan) -> None:
-        """Follow a new plan. Returns at once; `run` loads the stages, and reports show progress."""
+        """Apply a new plan. Returns at once; `run` loads the stages, and reports show progress."""
         self._plan = plan
         self._plan_changed.set()
 
     def reconcile_again(self) -> None:
-        """Follow the same plan with other drafts."""
+        """Apply the same plan again, because the draft models have changed."""
         self._plan_changed.set()
 
     def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
@@ -119,7 +120,7 @@ class StageHost(StageContext):
         for key, (model, pipeline, stage) in wanted.items():
             if key in self._runners:
                 continue
-            # A draft has less room for KV.
+            # A draft model has a smaller KV cache.
             alike = (runner for runner in spare if runner.drafts == key.startswith(DRAFT_PREFIX))
             reusable = next((runner for runner in alike if runner.weights == needed[key]), None)
             if reusable is None:
@@ -160,6 +161,6 @@ class StageHost(StageContext):
             await self.nack(planned[1].head, step, "not-ready", "the stage is not set up yet")
 
     async def frames_lost(self, peer: str) -> None:
-        """Tell the heads whose steps may have been lost on the way to `peer`."""
+        """Notify the heads whose steps may have been lost on the way to `peer`."""
         for runner in tuple(self._runners.values()):
             await runner.frames_lost(peer)

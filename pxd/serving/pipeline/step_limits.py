@@ -45,7 +45,7 @@ class ActiveTenants:
 def step_limits(
     timings: PipelineTimings,
     state: Readiness,
-    drafter: DraftRunner,
+    draft_runner: DraftRunner,
     *,
     stages: int,
     speculate: str,
@@ -67,5 +67,5 @@ def step_limits(
         spare_steps=int(stages > 1 and only_prefills),
         shared=shared,
         max_lookup_tokens=MAX_DRAFT_TOKENS if looks_up else 0,
-        draft_model=drafter.with_costs(timings.lone) if speculates else None,
+        draft_model=draft_runner.with_costs(timings.lone) if speculates else None,
     )

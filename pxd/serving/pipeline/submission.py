@@ -29,7 +29,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     request: Identifier
     tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT)]
     generated: Count
-    """How many of the last `tokens` already belong to the answer."""
+    """How many of the last `tokens` already belong to the output."""
     max_new: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
     sampling: SamplingParams
     task: Task = Generate()

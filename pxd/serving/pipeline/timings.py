@@ -1,6 +1,6 @@
 """Measures how fast this node's stages and pipelines are.
 
-It reads no clock: callers pass the times, in seconds. A figure of 0 means "not measured yet".
+It reads no clock: callers pass the times, in seconds. A value of 0 means "not measured yet".
 """
 
 import math
@@ -20,15 +20,15 @@ CHUNK_SHARE = 0.8
 """A step measures prefill speed if its longest chunk has at least `CHUNK_POSITIONS` positions and
 this share of the step."""
 
-SLOW, WELL = 3.0, 1.5
+SLOW, RECOVERED = 3.0, 1.5
 """A stage becomes slow when its steps take `SLOW` times longer than usual, and recovers below
-`WELL` times."""
+`RECOVERED` times."""
 JUDGED_AFTER_S, JUDGED_STEPS = 20.0, 16
 """How much work a stage does between two comparisons with its usual speed."""
 
-LATEST_PASSES = 16
+LATEST_DECODES = 16
 
-PACE_POSITIONS = 32
+PREFILL_POSITIONS = 32
 RATE_STEPS = 256
 
 STALLED_S, MAX_STALLED_S, STALLED_FACTOR = 3.0, 30.0, 5.0
@@ -62,7 +62,7 @@ class RunningMedian:
 
 
 def _decode_median() -> RunningMedian:
-    # More tokens than one answer has, since decoding slows down as the context grows.
+    # More tokens than a typical output has, since decoding slows down as the context grows.
     return RunningMedian(warm_up=4, needed=16, window=128)
 
 
@@ -76,7 +76,7 @@ def _is_lone_decode(rows: Sequence[Row]) -> bool:
 
 
 def _lone_draft_tokens(rows: Sequence[Row]) -> int:
-    """How many guesses a step has besides the next token of its only request."""
+    """How many draft tokens a step has besides the next token of its only request."""
     return rows[0].num_samples - 1 if len(rows) == 1 and rows[0].num_samples == rows[0].count else 0
 
 
@@ -115,7 +115,7 @@ class StageTimings:
         if ratio:
             self._compare(ratio, seconds)
         if self.slow or ratio >= SLOW:
-            # Keep the figures of normal operation.
+            # Keep the statistics of normal operation.
             return
         median.add(seconds)
         longest = max(row.count for row in rows)
@@ -130,32 +130,32 @@ class StageTimings:
         self._worked += seconds
         if self._worked >= JUDGED_AFTER_S and len(self._ratios) >= JUDGED_STEPS:
             now = median(self._ratios)
-            self.slow = now if now >= (WELL if self.slow else SLOW) else 0.0
+            self.slow = now if now >= (RECOVERED if self.slow else SLOW) else 0.0
             self._ratios, self._worked = [], 0.0
 
 
 class LoneDecodes:
-    """Measures how long passes for a single request take now, with and without guesses."""
+    """Measures the decode steps of a request that runs alone, with and without draft tokens."""
 
     def __init__(self) -> None:
-        self._latest: deque[tuple[int, float]] = deque(maxlen=LATEST_PASSES)
-        self._prices: deque[float] = deque(maxlen=2 * LATEST_PASSES)
+        self._latest: deque[tuple[int, float]] = deque(maxlen=LATEST_DECODES)
+        self._verify_costs: deque[float] = deque(maxlen=2 * LATEST_DECODES)
 
     def add(self, draft_tokens: int, seconds: float) -> None:
         before, took = self._latest[-1] if self._latest else (draft_tokens, 0.0)
         if draft_tokens != before:
-            self._prices.append((seconds - took) / (draft_tokens - before))
+            self._verify_costs.append((seconds - took) / (draft_tokens - before))
         self._latest.append((draft_tokens, seconds))
 
     @property
     def verify(self) -> float:
-        """Seconds that each guess adds."""
-        return max(median(self._prices), 0.0) if self._prices else 0.0
+        """Seconds that each draft token adds."""
+        return max(median(self._verify_costs), 0.0) if self._verify_costs else 0.0
 
     @property
     def plain(self) -> float:
-        """Seconds without guesses."""
-        if len(self._latest) < LATEST_PASSES // 4:
+        """Seconds without draft tokens."""
+        if len(self._latest) < LATEST_DECODES // 4:
             return 0.0
         each = self.verify
         return max(median(took - draft_tokens * each for draft_tokens, took in self._latest), 0.0)
@@ -180,22 +180,22 @@ class PipelineTimings:
         # By step: when it was sent, its work, and whether it has much of a prompt.
         self._sent: dict[int, tuple[float, int, bool]] = {}
         self._returned_at = -math.inf
-        self._patience = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
+        self._watchdog = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step: int | None = None
         self._lone_draft_tokens = 0
         self.speculative_steps = 0
-        """Steps with guesses since the last draw without, which shows how long that takes now."""
+        """Steps with draft tokens since the last plain decode."""
         self._lone_prompt: tuple[int, int, float] | None = None
         self.token = _decode_median()
         """Seconds per token for a single request."""
         self.lone = LoneDecodes()
         self._ttft = _prompt_median()
         self._prompt = _prompt_median()
-        self._pace = RunningMedian(warm_up=1, needed=3, window=5)
+        self._prefill_s = RunningMedian(warm_up=1, needed=3, window=5)
         self._work: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """How many steps are in flight."""
         return len(self._sent)
 
@@ -211,7 +211,7 @@ class PipelineTimings:
             self.speculative_steps += 1
         elif any(row.num_samples for row in rows):
             self.speculative_steps = 0
-        prompts = any(row.count >= PACE_POSITIONS for row in rows)
+        prompts = any(row.count >= PREFILL_POSITIONS for row in rows)
         self._sent[step] = now, round(work_of(rows)), prompts
 
     def failed(self, step: int) -> None:
@@ -223,14 +223,14 @@ class PipelineTimings:
         sent, work, prompts = self._sent.pop(step)
         seconds = now - max(sent, self._returned_at)
         self._returned_at = now
-        self._patience.took(work, seconds)
+        self._watchdog.took(work, seconds)
         self._work.append((seconds, sum(len(result.tokens) for result in results)))
         if step == self._lone_step:
             self.lone.add(self._lone_draft_tokens, now - sent)
             if not self._lone_draft_tokens:
                 self.token.add(now - sent)
         if prompts:
-            self._pace.add(seconds / work)
+            self._prefill_s.add(seconds / work)
         if self._lone_prompt is not None:
             request, prompt, submitted = self._lone_prompt
             if any(result.request == request for result in results):
@@ -247,12 +247,12 @@ class PipelineTimings:
         if not self._sent:
             return False
         sent, work, _ = min(self._sent.values())
-        return now - max(sent, self._returned_at) > self._patience.limit(work)
+        return now - max(sent, self._returned_at) > self._watchdog.limit(work)
 
     def work_within(self, seconds: float) -> float | None:
-        """How much of prompts a stage can compute in `seconds`, counted in first positions of a
-        prompt; None if not known yet."""
-        return seconds / self._pace.value if self._pace.value else None
+        """How much prefill a stage can do in `seconds`, in the unit of `work_of`; None if not known
+        yet."""
+        return seconds / self._prefill_s.value if self._prefill_s.value else None
 
     @property
     def metrics(self) -> HeadMetrics:

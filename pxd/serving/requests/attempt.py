@@ -16,7 +16,7 @@ log = logging.getLogger("pxd.serving.ingress")
 OUTPUT_BYTES, TOKEN_BYTES, SCORE_BYTES = 240, 40, 120
 """Estimated memory of an output here: the output itself, each token, and each log probability."""
 
-Lives = tuple[tuple[float, int], ...]
+Incarnations = tuple[tuple[float, int], ...]
 """For each stage, when its node started and how often its executor has restarted."""
 
 
@@ -41,30 +41,30 @@ class RequestAttempt:
         self.head = pipeline.head
         self.nodes = frozenset(stage.node for stage in pipeline.stages)
         self.tokens = tokens
-        self.lives = _lives(pipeline, members)
-        """The executors' lives at the start. Two attempts that failed with the same lives saw the
-        same death."""
+        self.incarnations = _incarnations(pipeline, members)
+        """The executors' incarnations at the start. Two attempts that failed with the same ones saw
+        the same death."""
         self.began = trio.current_time()
         self.heard = self.began
         """When the head last sent anything."""
         self.submitting = trio.CancelScope()
         """Cancelled once the attempt is lost, as there is nothing left to wait for."""
-        self.fruitful = False
-        """Whether it has brought a token."""
+        self.has_token = False
+        """Whether it has produced a token."""
         self.lost = False
         self.stays = False
-        """Whether it ignores mere suspicions and stays where it is."""
+        """Whether it stays on its pipeline even if a node there is suspected."""
         self._unread, self._holder = unread, holder or name
         self.arrived = self.began
-        """When the output that was taken last had come."""
+        """When the output that was taken last arrived."""
         self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
 
     def put(self, output: Output) -> None:
-        """Queue an output for `get`. If the client reads slowly and others need the room, the
+        """Queue an output for `get`. If the client reads slowly and others need the buffer, the
         attempt fails and its queue is dropped."""
         if self.lost:
             return
-        if output.failure is not None or self._unread.take(self._holder, size_of(output)):
+        if output.failure is not None or self._unread.acquire(self._holder, size_of(output)):
             self._send.send_nowait((trio.current_time(), output))
         else:
             log.warning("request %s ends: its client reads too slowly", self.name)
@@ -89,7 +89,7 @@ class RequestAttempt:
     def _took(self, arrived: float, output: Output) -> Output:
         self.arrived = arrived
         if output.failure is None:
-            self._unread.give_back(self._holder, size_of(output))
+            self._unread.release(self._holder, size_of(output))
         return output
 
     def close(self) -> None:
@@ -110,7 +110,7 @@ def size_of(output: Output) -> int:
     )
 
 
-def _lives(pipeline: PipelinePlan, members: Members) -> Lives:
+def _incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
     records = [members[stage.node].record for stage in pipeline.stages if stage.node in members]
     reports = [(record.started, stage_report(record, pipeline.id)) for record in records]
     return tuple((started, report.restarts if report else 0) for started, report in reports)

@@ -22,17 +22,17 @@ def pick_pipeline(
     router: Router,
     model: ModelPlan,
     members: Members,
-    wish: RoutingHints,
+    hints: RoutingHints,
     *,
     tokens: int,
     now: float,
 ) -> PipelinePlan:
     """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`.
 
-    `router` belongs to this model, and must be told when the request has ended.
+    `router` belongs to this model, and its `ended` must be called when the request ends.
     """
     candidates = candidates_of(model, pipeline_states(model, members), members, tokens)
-    chosen = router.choose(candidates, wish, now)
+    chosen = router.choose(candidates, hints, now)
     return next(pipeline for pipeline in model.all_pipelines if pipeline.id == chosen)
 
 
@@ -40,27 +40,27 @@ def candidates_of(
     model: ModelPlan, states: list[Readiness], members: Members, tokens: int
 ) -> list[PipelineCandidate]:
     """Describe the model's pipelines from their nodes' records."""
-    sound = any(state.ready and not state.warning for state in states)
+    any_clean = any(state.ready and not state.warning for state in states)
     candidates = []
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
-        # Avoid a pipeline with a doubtful self-test if another one is sound.
-        ready = state.ready and not (sound and state.warning)
+        # Avoid a pipeline with a self-test warning if another one has none.
+        ready = state.ready and not (any_clean and state.warning)
         head = members[pipeline.head].record if ready else None
-        told = (head.running, head.waiting) if head else (0, 0)
-        shaky = ready and (
+        report = (head.running, head.waiting) if head else (0, 0)
+        degraded = ready and (
             is_stalled(pipeline, members)
             or any(members[stage.node].state != "alive" for stage in pipeline.stages)
         )
         candidate = PipelineCandidate(
             id=pipeline.id,
             healthy=ready,
-            load=sum(told),
-            tier=head.kv_pressure if head else 0,
-            told=told,
+            load=sum(report),
+            kv_pressure=head.kv_pressure if head else 0,
+            report=report,
             fits=blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS,
-            shaky=shaky,
+            degraded=degraded,
             retires=pipeline in model.retiring,
-            caches=state.prefix_cache,
+            prefix_cache=state.prefix_cache,
         )
         candidates.append(candidate)
     return candidates

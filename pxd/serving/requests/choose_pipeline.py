@@ -1,10 +1,9 @@
-"""Chooses the pipeline of a model for each request.
+"""The router: chooses a pipeline of the model for each request.
 
 It takes the pipelines that are in the best state. Among these it prefers the session's own, then
-the one with the longest beginning of the prompt in its cache, then the least loaded. Sessions and
+the one with the longest prefix of the prompt in its cache, then the least loaded. Sessions and
 prefixes leave a pipeline that is clearly more loaded than another one, as in SGLang's cache-aware
-router. A circuit breaker, as in Nygard, "Release It!" (2007), keeps requests away from a pipeline
-that fails again and again. No clock: callers bring the times, in seconds.
+router. It reads no clock: callers pass the times, in seconds.
 """
 
 import hashlib
@@ -19,17 +18,17 @@ from pxd.serving.requests.circuit_breaker import CircuitBreaker
 from pxd.serving.requests.prefix_affinity import Prefix, PrefixAffinity
 
 PRESSURE_LEVELS = (700, 850, 950)
-"""Thousandths of its KV blocks in use from which a pipeline is in the next worse tier."""
+"""The KV cache usage, in thousandths, at which each level of KV pressure begins."""
 
 SESSION_SLACK = 8
 """By how many requests a session's pipeline may be more loaded than another one."""
 
-BLOCKS_PER_PLACE = 8
+BLOCKS_PER_SLACK = 8
 MAX_PREFIX_SLACK = 16
-DRAFT_BLOCKS = 2
-DRAFT_SLACK = 1
+HASHED_BLOCKS = 2
+HASHED_SLACK = 1
 TIGHT_PRESSURE = 2
-"""The KV pressure from which a pipeline keeps no session where another one has more room."""
+"""The KV pressure from which a pipeline keeps no session where another one has more free blocks."""
 
 
 def pressure_level(used: int, total: int) -> int:
@@ -42,28 +41,28 @@ class NoPipeline(Exception):
 
 
 class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
-    """A pipeline of the plan. `load` is the number of requests that its head told last, and `told`
-    names that word, so that a repeated one is not taken for a new one. For `tier` see
-    `pressure_level`.
+    """A pipeline of the plan. `load` is the number of requests that its head last reported;
+    `report` identifies that report, so that a repeated one is not taken for a new one. For
+    `kv_pressure` see `pressure_level`.
 
-    `fits` says whether its KV cache can hold the request, `shaky` that one of its nodes or
-    executors does not answer just now, `retires` that the plan gives it up, and `caches` whether a
-    request can begin with what another one left there.
+    `fits` says whether its KV cache can hold the request, `degraded` that one of its nodes or
+    executors is not responding, `retires` that the plan is retiring it, and `prefix_cache` whether
+    it has one.
     """
 
     id: str
     healthy: bool = True
     load: int = 0
-    tier: int = 0
-    told: tuple[int, ...] = ()
+    kv_pressure: int = 0
+    report: tuple[int, ...] = ()
     fits: bool = True
-    shaky: bool = False
+    degraded: bool = False
     retires: bool = False
-    caches: bool = True
+    prefix_cache: bool = True
 
 
 class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
-    """A request's wishes. `failures` counts its own on each pipeline so far."""
+    """What the router knows of a request. `failures` counts its failures on each pipeline."""
 
     session: str = ""
     prefix: Prefix = ()
@@ -71,21 +70,21 @@ class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Pipeline(msgspec.Struct):
-    """What a router keeps of a pipeline."""
+    """A router's state for one pipeline."""
 
     held: int = 0
-    """Requests from here that are there."""
+    """Requests from this ingress that are running there."""
     served: int = 0
-    told: tuple[int, ...] | None = None
-    held_then: int = 0
-    """`held` when the head told its load last."""
+    report: tuple[int, ...] | None = None
+    held_at_report: int = 0
+    """`held` when the head last reported its load."""
     circuit: CircuitBreaker = msgspec.field(default_factory=CircuitBreaker)
 
 
 class Router:
-    """The pipelines of one model, as one ingress knows them.
+    """Routes the requests of one ingress to the pipelines of one model.
 
-    What it keeps of pipelines ends when they are no longer listed; candidates are always listed in
+    It forgets pipelines that are no longer listed; candidates are always listed in
     the plan's order, the unhealthy ones too.
     """
 
@@ -94,25 +93,27 @@ class Router:
         self._pipelines: defaultdict[str, _Pipeline] = defaultdict(_Pipeline)
 
     def choose(
-        self, candidates: Sequence[PipelineCandidate], wish: RoutingHints, now: float
+        self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
     ) -> str:
-        """The pipeline to send a request to; `ended` has to follow once it is no longer there.
+        """The pipeline to send a request to; call `ended` once the request has left it.
 
-        A circuit that is open, and one that failed the request more often, come after all others.
+        Pipelines with an open circuit, or on which the request has failed more often, come last.
         Raises `NoPipeline` if none is healthy.
         """
-        self._follow(candidates)
-        best = self._best_state(candidates, wish, now)
+        self._sync(candidates)
+        best = self._best_state(candidates, hints, now)
         loads = {each.id: self._load(each) for each in best}
         excess = _excess(best, loads)
-        caching = {each.id: excess[each.id] for each in best if each.caches and each.id in excess}
+        caching = {
+            each.id: excess[each.id] for each in best if each.prefix_cache and each.id in excess
+        }
         served = {each.id: self._pipelines[each.id].served for each in best}
-        least = min(best, key=lambda each: (each.tier, loads[each.id], served[each.id]))
-        if wish.session:
+        lowest = min(best, key=lambda each: (each.kv_pressure, loads[each.id], served[each.id]))
+        if hints.session:
             near = [name for name, more in excess.items() if more <= SESSION_SLACK]
-            chosen = rendezvous(wish.session, near)
+            chosen = rendezvous(hints.session, near)
         else:
-            chosen = self._by_prefix(caching, wish.prefix) or least.id
+            chosen = self._by_prefix(caching, hints.prefix) or lowest.id
         pipeline = self._pipelines[chosen]
         pipeline.served += 1
         pipeline.held += 1
@@ -120,51 +121,52 @@ class Router:
         return chosen
 
     def ended(self, pipeline: str) -> None:
-        """A request that was sent to `pipeline` is there no longer, for whatever reason."""
+        """Record that a request has left `pipeline`, for whatever reason."""
         known = self._pipelines[pipeline]
         known.held = max(0, known.held - 1)
 
     def succeeded(self, pipeline: str, began: float) -> None:
-        """A request that was sent there at `began` got a token."""
+        """Record a success for a request sent at `began`: it got a token."""
         self._pipelines[pipeline].circuit.succeeded(began)
 
     def failed(self, pipeline: str, began: float, now: float) -> None:
-        """A request that was sent there at `began` failed by no fault of its client."""
+        """Record a failure, not caused by the client, for a request sent at `began`."""
         self._pipelines[pipeline].circuit.failed(began, now)
 
     def remember(self, prefix: Prefix, pipeline: str) -> None:
-        """`pipeline` has computed `prefix`."""
+        """Record that `pipeline` has computed `prefix`."""
         self._prefixes.remember(prefix, pipeline)
 
     def is_open(self, pipeline: str, now: float) -> bool:
-        """Whether the pipeline fails again and again, so that it gets no requests for a while."""
+        """Whether the pipeline's circuit breaker is open, so that it gets no requests for a
+        while."""
         return self._pipelines[pipeline].circuit.is_open(now)
 
-    def _follow(self, candidates: Sequence[PipelineCandidate]) -> None:
+    def _sync(self, candidates: Sequence[PipelineCandidate]) -> None:
         for gone in self._pipelines.keys() - {each.id for each in candidates}:
             # Its requests may still be there when it comes back.
             if held := self._pipelines.pop(gone).held:
                 self._pipelines[gone] = _Pipeline(held)
         for each in candidates:
             known = self._pipelines[each.id]
-            if known.told != each.told:
-                known.told, known.held_then = each.told, known.held
+            if known.report != each.report:
+                known.report, known.held_at_report = each.report, known.held
 
     def _load(self, candidate: PipelineCandidate) -> int:
-        """The load that the head told, and the requests sent there from here since."""
+        """The load that the head reported, plus the requests sent from here since then."""
         known = self._pipelines[candidate.id]
-        return max(known.held, candidate.load + max(0, known.held - known.held_then))
+        return max(known.held, candidate.load + max(0, known.held - known.held_at_report))
 
     def _best_state(
-        self, candidates: Sequence[PipelineCandidate], wish: RoutingHints, now: float
+        self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
     ) -> list[PipelineCandidate]:
         """The healthy ones that share the best state."""
         states = {
             each: (
                 not each.fits,
                 self.is_open(each.id, now),
-                each.shaky,
-                wish.failures.get(each.id, 0),
+                each.degraded,
+                hints.failures.get(each.id, 0),
                 each.retires,
             )
             for each in candidates
@@ -176,27 +178,27 @@ class Router:
         return [each for each, state in states.items() if state == best]
 
     def _by_prefix(self, excess: Mapping[str, int], prefix: Prefix) -> str | None:
-        """The longer the known beginning, the longer it is worth waiting for it.
+        """The longer the cached prefix, the more extra load it is worth.
 
-        Where nothing is known, every ingress guesses the same one from the first blocks.
+        For an unknown prefix, every ingress hashes the first blocks to the same pipeline.
         """
-        for length, home in self._prefixes.find(prefix):
-            slack = min(max(DRAFT_SLACK, length // BLOCKS_PER_PLACE), MAX_PREFIX_SLACK)
-            if home in excess and excess[home] <= slack:
-                return home
-        near = [name for name, more in excess.items() if more <= DRAFT_SLACK]
+        for length, pipeline_id in self._prefixes.find(prefix):
+            slack = min(max(HASHED_SLACK, length // BLOCKS_PER_SLACK), MAX_PREFIX_SLACK)
+            if pipeline_id in excess and excess[pipeline_id] <= slack:
+                return pipeline_id
+        near = [name for name, more in excess.items() if more <= HASHED_SLACK]
         if not prefix or not near:
             return None
-        return rendezvous(prefix[min(len(prefix), DRAFT_BLOCKS) - 1].hex(), near)
+        return rendezvous(prefix[min(len(prefix), HASHED_BLOCKS) - 1].hex(), near)
 
 
 def _excess(candidates: Sequence[PipelineCandidate], loads: Mapping[str, int]) -> dict[str, int]:
-    """By how many requests each is more loaded than the least; those short of KV blocks are left
-    out where others are not. Never empty."""
-    most = max(TIGHT_PRESSURE - 1, min(each.tier for each in candidates))
-    roomy = [each.id for each in candidates if each.tier <= most]
-    least = min(loads[name] for name in roomy)
-    return {name: loads[name] - least - least // 4 for name in roomy}
+    """By how many requests each is more loaded than the least loaded; those short of KV blocks are
+    left out where others are not. Never empty."""
+    max_pressure = max(TIGHT_PRESSURE - 1, min(each.kv_pressure for each in candidates))
+    eligible = [each.id for each in candidates if each.kv_pressure <= max_pressure]
+    lowest = min(loads[name] for name in eligible)
+    return {name: loads[name] - lowest - lowest // 4 for name in eligible}
 
 
 def rendezvous(key: str, members: Iterable[str]) -> str:

@@ -5,10 +5,10 @@ PAUSES_S = (1.0, 2.0, 5.0, 10.0, 30.0)
 
 
 class CircuitBreaker:
-    """One pipeline's. Once open, it takes no requests for a pause.
+    """The circuit breaker of one pipeline. Once open, it takes no requests for a pause.
 
-    Then it takes one as a probe, and another one only after the next pause, so that a probe whose
-    outcome nobody hears of blocks nothing. A success closes it.
+    Then it lets one through as a probe, and another after each pause, so that a probe with an
+    unknown outcome blocks nothing. A success closes it.
     """
 
     def __init__(self) -> None:
@@ -19,15 +19,14 @@ class CircuitBreaker:
         return self._failures >= FAILURES_TO_OPEN and now < self._probe_at
 
     def taken(self, now: float) -> None:
-        """A request is sent there."""
+        """Record that a request is sent to the pipeline."""
         if not self.is_open(now):
             self._pause(now)
 
     def failed(self, began: float, now: float) -> None:
-        """A request failed that was sent at `began`.
+        """Record a failure for a request sent at `began`.
 
-        What many requests lose at once is one failure: who was sent before the latest one that
-        counted says nothing new.
+        Requests that fail together count once: those sent before the latest failure are ignored.
         """
         if began >= self._latest:
             self._failures += 1
@@ -35,11 +34,11 @@ class CircuitBreaker:
             self._pause(now)
 
     def succeeded(self, began: float) -> None:
-        """A request got what it wanted that was sent at `began`."""
+        """Record a success for a request sent at `began`."""
         if began >= self._latest:
             self._failures = 0
 
     def _pause(self, now: float) -> None:
-        """Before there are enough failures this has no effect."""
+        """Has no effect until there are enough failures to open the circuit."""
         step = min(max(0, self._failures - FAILURES_TO_OPEN), len(PAUSES_S) - 1)
         self._probe_at = now + PAUSES_S[step]

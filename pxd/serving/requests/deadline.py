@@ -19,7 +19,7 @@ class RequestContext:
         self.client = client
         self.session = session
         self.tenant = tenant
-        self.patient = generation.timeout is not None
+        self.has_timeout = generation.timeout is not None
         """Whether the client set its own time limit. Then it waits that long for a pipeline."""
         self.obstacle = "no pipeline had taken it"
         """Why the request is still waiting."""
@@ -32,5 +32,5 @@ class RequestContext:
         """Seconds until the deadline; 0 or less once it has passed."""
         return self.deadline - trio.current_time()
 
-    def over(self, reason: str) -> DeadlineExceeded:
+    def exceeded(self, reason: str) -> DeadlineExceeded:
         return DeadlineExceeded(f"the request was not done within {self._seconds:g} s: {reason}")

@@ -21,11 +21,15 @@ log = logging.getLogger("pxd.serving.ingress")
 SUBMIT_TIMEOUT_S = 10.0
 MAX_REFUSING = 64
 MAX_UNREAD = 64 << 20
-"""The most bytes of answers that clients have not read yet."""
+"""The max bytes of output that clients have not read yet."""
 
 
 class Dispatch:
-    """Sends requests to pipelines and keeps track of them."""
+    """Sends requests to pipelines and keeps track of them.
+
+    An attempt gets outputs only from its own head. A head that works on a request that no attempt
+    waits for is asked to cancel it.
+    """
 
     def __init__(
         self, network: Network, cluster: Cluster, nursery: trio.Nursery, metrics: Metrics
@@ -52,18 +56,18 @@ class Dispatch:
         return self._routers.setdefault(model, Router())
 
     def suspects(self, model: str) -> trio.Semaphore:
-        """Allows one request at a time among those of a model during which an executor died, as a
-        head accepts no more."""
+        """Serialises a model's requests that may have crashed an executor, since a head accepts
+        only one of them at a time."""
         return self._suspects.setdefault(model, trio.Semaphore(1))
 
     def choose(
-        self, name: str, model: ModelPlan, wish: RoutingHints, tokens: int, holder: str
+        self, name: str, model: ModelPlan, hints: RoutingHints, tokens: int, holder: str
     ) -> tuple[RequestAttempt, PipelinePlan]:
         """Open an attempt at the best pipeline for a request that needs `tokens` positions.
         Raises `NotReady`."""
         members, now = self.cluster.members, trio.current_time()
         router = self.router(model.name)
-        pipeline = pick_pipeline(router, model, members, wish, tokens=tokens, now=now)
+        pipeline = pick_pipeline(router, model, members, hints, tokens=tokens, now=now)
         return self.open(name, model.name, pipeline, tokens, holder), pipeline
 
     def open(

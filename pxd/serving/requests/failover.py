@@ -11,10 +11,11 @@ from pxd.serving.requests.dispatch import Dispatch
 from pxd.wire import Failure
 
 SILENCE_S = 1.0
-"""Requests leave a suspected node after this time without a word from the head."""
+"""Requests leave a suspected node after this time without a message from the head."""
 
 GRACE_S = 0.5
-"""How long a suspected node may contradict first. Most nodes that are only slow do so at once."""
+"""How long a suspected node has to refute the suspicion. Most nodes that are only slow do so at
+once."""
 
 
 class Failover:
@@ -30,7 +31,7 @@ class Failover:
         """Move requests away from nodes and executors that may be gone, until cancelled.
 
         Confirming a death takes seconds, and a mere suspicion is often wrong. So a request moves
-        only if another pipeline is sound, and then costs just a replay. A node that is cut off
+        only if another pipeline is healthy, and then costs just a replay. A node that is cut off
         itself suspects all others, and so finds no such pipeline.
         """
         while True:
@@ -39,7 +40,7 @@ class Failover:
                 await changed.wait()
 
     def _check(self, now: float) -> float:
-        """Returns the seconds until the next look."""
+        """Returns the seconds until the next check."""
         members = self._cluster.members
         suspects = {peer for peer, member in members.items() if member.state == "suspect"}
         stalled = self._stalled()
@@ -57,25 +58,25 @@ class Failover:
                 due = max(due, attempt.heard + SILENCE_S)
             if now < due:
                 again = min(again, due - now)
-            elif self._is_sound_elsewhere(attempt, now):
+            elif self._has_healthy_pipeline(attempt, now):
                 who = members[first].record.name if first in members else "an executor"
                 attempt.fail(Failure.of("silence", f"{who} does not answer"))
         return again
 
     def _stalled(self) -> set[str]:
-        """The ids of pipelines whose heads report that they wait for an executor in vain."""
+        """The ids of pipelines whose heads report a stalled executor."""
         plan, members = self._cluster.plan, self._cluster.members
         lines = (line for model in (plan.models if plan else ()) for line in model.all_pipelines)
         return {line.id for line in lines if is_stalled(line, members)}
 
-    def _is_sound_elsewhere(self, attempt: RequestAttempt, now: float) -> bool:
-        """Whether the request would get a pipeline whose nodes all answer."""
+    def _has_healthy_pipeline(self, attempt: RequestAttempt, now: float) -> bool:
+        """Whether the request would get a pipeline whose nodes all respond."""
         model, members = self._cluster.planned(attempt.model), self._cluster.members
         if model is None:
             return False
         states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
         router = self._dispatch.router(model.name)
         return any(
-            each.healthy and each.fits and not each.shaky and not router.is_open(each.id, now)
+            each.healthy and each.fits and not each.degraded and not router.is_open(each.id, now)
             for each in candidates_of(model, states, members, attempt.tokens)
         )

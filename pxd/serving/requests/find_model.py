@@ -14,7 +14,8 @@ def find_model(
     """Find the model that a client names, as `asked_for` says. `known` are names and sources of
     models that need not be served, so that nobody gets another model instead.
 
-    None means the first with pipelines. Raises `UnknownModel`, or `NotReady` if there is none.
+    None means the default model: the first that has pipelines. Raises `UnknownModel`, or `NotReady`
+    if there is none.
     """
     if plan is None:
         raise NotReady("the cluster has no plan yet; it is still being formed")

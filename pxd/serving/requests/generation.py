@@ -1,4 +1,4 @@
-"""Defines the requests and answers that the API and the services exchange, without HTTP."""
+"""Defines the requests and outputs that the API and the services exchange, without HTTP."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ class InvalidRequest(RequestError):
 
 
 class ContextExceeded(InvalidRequest):
-    """A request of `tokens` tokens, or at least that many, leaves no space for an answer in the
+    """A request of `tokens` tokens, or at least that many, leaves no space for output in the
     `context` that the cluster has. The model itself allows `max_context`.
 
     Agents shorten their history only if they know the error's words, so the message has OpenAI's.
@@ -63,7 +63,7 @@ class Overloaded(NotReady):
 
 
 class GenerationFailed(RequestError):
-    """The cluster accepted the request but could not finish its answer."""
+    """The cluster accepted the request but could not finish it."""
 
 
 class DeadlineExceeded(GenerationFailed):
@@ -75,16 +75,16 @@ Prompt = tuple[Message, ...] | str | tuple[int, ...]
 
 
 class Generation(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings for an answer. `max_tokens` None means up to the context.
+    """The parameters of a request. `max_tokens` None means up to the context.
 
     `temperature`, `top_p`, `top_k`, `min_p` and `repetition_penalty` None mean the values of the
-    model's own generation_config.json, else off. `seed` None lets the ingress draw one.
-    `stop` strings and `stop_token_ids` end the answer and are not part of it. Before `min_tokens`
-    tokens, no end-of-sequence token and none of `stop_token_ids` can be drawn, but a stop string
-    still ends the answer. Requests with a lower `priority` go first. The answer must be complete
+    model's own generation_config.json, else off. `seed` None lets the ingress choose one.
+    `stop` strings and `stop_token_ids` end the output and are not part of it. Before `min_tokens`
+    tokens, no end-of-sequence token and none of `stop_token_ids` can be sampled, but a stop string
+    still ends the output. Requests with a lower `priority` go first. The output must be complete
     within `timeout` seconds; None, or a longer time, means the daemon's own limit.
     `template_options` are variables for the model's chat template. With `ignore_eos`, the
-    model's own end-of-sequence tokens do not end the answer. For the rest see
+    model's own end-of-sequence tokens do not end the output. For the rest see
     `pxd.wire.SamplingParams`.
     """
 
@@ -118,14 +118,14 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     score_prompt: bool = False
     """Whether to compute the log probabilities of the prompt's tokens, too."""
     embeds: bool = False
-    """Whether the answer is the prompt's embedding."""
+    """Whether the result is the prompt's embedding."""
     dimensions: int | None = None
-    """How many numbers the embedding has; None means all."""
+    """How many dimensions the embedding has; None means all."""
     tools: tuple[Tool, ...] = ()
     must_call: bool = False
-    """Whether the answer has to be a call of one of `tools`."""
+    """Whether the output has to be a call of one of `tools`."""
     one_call: bool = False
-    """Whether the answer ends after its first call."""
+    """Whether the output ends after its first call."""
     constraint: Constraint | None = None
 
 
@@ -149,19 +149,19 @@ class ScoredPiece(msgspec.Struct, frozen=True):
 
 
 class TokenLogprobs(msgspec.Struct, frozen=True):
-    """A token of the answer, and the likeliest tokens at its position, likeliest first."""
+    """A token of the output, and the likeliest tokens at its position, likeliest first."""
 
     token: ScoredPiece
     top: tuple[ScoredPiece, ...]
 
 
 class Delta(msgspec.Struct, frozen=True):
-    """A piece of the answer. `tokens` counts its new tokens; `finish` is set on the last piece.
+    """A piece of the output. `tokens` counts its new tokens; `finish` is set on the last piece.
 
     Text may lag behind tokens because of an unfinished character or a possible stop string, so a
     delta may have tokens but no text. `logprobs`, if asked for, covers the tokens that begin in the
-    text so far and were in no earlier delta. `reasoning` is what a thinking model thinks, and comes
-    before all text.
+    text so far and were in no earlier delta. `reasoning` is the output of a reasoning model's
+    reasoning phase, and comes before all text.
     """
 
     text: str
@@ -171,4 +171,4 @@ class Delta(msgspec.Struct, frozen=True):
     reasoning: str = ""
     calls: tuple[CallDelta, ...] = ()
     stopped_by: str = ""
-    """The stop string that ended the answer."""
+    """The stop string that ended the output."""

@@ -1,4 +1,4 @@
-"""Accepts the requests of this node's clients. `recovery` then produces the answers."""
+"""Accepts the requests of this node's clients. `recovery` then streams their outputs."""
 
 import logging
 import math
@@ -53,7 +53,11 @@ RECENTLY_S = 60.0
 
 
 class ChatIngress:
-    """Accepts the requests of this node's clients."""
+    """Accepts the requests of this node's clients.
+
+    `generate` either raises a `RequestError`, or returns a stream that a head has accepted. A
+    prompt is never truncated, and a constraint is enforced or refused.
+    """
 
     def __init__(
         self,
@@ -73,11 +77,11 @@ class ChatIngress:
         self._nursery = nursery
 
     async def run(self) -> None:
-        """Move requests away from nodes that do not answer, until cancelled."""
+        """Move requests away from nodes that do not respond, until cancelled."""
         await Failover(self.dispatch).run()
 
     def apply(self, plan: Plan) -> None:
-        """Follow a new plan, and prepare its models' tokenizers before the first request."""
+        """Apply a new plan, and prepare its models' tokenizers before the first request."""
         self.dispatch.apply(plan)
         for model in plan.models:
             self._nursery.start_soon(self._prepare, model.name)
@@ -103,10 +107,10 @@ class ChatIngress:
         `session` go to the same pipeline if that makes sense. Raises `UnknownModel`,
         `InvalidRequest`, `NotReady`, `Overloaded`, `DeadlineExceeded`.
         """
-        terms = RequestContext(generation, client, self._request_timeout, session, tenant)
-        with trio.move_on_at(terms.deadline):
-            return await self._begin(model, prompt, generation, terms)
-        raise terms.over(terms.obstacle)
+        request = RequestContext(generation, client, self._request_timeout, session, tenant)
+        with trio.move_on_at(request.deadline):
+            return await self._begin(model, prompt, generation, request)
+        raise request.exceeded(request.obstacle)
 
     async def count(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
@@ -121,9 +125,9 @@ class ChatIngress:
             return await chat.count(text, options, tools, tenant=tenant.id)
 
     async def _begin(
-        self, model: str | None, prompt: Prompt, generation: Generation, terms: RequestContext
+        self, model: str | None, prompt: Prompt, generation: Generation, request: RequestContext
     ) -> RequestStream:
-        planned = await self._find(model, terms)
+        planned = await self._find(model, request)
         chat = await self._tokenizer(planned)
         is_chat = _is_chat(prompt)
         vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
@@ -136,7 +140,7 @@ class ChatIngress:
         if generation.embeds:
             _check_embedding(planned.name, vocabulary.embedding, generation.dimensions)
         context = context_of(planned, self.cluster.members)
-        tenant = terms.tenant.id
+        tenant = request.tenant.id
         tokens = await _encode(chat, planned, prompt, generation, context, tenant)
         if generation.score_prompt and len(tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(
@@ -145,26 +149,37 @@ class ChatIngress:
                 param="echo",
             )
         grammar = await self._grammar(chat, generation, tokens, tenant, is_chat=is_chat)
-        # Nothing can follow an answer that fits its grammar. lm-eval asks for one token after the
-        # prompt, and counts on its log probability.
+        # Nothing can follow an output that completes its grammar. lm-eval asks for one token after
+        # the prompt, and counts on its log probability.
         endless = generation.ignore_eos or (generation.score_prompt and generation.max_tokens == 1)
         ends = () if generation.embeds or (endless and not grammar) else vocabulary.eos
         eos = tuple(dict.fromkeys((*ends, *generation.stop_token_ids)))
         sampling = sampling_params(generation, vocabulary, tokens, eos, grammar)
         task = _task(generation, vocabulary, tokens)
         text = prompt if isinstance(prompt, str) else None
-        answer = RequestStream(
-            self.dispatch, planned, vocabulary, tokens, generation, sampling, task, eos, terms, text
+        stream = RequestStream(
+            self.dispatch,
+            planned,
+            vocabulary,
+            tokens,
+            generation,
+            sampling,
+            task,
+            eos,
+            request,
+            text,
         )
         if grammar:
-            answer.check = Validation(chat, generation, tenant).check
+            stream.check = Validation(chat, generation, tenant).check
         try:
-            await answer.place(PIPELINE_WAIT_S if self._worth_waiting(planned) else 0.0, first=True)
+            await stream.submit(
+                PIPELINE_WAIT_S if self._worth_waiting(planned) else 0.0, first=True
+            )
         except BaseException as error:
             # The metrics count refused requests, too.
-            await answer.__aexit__(type(error), error, None)
+            await stream.__aexit__(type(error), error, None)
             raise
-        return answer
+        return stream
 
     async def _grammar(
         self,
@@ -199,7 +214,7 @@ class ChatIngress:
         except ModelError as error:
             raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
 
-    async def _find(self, name: str | None, terms: RequestContext) -> ModelPlan:
+    async def _find(self, name: str | None, request: RequestContext) -> ModelPlan:
         """Wait until the named model is worth a submission, if the client has set a time limit."""
         while True:
             changed, plan = self.cluster.changed.event, self.cluster.plan
@@ -210,9 +225,9 @@ class ChatIngress:
                     pipeline_states(planned, self.cluster.members)
                 return planned
             except NotReady as error:
-                if not terms.patient or _is_hopeless(plan, name, self.cluster.members):
+                if not request.has_timeout or _will_not_recover(plan, name, self.cluster.members):
                     raise
-                terms.obstacle = str(error)
+                request.obstacle = str(error)
             await changed.wait()
 
     def _worth_waiting(self, model: ModelPlan) -> bool:
@@ -235,7 +250,7 @@ class ChatIngress:
         self._ready = ready
 
 
-def _is_hopeless(plan: Plan | None, name: str | None, members: Members) -> bool:
+def _will_not_recover(plan: Plan | None, name: str | None, members: Members) -> bool:
     """Whether a model that is not ready will not become ready just by waiting."""
     if plan is None:
         return False
@@ -264,7 +279,7 @@ def _check_embedding(model: str, embedding: Embedding, dimensions: int | None) -
         return
     if not embedding.shortens or size is None or dimensions > size:
         raise InvalidRequest(
-            f"dimensions: {model} gives vectors of {size} numbers, and no others",
+            f"dimensions: {model} gives vectors of {size} dimensions, and no others",
             param="dimensions",
         )
 

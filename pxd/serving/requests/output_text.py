@@ -1,4 +1,4 @@
-"""Turns an answer's tokens into the text that its client sees, up to a stop string."""
+"""Turns output tokens into the text that its client sees, up to a stop string."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from pxd.wire import Finish, Logprobs
 class OutputText:
     """Turns tokens into deltas, without partial characters or parts of a stop string.
 
-    Stop strings also end thoughts.
+    Stop strings also end reasoning.
 
     A token's log probabilities come with the text in which the token begins. Tokens that begin in a
     stop string are left out.
@@ -29,16 +29,16 @@ class OutputText:
         *,
         one_call: bool = False,
     ) -> None:
-        """With `one_call`, the answer ends after its first call."""
+        """With `one_call`, the output ends after its first call."""
         self._vocabulary = vocabulary
         self._detokenizer = vocabulary.detokenizer()
         self._stops = StopMatcher(stops)
-        self._thoughts = vocabulary.reasoning_parser(prompt)
+        self._reasoning = vocabulary.reasoning_parser(prompt)
         self._calls, self._one_call = ToolCallParser(vocabulary.tool_format, tools), one_call
         form, *_ = FORMATS[vocabulary.tool_format].forms
         if tools and form.end:
-            self._thoughts.call = form.begin, form.end
-        self._decoded = self._given = 0
+            self._reasoning.call = form.begin, form.end
+        self._decoded = self._emitted = 0
         self._waiting: deque[tuple[int, TokenLogprobs]] = deque()
 
     def add(
@@ -49,35 +49,35 @@ class OutputText:
         The delta finishes with "stop", whatever `finish` is, if a stop string was found.
         """
         text, stopped = "", False
-        for place, token in enumerate(tokens):
+        for index, token in enumerate(tokens):
             if logprobs:
                 self._waiting.append(
-                    (self._decoded, named(self._vocabulary, token, logprobs[place]))
+                    (self._decoded, with_pieces(self._vocabulary, token, logprobs[index]))
                 )
             certain, stopped = self._pass_on(self._detokenizer.add([token]))
             text += certain
             if stopped:
-                # Guesses that came with the stop string are not part of the answer.
-                tokens = tokens[: place + 1]
+                # Draft tokens accepted after the stop string are not part of the output.
+                tokens = tokens[: index + 1]
                 break
         if finish is not None and not stopped:
             certain, stopped = self._pass_on(self._detokenizer.finish())
             text += certain + self._stops.finish()
-        self._given += len(text)
-        complete = finish is not None and self._given == self._decoded
+        self._emitted += len(text)
+        complete = finish is not None and self._emitted == self._decoded
         ended: Finish | None = "stop" if stopped else finish
-        reasoning, said = self._thoughts.add(text)
+        reasoning, content = self._reasoning.add(text)
         if ended is not None:
-            reasoning_rest, said_rest = self._thoughts.finish()
-            reasoning, said = reasoning + reasoning_rest, said + said_rest
-        said, calls = self._calls.add(said)
+            reasoning_rest, content_rest = self._reasoning.finish()
+            reasoning, content = reasoning + reasoning_rest, content + content_rest
+        content, calls = self._calls.add(content)
         if ended is not None:
-            said_rest, last_calls = self._calls.finish(cut=ended == "length")
-            said, calls = said + said_rest, calls + last_calls
+            content_rest, last_calls = self._calls.finish(cut=ended == "length")
+            content, calls = content + content_rest, calls + last_calls
         if self._one_call and calls:
             calls, ended = calls[:1], "stop"
         scored = self._ready(complete)
-        return Delta(said, len(tokens), ended, scored, reasoning, calls, self._stops.found)
+        return Delta(content, len(tokens), ended, scored, reasoning, calls, self._stops.found)
 
     def _pass_on(self, piece: str) -> tuple[str, bool]:
         self._decoded += len(piece)
@@ -85,12 +85,12 @@ class OutputText:
 
     def _ready(self, everything: bool) -> tuple[TokenLogprobs, ...]:
         ready = []
-        while self._waiting and (everything or self._waiting[0][0] < self._given):
+        while self._waiting and (everything or self._waiting[0][0] < self._emitted):
             ready.append(self._waiting.popleft()[1])
         return tuple(ready)
 
 
-def named(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:
+def with_pieces(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:
     piece = vocabulary.piece
     return TokenLogprobs(
         ScoredPiece(piece(token), logprobs.token),

@@ -4,36 +4,36 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 
 MAX_PREFIXES = 16_384
-"""One takes some 200 bytes."""
+"""An entry takes about 200 bytes."""
 
 MAX_PREFIX_BLOCKS = 1024
-"""Blocks of one request that are looked at. A request must not push out all others."""
+"""The max blocks of one request that count, so that it cannot evict all others."""
 
 Prefix = Sequence[bytes]
-"""Names of a prompt's full blocks. Each covers all before it, as in `pxd.engine.blocks`."""
+"""The hashes of a prompt's full blocks. Each covers all before it, as in `pxd.engine.blocks`."""
 
 
 class PrefixAffinity:
-    """At most `limit` block names; those that were used longest ago are forgotten first."""
+    """Maps at most `limit` block hashes to pipelines, and evicts the least recently used."""
 
     def __init__(self, limit: int = MAX_PREFIXES) -> None:
         self._limit = limit
-        self._homes: OrderedDict[bytes, str] = OrderedDict()
+        self._pipelines: OrderedDict[bytes, str] = OrderedDict()
 
     def remember(self, prefix: Prefix, pipeline: str) -> None:
-        """`pipeline` has computed all of `prefix`.
+        """Record that `pipeline` has computed all of `prefix`.
 
-        Of one prefix the end is forgotten first: without its beginning it is not in a cache either.
+        The end of a prefix is evicted first, as in the KV cache.
         """
-        for name in reversed(prefix[:MAX_PREFIX_BLOCKS]):
-            self._homes[name] = pipeline
-            self._homes.move_to_end(name)
-        while len(self._homes) > self._limit:
-            self._homes.popitem(last=False)
+        for block_hash in reversed(prefix[:MAX_PREFIX_BLOCKS]):
+            self._pipelines[block_hash] = pipeline
+            self._pipelines.move_to_end(block_hash)
+        while len(self._pipelines) > self._limit:
+            self._pipelines.popitem(last=False)
 
     def find(self, prefix: Prefix) -> Iterator[tuple[int, str]]:
-        """Lengths in blocks of known beginnings, the longest first, and who served them last."""
+        """The known prefixes, longest first: their length in blocks, and their latest pipeline."""
         for length in range(min(len(prefix), MAX_PREFIX_BLOCKS), 0, -1):
-            home = self._homes.get(prefix[length - 1])
-            if home is not None:
-                yield length, home
+            pipeline_id = self._pipelines.get(prefix[length - 1])
+            if pipeline_id is not None:
+                yield length, pipeline_id

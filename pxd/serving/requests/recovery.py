@@ -1,8 +1,12 @@
-"""Answers one request, and submits it again if something fails on the way.
+"""Streams the output of one request, and resubmits it if something fails on the way.
 
 The ingress keeps the prompt and the generated token ids. If a stage or the head fails, or the plan
-changes, it submits both again and the client's stream continues. Sampling depends only on seed and
-position, so the answer is the same as without the failure.
+changes, it submits both again and the client's stream continues.
+
+A recovery always gives a valid continuation: no token is lost, repeated or changed once it is sent,
+and penalties and grammars still apply. Sampling noise depends only on seed and position, so the
+later tokens are also those of an undisturbed run, unless rounding decides: the replay prefills what
+was decoded before, and prefill and decode round differently.
 """
 
 import contextlib
@@ -22,7 +26,7 @@ from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.readiness import context_of, readiness
-from pxd.serving.requests.attempt import Lives, RequestAttempt, size_of
+from pxd.serving.requests.attempt import Incarnations, RequestAttempt, size_of
 from pxd.serving.requests.choose_pipeline import RoutingHints
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
@@ -39,7 +43,7 @@ from pxd.serving.requests.generation import (
     ScoredPiece,
     TokenLogprobs,
 )
-from pxd.serving.requests.output_text import OutputText, named
+from pxd.serving.requests.output_text import OutputText, with_pieces
 from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS
 from pxd.wire import (
     MAX_TIMEOUT_S,
@@ -76,7 +80,7 @@ FAILED_GRAMMAR_S = 0.25
 class RequestStream:
     """An accepted request. Iterate to its end, or leave the context to cancel it everywhere.
 
-    The answer goes on wherever its tokens so far fit. It ends with "length" at `max_tokens`, or
+    Generation continues wherever its tokens so far fit. It ends with "length" at `max_tokens`, or
     when it fills the largest context that the cluster has. Iteration raises `GenerationFailed`,
     `DeadlineExceeded`, `InvalidRequest` for a grammar that fails, and before the first token also
     `NotReady` and `ContextExceeded`.
@@ -92,7 +96,7 @@ class RequestStream:
         sampling: SamplingParams,
         task: Task,
         eos: tuple[int, ...],
-        terms: RequestContext,
+        request: RequestContext,
         text: str | None = None,
     ) -> None:
         """`text` is the prompt as its client wrote it, if it is neither a chat nor token ids."""
@@ -101,9 +105,9 @@ class RequestStream:
         """The served model's full name."""
         self.prompt_tokens = len(prompt)
         self.cached_tokens = 0
-        """How many of them needed no computing; known with the first token of the answer."""
+        """How many of them came from the prefix cache; known with the first output token."""
         self.prompt_logprobs: list[TokenLogprobs] = []
-        """Of all its tokens, if they are asked for; known with the first token of the answer."""
+        """Of all its tokens, if they are asked for; known with the first output token."""
         self.embedding: Sequence[float] = ()
         self.recoveries = 0
         """How often the request was submitted again after a failure."""
@@ -111,18 +115,18 @@ class RequestStream:
         """Sees each delta before the client does, and may raise `GenerationFailed`."""
         self._dispatch = dispatch
         self._router = dispatch.router(model.name)
-        # Where the answer begins for the head: after what it is not given as part of an answer.
+        # Where the head's output begins. It returns scored prompt tokens as output, too.
         self._begin = len(prompt) - len(scored_tokens(task))
         self._tokens = prompt[: self._begin]
         if generation.score_prompt:
             first = ScoredPiece(vocabulary.piece(prompt[0]), None)
             self.prompt_logprobs.append(TokenLogprobs(first, ()))
-        self._holder, self._held = terms.tenant.id or self.id, 0
-        salt = terms.tenant.cache_salt
+        self._holder, self._held = request.tenant.id or self.id, 0
+        salt = request.tenant.cache_salt
         self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS, salt)
         self._fingerprint = model.fingerprint
-        self._terms = terms
-        self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), terms.began)
+        self._request = request
+        self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), request.began)
         self._limit = min(generation.max_tokens or model.context, model.context - len(prompt))
         self._limit += len(scored_tokens(task))
         self._dimensions = generation.dimensions
@@ -141,8 +145,8 @@ class RequestStream:
         self._pipeline = ""
         self._failures: Counter[str] = Counter()
         # Both count since its last token.
-        self._fruitless = self._moves = 0
-        self._deaths: set[tuple[str, Lives]] = set()
+        self._attempts_without_progress = self._moves = 0
+        self._deaths: set[tuple[str, Incarnations]] = set()
 
     @property
     def prompt(self) -> str:
@@ -154,7 +158,7 @@ class RequestStream:
 
     @property
     def _generated(self) -> int:
-        """Tokens that heads have sent, which include given ones."""
+        """Tokens that heads have sent, including scored prompt tokens."""
         return len(self._tokens) - self._begin
 
     @property
@@ -170,7 +174,7 @@ class RequestStream:
         failed = isinstance(error, RequestError)
         self._times.end(self.id, self._pipeline, self.recoveries, failed=failed)
         if self._held:
-            self._dispatch.unread.give_back(self._holder, self._held)
+            self._dispatch.unread.release(self._holder, self._held)
             self._held = 0
 
     def _drop_attempt(self, *, cancel: bool) -> None:
@@ -178,14 +182,14 @@ class RequestStream:
         if attempt is not None:
             self._dispatch.close(attempt, cancel=cancel)
             self._router.ended(attempt.pipeline)
-            if attempt.fruitful:
-                # The next turn of the conversation will begin with this answer too.
+            if attempt.has_token:
+                # The next turn of the conversation will begin with this output too.
                 self._router.remember(self._prefix, attempt.pipeline)
 
-    async def place(self, patience: float, *, first: bool = False) -> None:
-        """Submit prompt and answer so far to a ready pipeline; wait `patience` seconds for one.
+    async def submit(self, max_wait: float, *, first: bool = False) -> None:
+        """Submit prompt and output so far to a ready pipeline; wait `max_wait` seconds for one.
 
-        If a pipeline has no room, try all others before waiting. A new request is then refused. If
+        If a pipeline is full, try all others before waiting. A new request is then refused. If
         no pipeline can serve, it does not wait long. If the client has set a time limit, it waits
         until then instead. Raises `NotReady`, `InvalidRequest`, `UnknownModel`, `GenerationFailed`,
         `DeadlineExceeded`.
@@ -197,7 +201,7 @@ class RequestStream:
             changed = self._dispatch.cluster.changed.event
             self._pipeline = ""
             try:
-                await self._submit()
+                await self._submit_once()
                 return
             except NotReady as error:
                 if self._pipeline and self._pipeline not in tried:
@@ -209,12 +213,14 @@ class RequestStream:
                     raise
                 if not first and self._is_loading():
                     began = trio.current_time()
-                hope = math.inf if self._terms.patient else min(patience, self._hope())
-                if trio.current_time() >= began + hope:
+                limit = (
+                    math.inf if self._request.has_timeout else min(max_wait, self._useful_wait())
+                )
+                if trio.current_time() >= began + limit:
                     raise
                 pause = RETRY_S[min(tries, len(RETRY_S)) - 1]
-                if self._terms.left <= pause:
-                    raise self._terms.over(str(error)) from error
+                if self._request.left <= pause:
+                    raise self._request.exceeded(str(error)) from error
             with trio.move_on_after(pause):
                 await changed.wait()
 
@@ -232,7 +238,7 @@ class RequestStream:
         pipelines = self._planned().all_pipelines
         return {each.id for each in pipelines if readiness(each, members).ready}
 
-    def _hope(self) -> float:
+    def _useful_wait(self) -> float:
         """How many seconds of waiting make sense under the present plan."""
         if self._generated:
             return math.inf
@@ -246,23 +252,23 @@ class RequestStream:
         model = self._planned()
         if model.fingerprint != self._fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
-        wish = RoutingHints(
-            session=self._terms.session, prefix=self._prefix, failures=self._failures
+        hints = RoutingHints(
+            session=self._request.session, prefix=self._prefix, failures=self._failures
         )
         known = max(len(self._tokens), self.prompt_tokens)
         if known >= (context := context_of(model, self._dispatch.cluster.members)):
             raise ContextExceeded(known, context, model.context, None)
         self._attempts += 1
         name = f"{self.id}.{self._attempts}"
-        self._attempt, pipeline = self._dispatch.choose(name, model, wish, known + 1, self._holder)
+        self._attempt, pipeline = self._dispatch.choose(name, model, hints, known + 1, self._holder)
         self._attempt.stays = self._moves >= MAX_MOVES
         self._pipeline = pipeline.id
         return self._attempt
 
-    async def _submit(self) -> None:
-        timeout = min(self._terms.left, MAX_TIMEOUT_S)
+    async def _submit_once(self) -> None:
+        timeout = min(self._request.left, MAX_TIMEOUT_S)
         if timeout <= 0:
-            raise self._terms.over("it could not be submitted in time")
+            raise self._request.exceeded("it could not be submitted in time")
         attempt = self._open_attempt()
         submission = Submission(
             pipeline=attempt.pipeline,
@@ -273,11 +279,11 @@ class RequestStream:
             sampling=self._sampling,
             task=self._task,
             eos=self._eos,
-            priority=self._terms.priority,
+            priority=self._request.priority,
             timeout=timeout,
-            tenant=self._terms.tenant.id,
-            client=self._terms.client,
-            cache_salt=self._terms.tenant.cache_salt,
+            tenant=self._request.tenant.id,
+            client=self._request.client,
+            cache_salt=self._request.tenant.cache_salt,
             suspect=bool(self._deaths),
         )
         try:
@@ -286,7 +292,7 @@ class RequestStream:
             self._drop_attempt(cancel=False)
             raise self._refused(attempt, error) from error
         except NetworkError as error:
-            self._blame(attempt)
+            self._record_failure(attempt)
             # The head may have accepted the request all the same.
             self._drop_attempt(cancel=True)
             raise NotReady(f"the head of the pipeline cannot be reached: {error}") from error
@@ -306,10 +312,10 @@ class RequestStream:
             # The pipeline is healthy, only full.
             self._failures[attempt.pipeline] += 1
             return Overloaded(str(error))
-        self._blame(attempt)
+        self._record_failure(attempt)
         return NotReady(f"the head of the pipeline refused: {error}", retry_after=2)
 
-    def _blame(self, attempt: RequestAttempt) -> None:
+    def _record_failure(self, attempt: RequestAttempt) -> None:
         self._failures[attempt.pipeline] += 1
         now = trio.current_time()
         self._router.failed(attempt.pipeline, attempt.began, now)
@@ -319,10 +325,10 @@ class RequestStream:
     async def _recover(self, attempt: RequestAttempt, failure: Failure) -> None:
         self._drop_attempt(cancel=True)
         code, reason = failure.code, failure.message
-        if code == "deadline" or self._terms.left <= 0:
-            raise self._terms.over(f"{reason}, with {self._generated} tokens generated")
+        if code == "deadline" or self._request.left <= 0:
+            raise self._request.exceeded(f"{reason}, with {self._generated} tokens generated")
         if code == "invalid-grammar":
-            self._dispatch.throttle.charge(self._terms.tenant.id, FAILED_GRAMMAR_S)
+            self._dispatch.throttle.charge(self._request.tenant.id, FAILED_GRAMMAR_S)
             raise InvalidRequest(reason, code="invalid_grammar")
         if code in ("too-slow", "constraint"):
             raise GenerationFailed(reason)
@@ -332,7 +338,7 @@ class RequestStream:
             pause = 0.0
         else:
             self._count_failure(attempt, code, reason)
-            pause = RETRY_S[min(self._fruitless, len(RETRY_S)) - 1]
+            pause = RETRY_S[min(self._attempts_without_progress, len(RETRY_S)) - 1]
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s goes on after a failure (%s)", self.id, reason)
@@ -340,9 +346,9 @@ class RequestStream:
         await self._resume(reason)
 
     async def _resume(self, reason: str) -> None:
-        """Go on after `reason`. Leaves no attempt if the answer has filled the context."""
+        """Continue after `reason`. Leaves no attempt if the output has filled the context."""
         try:
-            await self._place_again()
+            await self._resubmit()
         except GenerationFailed:
             raise
         except ContextExceeded:
@@ -357,50 +363,50 @@ class RequestStream:
 
     def _count_failure(self, attempt: RequestAttempt, code: str, reason: str) -> None:
         """Count a failed attempt. Raises `GenerationFailed` after too many."""
-        self._blame(attempt)
-        if code == "executor-died" and not attempt.fruitful:
+        self._record_failure(attempt)
+        if code == "executor-died" and not attempt.has_token:
             # The request itself may have killed the executor.
-            self._deaths.add((attempt.pipeline, attempt.lives))
+            self._deaths.add((attempt.pipeline, attempt.incarnations))
         if len(self._deaths) >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(f"gave up after {len(self._deaths)} executor deaths: {reason}")
-        self._fruitless += 1
-        if self._fruitless > MAX_ATTEMPTS_WITHOUT_PROGRESS:
+        self._attempts_without_progress += 1
+        if self._attempts_without_progress > MAX_ATTEMPTS_WITHOUT_PROGRESS:
             raise GenerationFailed(
                 f"gave up after {MAX_ATTEMPTS_WITHOUT_PROGRESS} attempts without a token: {reason}"
             )
 
-    async def _place_again(self) -> None:
+    async def _resubmit(self) -> None:
         if not self._deaths:
-            await self.place(PIPELINE_WAIT_S)
+            await self.submit(PIPELINE_WAIT_S)
             return
-        with trio.move_on_at(self._terms.deadline):
+        with trio.move_on_at(self._request.deadline):
             async with self._dispatch.suspects(self.model):
-                await self.place(PIPELINE_WAIT_S)
+                await self.submit(PIPELINE_WAIT_S)
                 return
-        raise self._terms.over("others that an executor died over went first")
+        raise self._request.exceeded("other requests that may have crashed an executor went first")
 
     async def _next_output(self, attempt: RequestAttempt) -> Output:
         with contextlib.suppress(trio.WouldBlock):
-            # If the client reads slowly, the answer may be here though its time is over.
+            # If the client reads slowly, output may be waiting although the deadline has passed.
             return attempt.get_nowait()
-        patience = max(min(STALL_S, self._terms.left + DEADLINE_GRACE_S), 0.0)
-        with trio.move_on_after(patience):
+        max_wait = max(min(STALL_S, self._request.left + DEADLINE_GRACE_S), 0.0)
+        with trio.move_on_after(max_wait):
             return await attempt.get()
-        failure = Failure("output-lost", f"no word for {patience:g} s")
+        failure = Failure("output-lost", f"the head sent nothing for {max_wait:g} s")
         return Output(request=attempt.name, index=0, failure=failure)
 
     async def __aiter__(self) -> AsyncIterator[Delta]:
         while True:
             attempt = self._attempt
             if attempt is None:
-                raise GenerationFailed("the answer was already closed")
+                raise GenerationFailed("the stream was already closed")
             output = await self._next_output(attempt)
             if output.failure is None and output.index <= self._generated:
                 began = time.thread_time()
                 delta = self._take(attempt, output)
                 # With a grammar, a client can dictate calls that take long to parse.
                 seconds = time.thread_time() - began
-                await self._dispatch.throttle.spend(self._terms.tenant.id, seconds)
+                await self._dispatch.throttle.spend(self._request.tenant.id, seconds)
                 if self.check is not None:
                     await self.check(delta)
                 if delta.finish is not None:
@@ -427,19 +433,19 @@ class RequestStream:
         new = slice(self._generated - output.index, self._limit - output.index)
         fresh = output.tokens[new]
         logprobs = () if self._sampling.logprobs is None else output.logprobs[new]
-        given = max(len(scored_tokens(self._task)) - self._generated, 0)
-        if given and fresh:
-            self._take_given(output, fresh[:given], logprobs[:given])
+        num_scored = max(len(scored_tokens(self._task)) - self._generated, 0)
+        if num_scored and fresh:
+            self._take_prompt_logprobs(output, fresh[:num_scored], logprobs[:num_scored])
         if not self._generated:
             self.cached_tokens = min(output.cached, self.prompt_tokens)
         if output.vector:
             self.embedding = self._vocabulary.embedding.finish(output.vector, self._dimensions)
         self._tokens.extend(fresh)
         if fresh:
-            self._fruitless = self._moves = 0
+            self._attempts_without_progress = self._moves = 0
             self._deaths.clear()
-            if not attempt.fruitful:
-                attempt.fruitful = True
+            if not attempt.has_token:
+                attempt.has_token = True
                 if self.recoveries:
                     log.info("request %s has its next token", self.id)
                 self._router.succeeded(attempt.pipeline, attempt.began)
@@ -447,7 +453,7 @@ class RequestStream:
         # A head also says "length" when its KV cache is full. Another pipeline may hold more.
         full = output.finish == "length" and self._generated < self._limit
         finish = None if full else output.finish
-        return self._add(fresh[given:], logprobs[given:], finish, attempt.arrived)
+        return self._add(fresh[num_scored:], logprobs[num_scored:], finish, attempt.arrived)
 
     def _add(
         self,
@@ -460,13 +466,13 @@ class RequestStream:
         self._times.add(delta.tokens, delta.finish, self.cached_tokens, arrived)
         return delta
 
-    def _take_given(
+    def _take_prompt_logprobs(
         self, output: Output, tokens: Sequence[int], logprobs: Sequence[Logprobs]
     ) -> None:
-        """Keep the log probabilities of the prompt, which come long before the answer ends."""
+        """Keep the log probabilities of the prompt, which come long before the output ends."""
         size = size_of(output)
-        if not self._dispatch.unread.take(self._holder, size):
+        if not self._dispatch.unread.acquire(self._holder, size):
             raise Overloaded("this node holds too many log probabilities; send fewer prompts")
         self._held += size
         scored = zip(tokens, logprobs, strict=True)
-        self.prompt_logprobs += [named(self._vocabulary, *each) for each in scored]
+        self.prompt_logprobs += [with_pieces(self._vocabulary, *each) for each in scored]

@@ -21,10 +21,10 @@ class StopMatcher:
         if self.found:
             return "", True
         self._held += text
-        places = [(at, stop) for stop in self._stops if (at := self._held.find(stop)) >= 0]
+        matches = [(at, stop) for stop in self._stops if (at := self._held.find(stop)) >= 0]
         first_open = self._first_open()
-        if places and min(places)[0] <= first_open:
-            end, self.found = min(places)
+        if matches and min(matches)[0] <= first_open:
+            end, self.found = min(matches)
             certain, self._held = self._held[:end], ""
             return certain, True
         certain, self._held = self._held[:first_open], self._held[first_open:]
@@ -33,14 +33,14 @@ class StopMatcher:
     def finish(self) -> str:
         """Return the text that was held back, up to a stop string in it; the text has ended."""
         held, self._held = self._held, ""
-        places = [place for stop in self._stops if (place := held.find(stop)) >= 0]
-        return held[: min(places)] if places else held
+        matches = [index for stop in self._stops if (index := held.find(stop)) >= 0]
+        return held[: min(matches)] if matches else held
 
     def _first_open(self) -> int:
         """Where the first possible beginning of an unfinished stop string is."""
         longest = max((len(stop) for stop in self._stops), default=1)
-        for place in range(max(0, len(self._held) - longest + 1), len(self._held)):
-            rest = self._held[place:]
+        for index in range(max(0, len(self._held) - longest + 1), len(self._held)):
+            rest = self._held[index:]
             if any(len(rest) < len(stop) and stop.startswith(rest) for stop in self._stops):
-                return place
+                return index
         return len(self._held)

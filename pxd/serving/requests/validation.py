@@ -1,4 +1,4 @@
-"""Fails answers that violate a JSON schema in ways that their grammar cannot prevent."""
+"""Fails outputs that violate a JSON schema in ways that their grammar cannot prevent."""
 
 import json
 
@@ -9,7 +9,7 @@ from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 
 
 class Validation:
-    """Checks the structured output and the calls of strict tools in one answer."""
+    """Checks the structured output and the calls of strict tools in one completion."""
 
     def __init__(self, chat: TokenizerProcess, generation: Generation, tenant: str) -> None:
         self._chat, self._tenant = chat, tenant
@@ -28,7 +28,7 @@ class Validation:
                 await self._validate(schema, call.arguments, f"call of {call.name}")
         if self._schema:
             self._text.append(delta.text)
-            # An answer that the client's own limits cut short says so, and is no JSON.
+            # An output cut short by the client's limits is no JSON; its finish reason says so.
             if delta.finish == "stop" and not delta.stopped_by:
                 await self._validate(self._schema, "".join(self._text), "answer")
 

@@ -73,7 +73,7 @@ class Stages:
         ("foreign", 9_000_000, "", "foreign has another vocabulary"),
         # 95 % of it are for models: 1,000,000 bytes for the served one, and the rest.
         ("small", 1_200_000, "small", ""),
-        ("small", 1_100_000, "", "there is no room here for small, the draft of large"),
+        ("small", 1_100_000, "", "no memory is left for small, the draft model of large"),
     ],
 )
 async def test_a_draft_runs_where_people_want_one_and_memory_is_left(

@@ -7,7 +7,7 @@ from pxd.serving.pipeline.crash_loop import (
     FAILED_LOADS,
     FAILURES,
     PAUSES_S,
-    SOUND_AFTER_S,
+    RESET_AFTER_S,
     WITHIN_S,
     CrashLoopBackoff,
 )
@@ -58,7 +58,7 @@ def test_the_pause_grows_and_begins_anew_after_a_good_time() -> None:
             now += 1.0
         pauses.append(now - began)
     assert pauses == [*PAUSES_S, PAUSES_S[-1], PAUSES_S[-1]]
-    now = fail(backoff, FAILURES, now + SOUND_AFTER_S + 1)
+    now = fail(backoff, FAILURES, now + RESET_AFTER_S + 1)
     assert models(backoff, now + PAUSES_S[0] - 1) == ["m"]
     assert models(backoff, now + PAUSES_S[0]) == []
 

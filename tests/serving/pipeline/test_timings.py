@@ -235,7 +235,7 @@ def test_a_step_waits_for_those_before_it() -> None:
         timings.sent(step, DECODE, 100.0)
     timings.returned(7, [], 100.0 + 0.9 * STALLED_S)
     assert not timings.is_stalled(100.0 + 1.8 * STALLED_S)
-    assert (timings.under_way, timings.longest(110.0)) == (1, 10.0)
+    assert (timings.in_flight, timings.longest(110.0)) == (1, 10.0)
 
 
 def work(timings: StageTimings, factor: float, seconds: float = 60.0) -> None:

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from pxd.engine.blocks import BlockHashes
 from pxd.serving.requests.choose_pipeline import (
-    BLOCKS_PER_PLACE,
-    DRAFT_SLACK,
+    BLOCKS_PER_SLACK,
+    HASHED_SLACK,
     SESSION_SLACK,
     NoPipeline,
     PipelineCandidate,
@@ -28,8 +28,8 @@ from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS, PrefixAffini
 NAMES = ("p", "q", "r")
 
 
-def candidate(name: str, load: int = 0, tier: int = 0, **more: object) -> PipelineCandidate:
-    return PipelineCandidate(id=name, load=load, tier=tier, told=(load,), **more)  # type: ignore[arg-type]
+def candidate(name: str, load: int = 0, kv_pressure: int = 0, **more: object) -> PipelineCandidate:
+    return PipelineCandidate(id=name, load=load, kv_pressure=kv_pressure, report=(load,), **more)  # type: ignore[arg-type]
 
 
 def pool(**loads: int) -> list[PipelineCandidate]:
@@ -41,10 +41,10 @@ def prefix(text: Iterable[int], blocks: int) -> list[bytes]:
 
 
 def choose(
-    router: Router, candidates: list[PipelineCandidate], now: float = 0.0, **wish: object
+    router: Router, candidates: list[PipelineCandidate], now: float = 0.0, **hints: object
 ) -> str:
     """And the request has ended at once."""
-    chosen = router.choose(candidates, RoutingHints(**wish), now)  # type: ignore[arg-type]
+    chosen = router.choose(candidates, RoutingHints(**hints), now)  # type: ignore[arg-type]
     router.ended(chosen)
     return chosen
 
@@ -69,7 +69,7 @@ def test_a_session_leaves_an_overloaded_pipeline_and_comes_back() -> None:
     own = rendezvous("s", NAMES)
     second = rendezvous("s", [name for name in NAMES if name != own])
     assert choose(router, pool(**{own: SESSION_SLACK + 1}), session="s") == second
-    tight = [candidate(name, tier=2 if name == own else 0) for name in NAMES]
+    tight = [candidate(name, kv_pressure=2 if name == own else 0) for name in NAMES]
     assert choose(router, tight, session="s") == second
     assert choose(router, pool(), session="s") == own
 
@@ -101,12 +101,12 @@ def test_the_longest_known_beginning_counts() -> None:
 
 def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
     router = Router()
-    long, short = prefix(range(900), 4 * BLOCKS_PER_PLACE), prefix(range(50, 90), 2)
+    long, short = prefix(range(900), 4 * BLOCKS_PER_SLACK), prefix(range(50, 90), 2)
     for known in (long, short):
         router.remember(known, "q")
     assert choose(router, pool(q=4), prefix=long) == "q"
     assert choose(router, pool(q=5), prefix=long) != "q"
-    assert choose(router, pool(q=DRAFT_SLACK + 1), prefix=short) != "q"
+    assert choose(router, pool(q=HASHED_SLACK + 1), prefix=short) != "q"
 
 
 def test_ingresses_that_know_nothing_guess_the_same() -> None:
@@ -121,9 +121,9 @@ def test_ingresses_that_know_nothing_guess_the_same() -> None:
 def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
     router = Router()
     router.remember(prefix(range(100), 50), "q")
-    candidates = [replace(one, caches=one.id != "q") for one in pool(p=2, q=2, r=0)]
+    candidates = [replace(one, prefix_cache=one.id != "q") for one in pool(p=2, q=2, r=0)]
     assert choose(router, candidates, prefix=prefix(range(100), 50)) == "r"
-    nobody = [replace(one, caches=False) for one in pool(p=2, q=1, r=2)]
+    nobody = [replace(one, prefix_cache=False) for one in pool(p=2, q=1, r=2)]
     assert choose(router, nobody, prefix=prefix(range(100), 50)) == "q"
 
 
@@ -135,13 +135,13 @@ def test_the_memory_is_bounded_and_forgets_ends_first(
     served: list[tuple[list[int], str]], limit: int
 ) -> None:
     memory = PrefixAffinity(limit)
-    for tokens, home in served:
+    for tokens, pipeline_id in served:
         names = prefix(tokens, len(tokens))
-        memory.remember(names, home)
-        assert len(memory._homes) <= limit
+        memory.remember(names, pipeline_id)
+        assert len(memory._pipelines) <= limit
         found = list(memory.find(names))
         # What is left of the latest is a whole beginning of it.
-        assert found == [(length, home) for length in range(min(len(names), limit), 0, -1)]
+        assert found == [(length, pipeline_id) for length in range(min(len(names), limit), 0, -1)]
 
 
 def test_one_endless_prompt_does_not_push_out_all_others() -> None:
@@ -214,7 +214,7 @@ def test_no_pipeline_starves(pipelines: int, requests: int, alike: bool) -> None
         names = prefix([0 if alike else number] * 3, 3)
         counts[router.choose(candidates, RoutingHints(prefix=names), 0.0)] += 1
     least, most = min(counts[each.id] for each in candidates), max(counts.values())
-    assert most - least - least // 4 <= DRAFT_SLACK + 1
+    assert most - least - least // 4 <= HASHED_SLACK + 1
 
 
 class RouterMachine(RuleBasedStateMachine):
@@ -235,9 +235,9 @@ class RouterMachine(RuleBasedStateMachine):
     @rule(
         name=st.sampled_from([*NAMES, "s", "t"]),
         load=st.integers(0, 30),
-        tier=st.integers(0, 3),
+        kv_pressure=st.integers(0, 3),
         healthy=st.booleans(),
-        shaky=st.booleans(),
+        degraded=st.booleans(),
     )
     def a_head_speaks(self, name: str, **said: object) -> None:
         self.listed[name] = candidate(name, **said)  # type: ignore[arg-type]
@@ -254,17 +254,17 @@ class RouterMachine(RuleBasedStateMachine):
     def somebody_asks(self, session: str, tokens: list[int], failures: dict[str, int]) -> None:
         candidates = list(self.listed.values())
         names = prefix(tokens, len(tokens))
-        wish = RoutingHints(session=session, prefix=names, failures=failures)
+        hints = RoutingHints(session=session, prefix=names, failures=failures)
         healthy = {each.id for each in candidates if each.healthy}
         closed = {name for name in healthy if not self.router.is_open(name, self.now)}
         if not healthy:
             with pytest.raises(NoPipeline):
-                self.router.choose(candidates, wish, self.now)
+                self.router.choose(candidates, hints, self.now)
             return
-        chosen = self.router.choose(candidates, wish, self.now)
+        chosen = self.router.choose(candidates, hints, self.now)
         assert chosen in (closed or healthy)
         states = {
-            name: (self.listed[name].shaky, failures.get(name, 0)) for name in closed or healthy
+            name: (self.listed[name].degraded, failures.get(name, 0)) for name in closed or healthy
         }
         assert states[chosen] == min(states.values())
         self.flying.append((chosen, self.now))
@@ -306,7 +306,7 @@ def test_a_session_is_sticky_while_its_pipeline_is_well(
     for event in events:
         others = [each for each in candidates if each.id == own or event == "come"]
         assert choose(router, others, session=session) == own
-    sick = [replace(each, shaky=each.id == own) for each in candidates]
+    sick = [replace(each, degraded=each.id == own) for each in candidates]
     assert choose(router, sick, session=session) != own
 
 
@@ -314,8 +314,8 @@ def test_a_session_is_sticky_while_its_pipeline_is_well(
     ("used", "total", "tier"),
     [(0, 9, 0), (699, 1000, 0), (700, 1000, 1), (850, 1000, 2), (950, 1000, 3), (2100, 3001, 0)],
 )
-def test_pressure_tiers(used: int, total: int, tier: int) -> None:
-    assert pressure_level(used, total) == tier
+def test_pressure_tiers(used: int, total: int, kv_pressure: int) -> None:
+    assert pressure_level(used, total) == kv_pressure
 
 
 members = st.lists(st.text(max_size=3), min_size=1, max_size=8, unique=True)

@@ -144,7 +144,7 @@ async def test_a_head_that_says_nothing_is_not_waited_for(clock: MockClock) -> N
         node = cluster.nodes["a"]
         node.ingress.dispatch.output = lambda peer, frame: None  # type: ignore[method-assign]
         began = trio.current_time()
-        with pytest.raises(DeadlineExceeded, match="no word"):
+        with pytest.raises(DeadlineExceeded, match="sent nothing"):
             await ask(node, "x", 400, timeout=10)
         assert 10 <= trio.current_time() - began < 12
         await cluster.until(lambda: cluster.nodes["b"].running == 0)

@@ -171,10 +171,10 @@ def test_a_quota_is_never_exceeded_and_nobody_takes_all(
     held: dict[str, list[int]] = {"a": [], "b": [], "c": []}
     for holder, amount, back in events:
         if back and held[holder]:
-            quota.give_back(holder, held[holder].pop())
+            quota.release(holder, held[holder].pop())
             continue
         total = sum(map(sum, held.values()))
-        fits = quota.take(holder, amount)
+        fits = quota.acquire(holder, amount)
         assert fits == (sum(held[holder]) + amount <= limit - total - amount)
         if fits:
             held[holder].append(amount)

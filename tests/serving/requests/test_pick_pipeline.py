@@ -59,8 +59,8 @@ def pick(
     failures: dict[str, int] | None = None,
     router: Router | None = None,
 ) -> str:
-    wish = RoutingHints(failures=failures or {})
-    return pick_pipeline(router or Router(), model, seen, wish, tokens=tokens, now=0.0).head
+    hints = RoutingHints(failures=failures or {})
+    return pick_pipeline(router or Router(), model, seen, hints, tokens=tokens, now=0.0).head
 
 
 def test_the_least_loaded_replica_is_taken_and_of_equals_who_served_least() -> None:
