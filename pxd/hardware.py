@@ -25,7 +25,7 @@ log = logging.getLogger("pxd.hardware")
 MEMORY_SHARE = 0.75
 """The share of a machine's memory that its node offers to models by default."""
 MIN_MEMORY_SHARE = 0.25
-"""The least share that it offers, even if other programs leave less: they may free some."""
+"""The minimum share that it offers, even if other programs leave less: they may free some."""
 
 _GIB = 1 << 30
 _SYSCTL_TIMEOUT = _GPU_TIMEOUT = 5.0

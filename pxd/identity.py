@@ -69,7 +69,7 @@ InvitationState = Literal["open", "used", "void", "expired"]
 
 
 class InvitationStatus(msgspec.Struct, frozen=True):
-    """How an invitation stands. `used_by` and `wrong` are IP addresses."""
+    """The status of an invitation. `used_by` and `wrong` are IP addresses."""
 
     code: str
     state: InvitationState
@@ -167,7 +167,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     quantized: Mapping[str, tuple[str, int]] = {}
     """The added models that are quantised here: their source model, and the number of bits."""
     trusted: tuple[str, ...] = ()
-    """The sources of models whose makers' code may run on this node."""
+    """The sources of models whose remote code may run on this node."""
 
 
 class StateChanges(TypedDict, total=False):

@@ -57,7 +57,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class LogRateLimiter(logging.Filter):
-    """Lets each place in the code log `BURST` lines at once and one per second on average, so that
+    """Lets each call site log `BURST` lines at once and one per second on average, so that
     peers cannot fill the disk."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

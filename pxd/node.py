@@ -215,7 +215,7 @@ class Node:
             self.is_copy = True
 
     def stop(self, *, now: bool = False) -> float:
-        """Begin to leave; return the most seconds that this waits for others."""
+        """Begin to leave; return the maximum seconds that this waits for others."""
         self.is_copy = False
         self._stop.set()
         if now:
@@ -304,7 +304,7 @@ class Node:
         return await trio.to_thread.run_sync(recommend, dict(self.cluster.members))
 
     def _on_event(self, _event: GossipEvent) -> None:
-        """Tell all parts that depend on the view of the cluster that it has changed."""
+        """Notify all parts that depend on the view of the cluster that it has changed."""
         self.served_models.on_change()
         relays = {peer for peer, m in self.cluster.members.items() if m.live and m.record.relay}
         self.network.use_relays(frozenset(relays))

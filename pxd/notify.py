@@ -1,4 +1,4 @@
-"""Tells others on this machine that the daemon is up: its supervisor, and pxd's commands."""
+"""Notifies others on this machine that the daemon is up: its supervisor, and pxd's commands."""
 
 import contextlib
 import logging

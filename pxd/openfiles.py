@@ -4,7 +4,7 @@ import resource
 
 WANTED = 65536
 MACOS_MAX = 10240
-"""The most that macOS accepts if the hard limit is infinite (OPEN_MAX)."""
+"""The maximum that macOS accepts if the hard limit is infinite (OPEN_MAX)."""
 
 RESERVED = 96
 """For files that a daemon itself opens: libraries, state, executors, listening sockets."""

@@ -21,8 +21,8 @@ log = logging.getLogger("pxd.node")
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
-    """What identifies this node across restarts. `new_seed` means that no earlier life had it.
-    `unsaved` says why `state` could not be stored; empty if it was."""
+    """What identifies this node across restarts. `new_seed` means that no earlier incarnation had
+    it. `unsaved` says why `state` could not be stored; empty if it was."""
 
     node_seed: bytes
     new_seed: bool
@@ -52,14 +52,14 @@ def memory_offer(settings: Settings, device: Device) -> int:
 
 
 def identify(settings: Settings) -> StoredIdentity:
-    """Read the data directory and begin a new life. Raises `IdentityError`."""
+    """Read the data directory and begin a new incarnation. Raises `IdentityError`."""
     try:
         return _identify(settings)
     except OSError as error:
         why = error.strerror or error
         raise identity.IdentityError(
             f"cannot store this node's identity in {settings.data_dir}: {why}; free some space, "
-            "or choose another place with --data-dir DIR"
+            "or choose another directory with --data-dir DIR"
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""Builds the HTTP API: its routes and the functions that answer them."""
+"""Builds the HTTP API: its routes and their handlers."""
 
 import secrets
 from collections.abc import Callable, Collection

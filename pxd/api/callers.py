@@ -27,7 +27,7 @@ from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 MAX_MEMORY = 48 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
 MAX_SEQUENCES = 64
-"""A key's answers that run at once, unless it has a limit of its own. Further ones wait."""
+"""A key's sequences that run at once, unless it has a limit of its own. Further ones wait."""
 
 REQUEST_S, BYTE_S = 1e-3, 1e-8
 """About how long a request, and each byte of it, keep the event loop busy."""
@@ -40,7 +40,7 @@ MAX_CHARGE_S = 0.25
 
 
 class CallerQuotas:
-    """What the callers of this node use of it."""
+    """Tracks each caller's connections, memory, sequences and CPU time on this node."""
 
     def __init__(self) -> None:
         # Some connections stay free, so that the owner always gets one.
@@ -62,7 +62,7 @@ class CallerQuotas:
 
 
 class Caller:
-    """The sender of one request, and what that request holds of its shares.
+    """The sender of one request, and what that request holds of its quotas.
 
     `name` is the same for all its requests. A client has a key, or needs none.
     """
@@ -77,14 +77,14 @@ class Caller:
         self._held = 0
 
     def close(self) -> None:
-        """Give back all that the request holds."""
+        """Release all that the request holds."""
         if self.is_admitted and not self.is_owner:
             self._quotas.connections.release(self.name, 1)
         if self._held:
             self._quotas.memory.release(self.name, self._held)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
-        """Who it is to the cluster. A request's own `cache_salt` divides the cache further."""
+        """Its tenant in the cluster. A request's own `cache_salt` divides the cache further."""
         salt = b"" if self.key is None or self.key.shares_cache else self.key.hash
         if cache_salt:
             salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
@@ -127,12 +127,12 @@ class Caller:
         if not self._quotas.memory.acquire(self.name, size):
             raise Overloaded(
                 "your requests hold their share of this node's memory; send fewer at once, or ask "
-                "for fewer answers, embeddings or log probabilities"
+                "for fewer choices, embeddings or log probabilities"
             )
         self._held += size
 
     def sequences(self) -> trio.Semaphore:
-        """Limits the answers that run at once: those of a key, or else of this request."""
+        """Limits the sequences that run at once: those of a key, or else of this request."""
         limit = trio.Semaphore((self.key.parallel if self.key else 0) or MAX_SEQUENCES)
         return self._quotas.sequences.setdefault(self.name, limit) if self.key else limit
 

@@ -20,13 +20,13 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.recovery import RequestStream
 
 REQUEST_ID = "x-request-id"
-"""A response's header with the name that its first answer has in the daemon's log."""
+"""The response header with the id of the first choice in the daemon's log."""
 CHOICE_BYTES, LOGPROB_BYTES, ELEMENT_BYTES = 512, 160, 4
-"""What an empty answer, a log probability and a number of an embedding take until they are sent."""
+"""Bytes that an empty choice, a log probability and an embedding element hold until sent."""
 
 
 class ChoiceRunner:
-    """Computes the answers to one request, within the shares of its caller."""
+    """Generates the choices of one request, within its caller's quotas."""
 
     def __init__(
         self,
@@ -41,9 +41,9 @@ class ChoiceRunner:
             Choice(index, parsed.model or "") for index in range(len(parsed.prompts) * parsed.n)
         ]
         self.request_id = ""
-        """The first answer's name in the daemon's log."""
+        """The first choice's id in the daemon's log."""
         self.is_named = False
-        """Whether the client knows the answers' ids already."""
+        """Whether the client knows the choices' ids already."""
         self._daemon, self._caller, self._parsed, self._client = daemon, caller, parsed, client
         self._slots = caller.sequences()
         self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
@@ -51,9 +51,9 @@ class ChoiceRunner:
         self._failure: RequestError | None = None
 
     async def run(self, take: Callable[[Choice, Delta], Awaitable[None]]) -> None:
-        """Run all answers to their ends. Raises the first `RequestError` of any.
+        """Run all choices to completion. Raises the first `RequestError` of any.
 
-        `take` gets no piece until all answers that may run at once are accepted, so that a bad
+        `take` gets no delta until all choices that may run at once are accepted, so that a bad
         prompt among them is still an HTTP error.
         """
         try:
@@ -98,7 +98,9 @@ class ChoiceRunner:
         with trio.move_on_at(self._deadline) as waiting:
             await self._slots.acquire()
         if waiting.cancelled_caught:
-            raise DeadlineExceeded("the request's time was over while other answers of its key ran")
+            raise DeadlineExceeded(
+                "the request's time was over while other requests of its key ran"
+            )
         try:
             yield
         finally:
@@ -141,7 +143,7 @@ class ChoiceRunner:
 
 
 def _seeded(generation: Generation, sample: int) -> Generation:
-    """Several answers to one prompt must not be the same."""
+    """Give each choice of a prompt its own seed, so that they differ."""
     if generation.seed is None or sample == 0:
         return generation
     return msgspec.structs.replace(generation, seed=(generation.seed + sample) % (1 << 63))

@@ -55,13 +55,13 @@ class CreateKeyBody(KeyBody):
     """In seconds."""
     models: KeyModels = ()
     parallel: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
-    """The most requests at once on each node; 0 for no limit."""
+    """The maximum number of requests at once on each node; 0 for no limit."""
     shares_cache: bool = False
 
 
 class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
     model: Annotated[str, Meta(min_length=1, max_length=256)]
-    """A node's record has to have room for many of them."""
+    """Short, because a node's record holds many of them."""
 
 
 class NamedBody(ModelBody):
@@ -77,7 +77,7 @@ class UseBody(NamedBody):
     trust_remote_code: bool | None = None
     """Whether the tokenizer's own code may run on this node; None leaves that as it is."""
     draft: Annotated[str, Meta(max_length=256)] = ""
-    """The model that guesses tokens for it, `auto` or `off`; empty changes nothing."""
+    """Its draft model for speculative decoding, `auto` or `off`; empty changes nothing."""
 
 
 class JoinBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -64,13 +64,13 @@ class Daemon(Protocol):
         """Make a code with which one machine can join."""
 
     def invited(self) -> InvitationStatus | None:
-        """How the code stands that was made last; None if there was none."""
+        """The status of the latest invitation; None if there was none."""
 
     async def join(self, ticket: Ticket) -> None:
         """Move this node, alone so far, to another cluster. Raises `AccessError`."""
 
     def stop(self, *, now: bool = False) -> float:
-        """Begin to leave. Returns at once the most seconds that leaving can take.
+        """Begin to leave. Returns at once, with the maximum seconds that leaving can take.
 
         `now` waits for nothing. A second call may add it.
         """

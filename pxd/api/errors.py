@@ -31,7 +31,7 @@ SERVER = "server_error"
 OVERLOADED = "overloaded_error"
 
 NOT_STORED = {"cache-control": "no-store"}
-"""The headers of answers that hold secrets or are soon out of date."""
+"""The headers of responses that hold secrets or are soon out of date."""
 
 
 class ApiError(Exception):
@@ -53,7 +53,7 @@ class ApiError(Exception):
         self.type, self.param, self.code = type, param, code
         self.headers = dict(headers or {})
         self.overflow = overflow
-        """For dialects that have words of their own for it."""
+        """For dialects that have their own wording for it."""
 
     def body(self) -> dict[str, Any]:
         shown = {"message": self.message, "type": self.type, "param": self.param, "code": self.code}

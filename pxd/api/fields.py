@@ -1,6 +1,6 @@
-"""Parses request bodies and the fields that the APIs share: sampling, tools and text.
+"""Decodes the JSON body of a request, and names the field that is wrong.
 
-A field that would change the answer is honoured or refused by name, never dropped. Fields that
+A field that would change the output is honoured or refused by name, never dropped. Fields that
 change nothing here, and fields that nobody knows, are ignored. Null means the same as absence.
 """
 
@@ -18,7 +18,7 @@ _ERROR_PATH = re.compile(r" - at `\$\.?(?P<path>[^`]*)`$")
 _MISSING = re.compile(r"missing required field `(?P<field>[^`]*)`")
 MAX_LABEL = 4096
 Label = Annotated[str, Meta(max_length=MAX_LABEL)]
-"""The name of a user or a session, which is hashed for every answer."""
+"""The name of a user or a session, which is hashed for every choice."""
 
 BodyT = TypeVar("BodyT")
 
@@ -40,7 +40,7 @@ def decode_body(body: bytes, kind: type[BodyT], within: str = "") -> BodyT:
 
 
 def _invalid(error: msgspec.ValidationError, within: str) -> InvalidRequest:
-    """msgspec's message, with the place it names as the error's `param`."""
+    """msgspec's message, with the path it names as the error's `param`."""
     text = str(error)
     found = _ERROR_PATH.search(text)
     # An entry of a map has no name of its own there.

@@ -38,7 +38,7 @@ class _Http11(H11Protocol):
 
 
 def _over_tls(stream: trio.SocketStream, tls: ssl.SSLContext) -> trio.SSLStream[trio.SocketStream]:
-    # Browsers close connections without the farewell that TLS asks for.
+    # Browsers close connections without TLS's close_notify.
     return trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
 
 

@@ -25,7 +25,7 @@ _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-
 
 
 class BufferedResponse(Response):
-    """Answers in one piece once everything is there."""
+    """A non-streaming response, sent once all choices are complete."""
 
     def __init__(self, runner: ChoiceRunner) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class BufferedResponse(Response):
             whole = json_response(
                 runner.formatter.whole(runner.choices), headers={REQUEST_ID: runner.request_id}
             )
-            # Bytes take far less while they wait for the client than what they are made from.
+            # While the client reads, the encoded bytes take far less memory than the choices.
             runner.choices.clear()
             await whole(scope, receive, send)
 
@@ -65,7 +65,7 @@ class InferenceEndpoint:
             )
             return json_response(formatter(tokens))
         if (count := len(parsed.prompts) * parsed.n) > MAX_CHOICES:
-            raise InvalidRequest(f"One request gets {MAX_CHOICES} answers at most")
+            raise InvalidRequest(f"One request gets {MAX_CHOICES} choices at most")
         caller.hold(count * CHOICE_BYTES)
         headers = (request.headers.get(name, "") for name in _SESSIONS)
         session = next(filter(None, headers), "") or parsed.session or parsed.user
@@ -81,7 +81,7 @@ class InferenceEndpoint:
         return self._dialect.routes[self._path](body)
 
     def _client(self, request: Request, user: str) -> str:
-        """A name for whoever takes turns with others; other nodes learn nothing else from it."""
+        """An opaque client id for fair scheduling; other nodes learn nothing else from it."""
         address = request.client.host if request.client else ""
         key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
         identity = "\0".join((address, key, user))

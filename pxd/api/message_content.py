@@ -9,11 +9,11 @@ from msgspec import Meta
 from pxd.serving.requests.generation import InvalidRequest
 
 MAX_MESSAGES = 1 << 13
-"""Of a conversation, and parts of a message. Dialects translate them in the event loop."""
+"""Messages in a conversation, and parts in a message. Dialects translate them in the event loop."""
 
 
 def text_only(kind: str, param: str) -> InvalidRequest:
-    """What to say to a part of a message that is not text."""
+    """The error for a part of a message that is not text."""
     return InvalidRequest(
         f"{param}: pxd reads text only, no parts of type {kind[:64]!r}: it cannot see pictures, "
         "hear sounds or open files yet",

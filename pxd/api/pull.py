@@ -25,10 +25,10 @@ from pxd.models.hugging_face import DEMO, is_hub_id
 from pxd.wire import Name
 
 POLL_S = 0.5
-"""How often it looks how far the model is."""
+"""How often to poll the model's progress."""
 TIMEOUT_S = 3600.0
 SETTLES_S = 5.0
-"""How long the plan may take to follow a choice."""
+"""How long the plan may take to reflect a newly chosen model."""
 
 
 class PullRequest(msgspec.Struct):
@@ -62,7 +62,7 @@ class PullEndpoint:
         return StreamingResponse(self._lines(chosen.model), media_type="application/x-ndjson")
 
     def _is_public(self, name: str) -> bool:
-        """Whether a name is one of the hub or of a served model; no file has a say in that."""
+        """Whether a name is one of the hub or of a served model; local files play no part."""
         if name == DEMO or is_hub_id(re.sub(r":[\w.-]+\Z", "", repository_of(name))):
             return True
         models = self._daemon.status().models
@@ -77,7 +77,7 @@ class PullEndpoint:
             yield msgspec.json.encode({"error": error.message}) + b"\n"
 
     async def _progress(self, name: str) -> AsyncIterator[str]:
-        """Say what happens, until the model is served. Raises `ApiError` if it cannot be."""
+        """Yield status changes until the model is served. Raises `ApiError` if it cannot be."""
         reported, began = "", trio.current_time()
         while trio.current_time() < began + TIMEOUT_S:
             models = self._daemon.status().models

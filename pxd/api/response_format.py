@@ -12,7 +12,7 @@ MAX_CONSTRAINT = 1 << 19
 
 
 class StructuredOutputs(msgspec.Struct, kw_only=True):
-    """vLLM's way to say what an answer must look like."""
+    """vLLM's `structured_outputs` field."""
 
     json: str | dict[str, Any] | None = None
     regex: str | None = None

@@ -22,7 +22,7 @@ _SEED_BITS = 63
 # No leading zeros: one token has one name, so no two keys mean the same.
 _TOKEN_ID = re.compile(r"0|[1-9][0-9]{0,8}")
 MAX_STOPS, MAX_STOP_LENGTH = 64, 1024
-"""Each token of an answer is compared with all of them."""
+"""Each output token is compared with all of them."""
 MAX_TEMPLATE_OPTIONS = 32
 
 StopString = Annotated[str, Meta(max_length=MAX_STOP_LENGTH)]
@@ -84,7 +84,7 @@ class SamplingFields(msgspec.Struct, kw_only=True):
         options: Mapping[str, Any] | None = None,
         **more: Any,
     ) -> Generation:
-        """These fields as the services call them, and `more` of theirs. Raises `InvalidRequest`.
+        """These fields as a `Generation`, with `more` of its fields. Raises `InvalidRequest`.
 
         A dialect's own `max_tokens` comes first, and its `options` of the chat template last.
         """
@@ -131,7 +131,7 @@ class SamplingFields(msgspec.Struct, kw_only=True):
         )
 
     def _constraint(self, own: Constraint | None) -> Constraint | None:
-        """The one thing that says what the answer looks like, `own` being the dialect's."""
+        """The request's only structured output constraint; `own` is the dialect's."""
         wanted = self.structured_outputs or StructuredOutputs()
         for name in ("structural_tag", "whitespace_pattern", "disable_additional_properties"):
             if getattr(wanted, name):
@@ -151,7 +151,7 @@ class SamplingFields(msgspec.Struct, kw_only=True):
             *(bounded_constraint("gbnf", text) for text in grammars if text),
         ]
         if len(found) > 1:
-            raise InvalidRequest("Say in one way what the answer must look like, not in several")
+            raise InvalidRequest("Specify structured output in one way, not in several")
         return found[0] if found else None
 
 

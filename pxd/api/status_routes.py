@@ -1,4 +1,4 @@
-"""Answers requests for health, readiness, the cluster's status and its models."""
+"""Serves the routes for health, readiness, metrics and the cluster's status."""
 
 from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.requests import Request

@@ -22,11 +22,11 @@ from pxd.serving.requests.generation import (
 
 KEEP_ALIVE_S = 10.0
 BEGIN_S = 40.0
-"""Before that no sign of life begins a response, so that a failure is still an HTTP error."""
+"""No keep-alive event starts a response before this, so that a failure is still an HTTP error."""
 
 
 class EventStreamResponse(Response):
-    """Answers piece by piece."""
+    """Sends each delta as it arrives."""
 
     def __init__(self, runner: ChoiceRunner) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class EventStreamResponse(Response):
         await body.end()
 
     def _preamble(self, body: "_BodyWriter") -> bytes:
-        """What comes first, unless it was sent. It waits for a piece or a keep-alive event: until
+        """What comes first, unless it was sent. It waits for a delta or a keep-alive event: until
         then a failure can be an HTTP error, and nobody knows how much of the prompt was cached."""
         if self._runner.is_named:
             return b""
@@ -90,7 +90,7 @@ class _BodyWriter:
         except trio.WouldBlock:
             await self.turn.acquire()
         try:
-            # Later than here it would cost the connection.
+            # A cancellation after this point would break the connection.
             await trio.lowlevel.checkpoint_if_cancelled()
             if not self.began:
                 self.began = True
@@ -113,7 +113,7 @@ class _BodyWriter:
                 await work()
             except RequestError as error:
                 failure = error
-            # A sign that is being written is never cut off.
+            # A keep-alive event that is being written is never cut off.
             async with self.turn:
                 nursery.cancel_scope.cancel()
         if failure is not None:

@@ -63,7 +63,7 @@ class FunctionTool(msgspec.Struct):
 
 
 Arguments = str | dict[str, Any] | None
-"""Those of a call in the history."""
+"""The arguments of a tool call in the history."""
 
 
 def arguments_text(arguments: Arguments) -> str:

@@ -27,7 +27,7 @@ UNLESS_OFF = frozenset(
         *("t_max_predict_ms", "template", "xtc_probability"),
     )
 )
-"""Fields that would change the answer, unless they are false, 0 or empty."""
+"""Fields that would change the output, unless they are false, 0 or empty."""
 
 UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
     "best_of": (1,),
@@ -48,11 +48,11 @@ UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
     "typical_p": (1,),
     "web_search_options": (),
 }
-"""Fields that would change the answer, unless they have one of these values."""
+"""Fields that would change the output, unless they have one of these values."""
 
 
 def refuse_unsupported(fields: Mapping[str, msgspec.Raw], kind: type[Any], within: str) -> None:
-    """Raises `InvalidRequest` for a field that would change the answer and that `kind` lacks."""
+    """Raises `InvalidRequest` for a field that would change the output and that `kind` lacks."""
     for name in fields.keys() & (UNLESS_OFF | UNLESS_DEFAULT.keys()) - set(kind.__struct_fields__):
         value = msgspec.json.decode(fields[name])
         off = not value if name in UNLESS_OFF else value in UNLESS_DEFAULT[name]

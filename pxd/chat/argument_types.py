@@ -1,6 +1,6 @@
 """Gives arguments that a model wrote as plain text the types of their tool's JSON schema.
 
-This runs in the daemon, on schemas from clients. So it looks only at the outermost level of each
+This runs in the daemon, on schemas from clients. So it checks only the outermost level of each
 value, and takes a bounded number of steps.
 """
 

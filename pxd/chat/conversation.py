@@ -16,7 +16,7 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     role: Literal["system", "developer", "user", "assistant", "tool"]
     content: str
     reasoning: str = ""
-    """What an assistant thought before it answered."""
+    """An assistant's reasoning before its content."""
     calls: tuple[ToolCall, ...] = ()
     tool_call_id: str = ""
     """The id of the call whose result a tool's message has."""
@@ -35,7 +35,7 @@ class Tool(msgspec.Struct, frozen=True):
 
 
 class Constraint(msgspec.Struct, frozen=True):
-    """What an answer must look like. `text` is a JSON schema, a regular expression, or a grammar
+    """A structured output constraint. `text` is a JSON schema, a regular expression, or a grammar
     in Lark's or GBNF's notation."""
 
     kind: Literal["json_schema", "regex", "lark", "gbnf"]

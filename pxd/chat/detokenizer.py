@@ -1,4 +1,4 @@
-"""Turns an answer's token ids into text, with a table made from the model's tokenizer.
+"""Turns output token ids into text, with a table made from the model's tokenizer.
 
 The daemon uses only this table: full tokenizers are untrusted and run in
 `pxd.chat.chat_worker`.
@@ -15,14 +15,14 @@ from pxd.models.config import Defaults
 from pxd.models.pooling import Embedding
 
 _LAST_TOKENS = 16
-"""How many tokens at the end of a prompt can hold the longest marker of thoughts."""
+"""How many tokens at the end of a prompt can hold the longest reasoning marker."""
 
 
 class Vocabulary(msgspec.Struct, frozen=True):
     """`pieces` are the bytes that each id adds to a text; None for an unused id.
 
-    `drops_space` says that a leading space is not part of an answer. `eos` are the ids that end
-    one, and `stops` are texts that do so in a chat. `control` are ids that never stand for text,
+    `drops_space` says that a leading space is not part of the output. `eos` are the ids that end
+    it, and `stops` are texts that do so in a chat. `control` are ids that never stand for text,
     such as those around messages. `tool_format` is a key of `FORMATS`. `embedding` says how texts
     become vectors. The other fields are the model's defaults for requests that do not set them.
     """
@@ -52,11 +52,11 @@ class Vocabulary(msgspec.Struct, frozen=True):
         return (self.pieces[token] if token < len(self.pieces) else None) or b""
 
     def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
-        """Make a separator for the answer to `prompt`, which may end inside a thought."""
+        """Make a parser for the completion of `prompt`, which may end inside the reasoning."""
         return ReasoningParser(self.markers, begun=self.thinks(prompt))
 
     def thinks(self, prompt: Sequence[int]) -> bool:
-        """Whether a prompt ends inside a thought."""
+        """Whether a prompt ends inside the reasoning."""
         if self.markers is None:
             return False
         # Only the very end counts, because clients may write markers into their messages.
@@ -64,25 +64,25 @@ class Vocabulary(msgspec.Struct, frozen=True):
         return end.endswith(self.markers.begin)
 
     def detokenizer(self) -> "Detokenizer":
-        """A fresh one for one answer."""
+        """A new detokenizer for one completion."""
         return Detokenizer(self)
 
     def with_think_tags(self) -> "Vocabulary":
-        """The same, but an answer may begin with `<think>` even if the model's files never say so.
+        """The same, but the output may begin with `<think>` even if the model's files never say so.
 
         Grammars do not allow for that: any model could leave its schema that way.
         """
         return msgspec.structs.replace(self, markers=self.markers or THINK)
 
     def without_chat(self) -> "Vocabulary":
-        """The same for answers that continue a text: every character of them counts."""
+        """The same for plain text completions, in which every character counts."""
         return msgspec.structs.replace(
             self, drops_space=False, markers=None, stops=(), tool_format=PLAIN
         )
 
 
 class Detokenizer:
-    """Turns one growing sequence of ids into text that is never taken back."""
+    """Detokenizes one sequence incrementally; returned text is final."""
 
     def __init__(self, vocabulary: Vocabulary) -> None:
         self._piece = vocabulary.piece

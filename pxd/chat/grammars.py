@@ -1,7 +1,6 @@
 """Builds llguidance grammars for structured output and tool calls.
 
-`pxd.executors.structured_output` has answers follow it. There are no rules for thoughts, which may
-come first.
+`pxd.executors.structured_output` enforces them. Reasoning may come first, and is not constrained.
 """
 
 import json
@@ -54,7 +53,7 @@ class GrammarRefused(ModelError):
 
 
 class ToolConstraint(msgspec.Struct, frozen=True):
-    """Which functions an answer may call. `needed` allows no other answer, and `one` no second
+    """Which functions the output may call. `needed` allows no other output, and `one` no second
     call.
 
     Without `strict`, what a function's schema says beyond llguidance's abilities is ignored.
@@ -72,10 +71,10 @@ def write_grammar(
     *,
     thinks: bool,
 ) -> bytes:
-    """Write the grammar of an answer that fits `constraint` or calls a function. Without a
+    """Write the grammar of an output that matches `constraint` or calls a function. Without a
     constraint, any text may come before calls, or instead of them if none is `needed`.
 
-    `thinks` says that the prompt ends inside a thought. Raises `GrammarRefused`.
+    `thinks` says that the prompt ends inside the reasoning. Raises `GrammarRefused`.
     """
     if not vocabulary.eos:
         raise GrammarRefused("this model has no token that ends an answer")
@@ -153,7 +152,7 @@ def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
 
 
 def _prose(vocabulary: Vocabulary, *, bare: bool) -> str:
-    """A rule for text in which nothing can be taken for a thought or a call without a marker."""
+    """A rule for text in which nothing can be taken for reasoning or a call without a marker."""
     begins = [re.escape(vocabulary.markers.begin)] if vocabulary.markers else []
     if bare:
         begins.append(r"[\[{]")
@@ -206,18 +205,18 @@ def _start(
     *,
     thinks: bool,
 ) -> str:
-    """The rule for thoughts and answer together."""
+    """The rule for reasoning and content together."""
 
     def rest(before_text: str, before_calls: str) -> str:
         ways = [f"{before_text} {output}" for output in outputs]
         return " | ".join([*ways, f"{before_calls} calls"] if calls else ways)
 
-    # Of an answer's first token, a leading space may be no part of the text.
+    # The first output token's leading space may not be part of the text.
     space = '" "? ' if vocabulary.drops_space else ""
     if vocabulary.markers is None:
         return f"start: {space}({rest('', '')})"
     begin, end, plain, after = (_exactly(marker, control) for marker in vocabulary.markers)
-    # What comes after thoughts, whether the model goes on with text or with a call.
+    # What comes after the reasoning, whether the model goes on with text or with a call.
     turn = after.removesuffix(plain) if plain else ""
     rules = f"{_up_to('reasoning', end)}\nreasoned: reasoning SPACE ({rest(after, turn)})\n"
     if thinks:

@@ -1,7 +1,7 @@
 """Rewrites chat messages into a form that the model's chat template accepts.
 
-Each rewriting leaves the beginning of a growing conversation as it was, so that its KV can be used
-again.
+Each rewriting leaves the beginning of a growing conversation as it was, so that it hits the prefix
+cache.
 """
 
 import json
@@ -129,7 +129,7 @@ def as_function(tool: Tool) -> dict[str, object]:
     function = {
         "name": tool.name,
         "description": tool.description,
-        # Many templates go through the properties without looking whether there are any.
+        # Many templates go through the properties without checking whether there are any.
         "parameters": {"type": "object", "properties": {}, **tool.parameters},
     }
     return {"type": "function", "function": function}

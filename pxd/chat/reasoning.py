@@ -1,4 +1,4 @@
-"""Separates a model's thoughts from its answer while the text comes in.
+"""Separates a model's reasoning from its content while the text streams in.
 
 mlx-lm has the same markers, but importing it needs MLX, which a node that takes requests may lack.
 """
@@ -8,9 +8,10 @@ from typing import Any, Literal, NamedTuple
 
 
 class ReasoningMarkers(NamedTuple):
-    """The text before and after a model's thoughts.
+    """The text before and after a model's reasoning.
 
-    `plain` comes before an answer without any, and `after` may come between thoughts and answer.
+    `plain` comes before content without reasoning, and `after` may come between reasoning and
+    content.
     """
 
     begin: str
@@ -68,9 +69,9 @@ def markers_of(tokenizer: Any) -> ReasoningMarkers | None:
 
 
 class ReasoningParser:
-    """Divides an answer into (thought, said); returned text is final.
+    """Splits the output into (reasoning, content); returned text is final.
 
-    Thoughts can only come first. White space around the markers belongs to them.
+    Reasoning can only come first. White space around the markers belongs to them.
     """
 
     def __init__(self, markers: ReasoningMarkers | None, *, begun: bool = False) -> None:
@@ -82,8 +83,8 @@ class ReasoningParser:
         )
         self._begun, self._thinks = begun, False
         self.call = "", ""
-        """The markers around calls. One that ends the answer inside a thought counts as said,
-        because some models forget to end the thought first."""
+        """The markers around tool calls. A call that ends the output inside the reasoning counts as
+        content, because some models forget to end their reasoning first."""
 
     def add(self, text: str) -> tuple[str, str]:
         self._held += text
@@ -138,7 +139,7 @@ class ReasoningParser:
         return reasoning
 
     def _certain(self, end: str, call: str) -> int:
-        """Where the end of a thought, or a call, may begin."""
+        """Where the end of the reasoning, or a call, may begin."""
         if call and (index := self._held.find(call)) >= 0:
             return index
         return len(self._held) - max(_begun(end, self._held), _begun(call, self._held))

@@ -1,4 +1,4 @@
-"""Rewrites JSON schemas for llguidance, and validates answers where a grammar is not enough.
+"""Rewrites JSON schemas for llguidance, and validates output where a grammar is not enough.
 
 Both may take any time, so they run in `pxd.chat.chat_worker`.
 """

@@ -13,7 +13,7 @@ MAX_TOKENIZER_BYTES = 256 << 20
 def shares_vocabulary(model: Path, draft: Path) -> bool:
     """Whether all tokens of `draft` are tokens of `model`. Blocks. Raises `ModelError`."""
     own, others = ModelConfig.read(draft).vocabulary, ModelConfig.read(model).vocabulary
-    # A model may draw ids that its tokenizer does not have.
+    # A model may sample ids that its tokenizer does not have.
     if own is None or others is None or own > others:
         return False
     return _tokens(draft).items() <= _tokens(model).items()

@@ -90,7 +90,7 @@ class ChatTemplate:
     def write(
         self, messages: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool] = ()
     ) -> str:
-        """Render the prompt, up to where the assistant's answer begins.
+        """Render the prompt, up to where the assistant's response begins.
 
         If the template refuses the chat or leaves out a part of it, try it in other forms. Raises
         `ModelError` if all lack what a message says, and whatever `render` raises.
@@ -132,7 +132,7 @@ class ChatTemplate:
         text = self._write(chat, options, tools)
         sentinels = [_with_sentinels(index, message) for index, message in enumerate(chat)]
         try:
-            # A prompt may contain a short text by chance, but a mark only if it was printed.
+            # A prompt may contain a short text by chance, but a sentinel only if it was printed.
             printed = self._write(sentinels, options, tools)
         except Exception:  # noqa: BLE001 - a template may need texts of a certain form
             printed = "".join(part for message in sentinels for part in _parts(message))
@@ -216,7 +216,7 @@ def _with_sentinels(index: int, message: Message) -> Message:
 
 
 def _parts(message: Message) -> list[str]:
-    """What a message with marks has to leave in the prompt."""
+    """What a message with sentinels has to leave in the prompt."""
     called = [part for call in message.calls for part in (call.name, *json.loads(call.arguments))]
     return [message.content, *called]
 
@@ -225,7 +225,7 @@ def _find(message: Message, text: str, begin: int) -> int:
     """Where `text` has what a message says, searched from `begin` on first; -1 if nowhere."""
     said = message.content.strip()
     if message.role == "assistant":
-        # Templates correctly leave out its thoughts from earlier turns.
+        # Templates correctly leave out its reasoning from earlier turns.
         return begin
     for written in (said, json.dumps(said, ensure_ascii=False)[1:-1]):
         at = text.find(written, begin)
@@ -267,7 +267,7 @@ def python_template(name: Any) -> Render | None:
     assert spec.loader is not None
     module = module_from_spec(spec)
     spec.loader.exec_module(module)
-    # Some modules only define how answers are built, and leave the template to the model.
+    # Some modules only define how responses are built, and leave the template to the model.
     apply: Render | None = getattr(module, "apply_chat_template", None)
     if apply is None:
         return None

@@ -28,7 +28,7 @@ def pieces_of(tokenizer: Any) -> list[bytes | None]:
     added = set(tokenizer.added_tokens_decoder)
     decoders = _decoders(tokenizer)
     if getattr(tokenizer, "backend_tokenizer", None) is None:
-        # One in Python does not tell its decoders, but the alphabet of GPT-2 has no space.
+        # One in Python does not expose its decoders, but the alphabet of GPT-2 has no space.
         written = set().union(*(names[token] for token in names.keys() - added))
         decoders = {"ByteLevel"} if written <= _BYTES.keys() else set()
     pieces: list[bytes | None] = [None] * (max(names, default=-1) + 1)

@@ -54,7 +54,7 @@ def check_tokenizer(path: Path) -> None:
 
 
 def has_code(path: Path) -> bool:
-    """Whether a model has code of its makers for its tokenizer. Raises `ModelError`."""
+    """Whether a model has remote code for its tokenizer. Raises `ModelError`."""
     config = path / "tokenizer_config.json"
     found = read_json(config).get("auto_map") if config.is_file() else None
     return isinstance(found, list) or (isinstance(found, dict) and "AutoTokenizer" in found)
@@ -109,7 +109,7 @@ class ChatTokenizer:
     @classmethod
     def load(cls, path: Path, *, run_code: bool = False) -> "ChatTokenizer":
         """Load from a model directory, which may take seconds. `run_code` lets a tokenizer that is
-        code of its makers do anything. Raises `ModelError`."""
+        remote code do anything. Raises `ModelError`."""
         config = ModelConfig.read(path)
         tokenizer = _load_tokenizer(path, run_code=run_code)
         if templates := read_templates(path):
@@ -140,8 +140,8 @@ class ChatTokenizer:
         max_tokens: int = MAX_TOKENS,
         tools: Sequence[Tool] = (),
     ) -> list[int]:
-        """Token ids of the templated chat, up to where the assistant's answer begins. If the last
-        message is the assistant's, the answer goes on with it.
+        """Token ids of the templated chat, up to where the assistant's response begins. If the last
+        message is the assistant's, the model continues it.
 
         `options` are variables of the template. Raises `OptionRefused` for options that are not
         allowed, `PromptTooLong` for more than `max_tokens` tokens, and `ModelError` if the template
@@ -152,7 +152,7 @@ class ChatTokenizer:
         if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
             *messages, last = messages
             begun = last.content
-            # Whoever has begun to answer has thought already.
+            # Content that has begun comes after any reasoning.
             options = {**options, "enable_thinking": False, "thinking": False}
         from jinja2 import TemplateError
 
@@ -175,12 +175,12 @@ class ChatTokenizer:
         )
 
     def _before_content(self, text: str) -> str:
-        """Let a prompt end where the answer itself begins, after any thoughts."""
+        """Let a prompt end where the content begins, after any reasoning."""
         if self.vocabulary.markers is None:
             return text
         begin, end, plain, after = self.vocabulary.markers
         if text.rstrip().endswith(begin):
-            # This template opens a thought whatever the options say.
+            # This template opens the reasoning whatever the options say.
             return text + end + (after or "\n\n")
         return text.removesuffix(plain) + plain
 

@@ -27,14 +27,14 @@ CPU_SHARE, CPU_BURST_S = 0.05, 1.0
 """What a queue may use of a processor at normal priority."""
 LOWEST_PRIORITY = 19
 BYTES_PER_S = 16 << 20
-"""Of a queue's jobs, which the event loop has to copy. One request may have many answers."""
+"""Of a queue's jobs, which the event loop has to copy. One request may have many choices."""
 MAX_LARGE = 4
 """Long chats and grammars that run at once, of all tenants. Each may take much memory."""
 MAX_KEPT = 64 << 20
 """A worker that has grown by more bytes is ended after its job."""
 IDLE_S = 60.0
 TIMEOUT_S = 180.0
-"""The longest wait by the clock. The real limit is processor time, as machines may be busy."""
+"""The wall-clock timeout. The real limit is processor time, as machines may be busy."""
 POLL_S = 0.05
 
 

@@ -92,7 +92,7 @@ class TokenizerProcess:
     vocabulary: Vocabulary
 
     def __init__(self, name: str, path: Path, *, run_code: bool = False) -> None:
-        """`run_code` lets the tokenizer run code of its makers."""
+        """`run_code` lets the tokenizer run remote code."""
         self._name, self._path, self._run_code = name, path, run_code
         self._whose = f"the tokenizer and chat template of {name}"
         # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
@@ -151,7 +151,7 @@ class TokenizerProcess:
         may raise `TokenizerStopped`, too."""
         if self._run_code:
             raise ModelError(
-                "answers of a given form are not possible with this model, because the last stage "
+                "structured output is not possible with this model, because the last stage "
                 "would have to run the code of its tokenizer"
             )
         command = WriteGrammar(

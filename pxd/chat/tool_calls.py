@@ -1,4 +1,4 @@
-"""Finds a model's tool calls in its answer while the text comes in."""
+"""Finds a model's tool calls in its output while the text streams in."""
 
 import secrets
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ _ID_CHARACTERS = 9
 
 
 class CallDelta(msgspec.Struct, frozen=True):
-    """A piece of an answer's call number `index`. The first piece has `id` and `name`."""
+    """A piece of the tool call number `index`. The first piece has `id` and `name`."""
 
     index: int
     arguments: str
@@ -39,7 +39,7 @@ def format_of(tokenizer: Any) -> str:
 
 
 class ToolCallParser:
-    """Divides what a model says into (text, calls); returned text is final.
+    """Splits a model's content into (text, calls); returned text is final.
 
     Each call comes whole. One that is broken or cut stays text. Calls of tools that were not
     offered count, as in vLLM: an agent then tells its model, while text would end its work.
@@ -66,7 +66,7 @@ class ToolCallParser:
     def finish(self, *, cut: bool = False) -> tuple[str, tuple[CallDelta, ...]]:
         """Return what was held back; the text has ended, or was `cut`.
 
-        Clients would take what was cut off behind complete calls for something said.
+        Clients would take what was cut off behind complete calls for content.
         """
         self._cut = cut
         content, calls = self._divide(final=True)

@@ -29,7 +29,7 @@ NEVER = "(?!)"
 
 
 class CallSyntax(NamedTuple):
-    """What an answer held to a grammar writes for calls: `begin`, `call` and `end`.
+    """What constrained output writes for calls: `begin`, `call` and `end`.
 
     In `call`, {name} is the function's name, {arguments} are JSON, and {number} is any number.
     `several` calls may stand between `begin` and `end`.
@@ -44,8 +44,8 @@ class CallSyntax(NamedTuple):
 class ToolCallFormat(NamedTuple):
     """How a family writes calls. `begin`, `end` and `drop` are regular expressions.
 
-    Calls lie between `begin` and `end`, or the end of the answer; `read` gets both, too. `drop`
-    matches markers that are neither text nor calls. `bare` calls may begin an answer without a
+    Calls lie between `begin` and `end`, or the end of the output; `read` gets both, too. `drop`
+    matches markers that are neither text nor calls. `bare` calls may begin the output without a
     marker. Grammars allow all of `forms`, so that the model chooses the one that it knows.
     """
 
@@ -222,7 +222,7 @@ def _read_llama(text: str, schemas: Schemas) -> Iterator[tuple[ToolCall, int]]:
     read = _read_python if python else _llama_json
     for call, end in read(text, schemas):
         if bare and call.name not in schemas:
-            # Only the name tells such a call from an answer in JSON.
+            # Only the name tells such a call from content in JSON.
             raise ValueError("not a call")
         yield call, end
 

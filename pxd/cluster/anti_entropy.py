@@ -87,7 +87,7 @@ def _covers(digest: Digest, node: str) -> bool:
 def deltas(
     records: Iterable[SignedRecord], claims: list[Claim], wants: list[str]
 ) -> Iterator[GossipDelta]:
-    """Pack news into deltas within the size limit; always yields at least one."""
+    """Pack updates into deltas within the size limit; always yields at least one."""
     # A receiver ignores claims about a node whose record it does not have yet.
     parts = [
         GossipDelta(updates=Updates(records=batch), is_reply=True) for batch in _batches(records)

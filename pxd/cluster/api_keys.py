@@ -1,7 +1,7 @@
 """Merges the members' lists of API keys. The order of merging does not matter.
 
 A key can only be revoked, never changed or restored. The `MAX_API_KEYS` keys that were made last
-count. So a key whose revocation makes room for newer keys does not return with a member that was
+count. So a key whose revocation is pushed out by newer keys does not return with a member that was
 away.
 """
 
@@ -35,7 +35,8 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     models: KeyModels = ()
     """The only models that it may use; empty for all."""
     parallel: Count = 0
-    """The max requests, and answers, at once on each node; 0 for no limit of its own."""
+    """The maximum number of requests, and of sequences, at once on each node; 0 for no limit of its
+    own."""
     shares_cache: bool = False
     """Whether it shares cached prompts with the owner, and with all keys that do."""
 

@@ -1,4 +1,4 @@
-"""Spreads news by gossip, and limits how often a node spreads news about itself."""
+"""Spreads updates by gossip, and limits how often a node publishes its own."""
 
 import math
 from collections.abc import Sequence
@@ -12,13 +12,13 @@ from pxd.cluster.token_bucket import TokenBucket
 from pxd.wire import MAX_COUNT
 
 UPDATES_BUDGET = MAX_MESSAGE - 512
-"""Bytes of news in one message. The rest is for the message's other fields."""
+"""Bytes of updates in one message. The rest is for the message's other fields."""
 RETRANSMISSIONS = 4
-"""Tell each piece of news to this many members, times log10(members)."""
+"""Send each update to this many members, times log10(members)."""
 RECORD_RATE, RECORD_BURST = 2.0, 6.0
 """How often this node spreads changes of its own record, per second and at once."""
 FLAT_MEMBERS = 32
-"""In a larger cluster each member spreads less news. Full synchronisation brings the rest."""
+"""In a larger cluster each member spreads fewer updates. Full synchronisation brings the rest."""
 _DENIAL_RATE, _DENIAL_BURST = 1.0, 3.0
 """How often this node contradicts a report that it is gone."""
 _LOAD = frozenset({"running", "waiting", "links"})
@@ -44,10 +44,10 @@ class _Item(Generic[ItemT]):
 
 
 class BroadcastQueue:
-    """Holds news until enough members were told, at most one record and one claim per node.
+    """Holds updates until enough members have them, at most one record and one claim per node.
 
-    It tells no member what that member already has. In a small cluster each member therefore gets
-    the news directly from its source.
+    It sends no member what it already has. In a small cluster each member therefore gets an update
+    directly from its source.
     """
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class BroadcastQueue:
         self._claims.clear()
 
     def take(self, peer: str, others: Sequence[str]) -> Updates:
-        """News for one message to `peer`. `others` are all members that news should reach."""
+        """Updates for one message to `peer`. `others` are all members that updates should reach."""
         # Claims are small and urgent, so records get what they leave of the budget.
         claims, budget = _take(self._claims, peer, others, UPDATES_BUDGET)
         records, _ = _take(self._records, peer, others, budget)
@@ -88,7 +88,7 @@ class BroadcastQueue:
 def _take(
     items: dict[str, _Item[ItemT]], peer: str, others: Sequence[str], budget: int
 ) -> tuple[list[ItemT], int]:
-    """Choose items for `peer`; also return the room left. Forgets items sent often enough.
+    """Choose items for `peer`; also return the budget left. Forgets items sent often enough.
 
     Items sent least often come first, and the latest first among equals.
     """
@@ -122,7 +122,7 @@ class OwnUpdates:
             self._unpublished |= fields
 
     def take_due(self, now: float, members: int) -> bool:
-        """Whether to spread the record now. If so, the changes count as told."""
+        """Whether to spread the record now. If so, the changes count as published."""
         self._changes.rate = RECORD_RATE / max(1.0, members / FLAT_MEMBERS)
         due = bool(self._unpublished) and self._changes.has(now, self._needed)
         if due:
@@ -131,7 +131,7 @@ class OwnUpdates:
         return due
 
     def reported_gone(self, incarnation: int) -> None:
-        """Note that a member reports this node missing in the life `incarnation`."""
+        """Note that a member reports this node missing in `incarnation`."""
         self._reported = max(self._reported, incarnation)
 
     def denial(self, now: float, own: NodeRecord) -> NodeRecord | None:

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class IgnoredUpdate(msgspec.Struct, frozen=True):
-    """News about `node` that came from `peer` and was ignored.
+    """An update about `node` that came from `peer` and was ignored.
 
     `forged`: the signature is false or the record invalid. `full`: this node knows as many nodes as
     it may. `flood`: the peer sends too much, or the node changes its record too often; its latest
@@ -44,7 +44,7 @@ class _Peer:
 
 
 class GossipFilter:
-    """Decides which news to accept."""
+    """Decides which updates to accept."""
 
     def __init__(self, table: MemberTable, signer: Signer) -> None:
         self._table = table
@@ -74,7 +74,7 @@ class GossipFilter:
             self._ignore("forged", peer, signed.node)
             return None
         if changes is None:
-            # Twice what an honest node sends, since its news may arrive in bursts.
+            # Twice what an honest node sends, since its updates may arrive in bursts.
             changes = TokenBucket(2 * RECORD_RATE, 2 * RECORD_BURST)
             self._changes[signed.node] = changes
         changes.take(now)
@@ -99,7 +99,7 @@ class GossipFilter:
         self._changes.pop(node, None)
 
     def take_ignored(self) -> list[IgnoredUpdate]:
-        """Ignored news that people should know about: the first per peer and reason, and `full`
+        """Ignored updates that people should know about: the first per peer and reason, and `full`
         once a minute."""
         ignored, self._ignored = self._ignored, []
         return ignored

@@ -2,7 +2,7 @@
 
 Every node computes the same leader from the same view. Candidates are live members that have
 settled and are not about to leave. The greatest priority wins, then the leader of the latest term,
-then the smallest seniority (the place in join order), then the smallest id. A former leader that
+then the smallest seniority (the position in join order), then the smallest id. A former leader that
 comes back does not take over again, so leadership does not flap.
 
 A silent leader gets some time to answer, and more if other members are silent too or leaders have
@@ -21,11 +21,11 @@ from pxd.cluster.records import NodeRecord
 from pxd.wire import MAX_COUNT
 
 SETTLE_ALONE_S = 0.3
-"""A node that expects no others takes its place in join order this long after its start."""
+"""A node that expects no others takes its seniority this long after its start."""
 SETTLE_S = 1.0
-"""A node takes its place in join order this long after it has synchronised with a member."""
+"""A node takes its seniority this long after it has synchronised with a member."""
 SETTLE_LONELY_S = 6.0
-"""A node takes its place this long after its start even if the expected members stay away."""
+"""A node takes its seniority this long after its start even if the expected members stay away."""
 STABLE_S = 1.0
 """How long a node must be the derived leader before it takes office."""
 LEADER_TIMEOUT_S = 5.0
@@ -88,7 +88,7 @@ class Leadership:
         self.next_wakeup = now
 
     def begin_anew(self, now: float) -> None:
-        """Take a place in the join order of another cluster, behind its members."""
+        """Take a new seniority in another cluster, behind its members."""
         self.seniority, self._synced_at, self._expects_peers = 0, None, True
         self.start(now)
 
@@ -152,7 +152,7 @@ class Leadership:
             return False
         if self._silent_since is None:
             self._silent_since, self._timeout = now, 0.0
-        # The longest patience called for since the silence began counts.
+        # The longest timeout called for since the silence began counts.
         self._timeout = max(self._timeout, self._timeout_for(now, leader, members))
         return now < self._silent_since + self._timeout
 

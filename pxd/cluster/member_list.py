@@ -2,7 +2,7 @@
 
 Records are ordered by (incarnation, version) and claims by incarnation. A claim holds until the
 node shows a greater incarnation, which only the node itself can do. Tables that have heard the same
-news therefore agree, whatever the order.
+updates therefore agree, whatever the order.
 """
 
 import math
@@ -19,7 +19,7 @@ MAX_MEMBERS = 1024
 DROP_AFTER_S = 60.0
 """How long a node stays listed after it died or left."""
 TOMBSTONE_S = 3600.0
-"""How long old news of a dropped node is refused."""
+"""How long old updates about a dropped node are refused."""
 MAX_TOMBSTONES = 4096
 _RTT_GAIN = 0.2
 _RANK: dict[MemberState, int] = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
@@ -118,11 +118,12 @@ class MemberTable:
 
     @property
     def is_full(self) -> bool:
-        """Whether there is no room for another node. Nodes that have gone make way for new ones."""
+        """Whether the table cannot take another node. Nodes that have gone make way for new
+        ones."""
         return len(self.members) >= MAX_MEMBERS and not self._drop_times
 
     def learn(self, now: float, record: NodeRecord, signed: SignedRecord) -> bool:
-        """Merge another node's genuine record. Returns whether it was news."""
+        """Merge another node's genuine record. Returns whether it was new."""
         node = record.id
         member = self.members.get(node)
         if member is None:
@@ -145,7 +146,7 @@ class MemberTable:
         return True
 
     def _begin_incarnation(self, now: float, member: Member | None, record: NodeRecord) -> None:
-        """Record a life of the node that nobody has questioned yet."""
+        """Record an incarnation of the node that nobody has questioned yet."""
         kind: EventKind = "joined"
         since, rtt = now, None
         if member is not None:
@@ -160,7 +161,7 @@ class MemberTable:
         self._events.append(MemberEvent(kind, record))
 
     def is_buried(self, node: str, incarnation: int) -> bool:
-        """Whether a life of a node is known to have ended before the node was dropped."""
+        """Whether an incarnation of a node is known to have ended before the node was dropped."""
         tombstone = self.tombstones.get(node)
         return tombstone is not None and incarnation <= tombstone.claim.incarnation
 

@@ -53,7 +53,7 @@ LATE_S = 0.25
 """A timer this late means that this node itself was frozen, so others are not to blame."""
 VANISHED_S = 1.0
 """How long a suspicion lasts, times log10(members), once nobody listens at the node's address. A
-node that restarts at once has time to tell everybody."""
+node that restarts at once has time to notify everybody."""
 _STILL_VANISHED_S = 5.0
 """How much longer the closed port still counts as the reason for a death."""
 
@@ -66,7 +66,8 @@ class Membership:
     """
 
     def __init__(self, record: NodeRecord, seed: int, signer: Signer) -> None:
-        """`record.incarnation` must be greater than that of every earlier life of this node."""
+        """`record.incarnation` must be greater than that of every earlier incarnation of this
+        node."""
         self.id = record.id
         self.synced = False
         """Whether a member has answered with all it knew."""
@@ -124,7 +125,7 @@ class Membership:
         missed = member is None or not member.live or peer in self._parted
         self._parted.discard(peer)
         if not self.synced:
-            # A starting node gets many connections at once, but a few peers can tell it everything.
+            # A starting node gets many connections at once, but a few peers can send it everything.
             missed = len(self._asked) < GOSSIP_FANOUT
         if missed:
             self.join(peer)
@@ -159,7 +160,7 @@ class Membership:
     def update(self, **changes: Any) -> None:
         """Change this node's record. Its version grows if any value really changed.
 
-        Several changes are told together, and mere load less often than the rest.
+        Several changes are published together, and mere load less often than the rest.
         """
         old = self._table.own
         changed = {name for name in changes if getattr(old, name) != changes[name]}
@@ -172,7 +173,7 @@ class Membership:
             self._own_updates.changed(changed, record, self._live)
 
     def expel(self, now: float, nodes: frozenset[str]) -> None:
-        """Exclude exactly these nodes from now on: drop them, and ignore all news from or about
+        """Exclude exactly these nodes from now on: drop them, and ignore all updates from or about
         them."""
         self._expelled = nodes - {self.id}
         for node in self._expelled & self._table.members.keys():
@@ -204,7 +205,7 @@ class Membership:
         return self._table.take_events()
 
     def take_ignored(self) -> list[IgnoredUpdate]:
-        """Ignored news that people should know about."""
+        """Ignored updates that people should know about."""
         return self._filter.take_ignored()
 
     @property
@@ -298,7 +299,7 @@ class Membership:
         self._promised = self.next_wakeup
 
     def _forgive_freeze(self, now: float) -> None:
-        """Extend all deadlines if this node was frozen: answers may be waiting unread.
+        """Extend all deadlines if this node was frozen: replies may be waiting unread.
 
         Call this first in every method, or it would extend deadlines that the method itself sets.
         """
@@ -313,10 +314,10 @@ class Membership:
                 suspicion.started += grace
             self._vanished = {node: when + grace for node, when in self._vanished.items()}
 
-    # Incoming news
+    # Incoming updates
 
     def _absorb(self, now: float, peer: str, updates: Updates, *, is_reply: bool = False) -> None:
-        """Take in news, and tell the peer which of its records are about nodes that have gone."""
+        """Apply updates, and tell the peer which of its records are about nodes that have gone."""
         heard = [self._hear_record(now, peer, record, is_reply) for record in updates.records]
         corrections = {claim.node: claim for claim in heard if claim is not None}
         if corrections:
@@ -337,7 +338,7 @@ class Membership:
             return None
         if node == self.id:
             if self._filter.is_genuine(now, peer, signed):
-                # This node has lost its counters: an earlier life had a greater incarnation.
+                # This node has lost its counters: it had a greater incarnation before.
                 self._own_updates.reported_gone(signed.incarnation)
                 self._deny(now)
             return None
@@ -348,7 +349,7 @@ class Membership:
             if table.members[node].state == "alive":
                 self._suspicions.pop(node, None)
                 self._vanished.pop(node, None)
-            # In a large cluster the others synchronise, too, and a newcomer hears only old news.
+            # In a large cluster the others synchronise, too, and a newcomer hears only old updates.
             new_incarnation = held is None or signed.incarnation > held.incarnation
             if not is_reply or self._live <= FLAT_MEMBERS or (self.synced and new_incarnation):
                 self._queue.push_record(signed, peer)
@@ -370,7 +371,7 @@ class Membership:
             self._suspect(now, member, claim.by)
 
     def _hear_of_own_end(self, now: float, peer: str, claim: Claim) -> None:
-        """Contradict doubts about this life, and proven claims about a later one.
+        """Refute suspicion of this incarnation, and proven claims about a later one.
 
         A later one exists if this node has lost its counters.
         """
@@ -444,7 +445,7 @@ class Membership:
                 self._outbox.append((peer, request))
 
     def _ping_for(self, now: float, requester: str, request: PingRequest) -> None:
-        """Ping a node for another member, and pass its answer, or the lack of one, on later."""
+        """Ping a node for another member, and pass its ack, or the lack of one, on later."""
         if request.target == self.id:
             self._outbox.append(
                 (requester, Ack(seq=request.seq, updates=self._updates_for(requester)))
@@ -471,13 +472,13 @@ class Membership:
             )
 
     def _accuse(self, now: float, target: str) -> None:
-        """Suspect a node that did not answer, and tell it, so that it can contradict."""
+        """Suspect a node that did not answer, and notify it, so that it can refute that."""
         member = self._table.members.get(target)
         if member is not None and member.live:
             self._suspect(now, member, self.id)
             self._send_claim(target, target)
 
-    # Outgoing news
+    # Outgoing updates
 
     def _gossip(self) -> None:
         peers = sample(self._rng, self._table.live_others, GOSSIP_FANOUT)
@@ -495,7 +496,7 @@ class Membership:
             self._outbox.append((peer, GossipDelta(updates=Updates(claims=(claim,)))))
 
     def _updates_for(self, peer: str) -> Updates:
-        """Queued news, and any claim that `peer` itself is not alive."""
+        """Queued updates, and any claim that `peer` itself is not alive."""
         updates = self._queue.take(peer, self._table.live_others)
         claim = self._table.claim_about(peer)
         return Updates(updates.records, (*updates.claims, claim)) if claim else updates

@@ -10,9 +10,9 @@ import msgspec
 from pxd.wire import Count, Identifier
 
 MAX_MESSAGE = 64 << 10
-"""Most bytes of a message. Senders split larger ones, and receivers refuse them undecoded."""
+"""Maximum bytes of a message. Senders split larger ones, and receivers refuse them undecoded."""
 MAX_RECORD = 32 << 10
-"""Most bytes of an encoded record."""
+"""Maximum bytes of an encoded record."""
 
 
 MemberState = Literal["alive", "suspect", "dead", "left"]
@@ -30,7 +30,7 @@ class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
     node: Identifier
     incarnation: Count
     version: Count
-    """The record's own version, repeated so that old news need not be decoded."""
+    """The record's own version, repeated so that old updates need not be decoded."""
     content: Annotated[bytes, msgspec.Meta(max_length=MAX_RECORD)]
     signature: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
 
@@ -115,13 +115,13 @@ class Digest(msgspec.Struct, frozen=True, tag="digest", kw_only=True):
 
 
 class GossipDelta(msgspec.Struct, frozen=True, tag="delta", kw_only=True):
-    """News that needs no answer: plain gossip, or the answer to a digest or another delta."""
+    """Updates that need no reply: plain gossip, or the reply to a digest or another delta."""
 
     updates: Updates
     wants: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=4096)] = ()
     """Nodes whose records the receiver should send back."""
     is_reply: bool = False
-    """Whether the receiver has asked for this news."""
+    """Whether the receiver has asked for these updates."""
 
 
 GossipMessage = Ping | Ack | PingRequest | PingNack | Digest | GossipDelta

@@ -6,7 +6,7 @@ from pxd.cluster.model_names import called, name_for, others
 from pxd.cluster.records import MAX_CHOSEN, MAX_SOURCES, ModelChoice
 
 AUTO, OFF = "auto", "off"
-"""In place of the name of a draft: a fitting one that is there, and none."""
+"""Instead of a draft model's name: any suitable local model, and none."""
 
 
 class ChoiceError(Exception):
@@ -42,8 +42,8 @@ def use(
 
 
 def draft(current: ModelChoice, by: str, name: str, drafter: str, source: str = "") -> ModelChoice:
-    """Return a choice in which `drafter` guesses for the served model `name`, or `current` if it
-    already does. `drafter` may be `AUTO` or `OFF`; else `source` is where it comes from."""
+    """Return a choice in which `drafter` is the draft model of `name`, or `current` if it already
+    is. `drafter` may be `AUTO` or `OFF`; else `source` is where it comes from."""
     if current.draft_of(name) == drafter:
         return current
     there = {other: own for other, own in current.drafts if other in served(current)}

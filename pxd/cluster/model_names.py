@@ -23,7 +23,7 @@ _QUANTIZATION = re.compile(
 _STORED = re.compile(r"(/.*/models/.+)-[0-9a-f]{16}")
 """A directory in which pxd keeps a model from other nodes."""
 _HUB = re.compile(r"^(https?://)?(hf\.co|huggingface\.co)/|:latest$")
-"""How Ollama's clients mark a model of the hub, and its usual version."""
+"""The prefix that Ollama's clients give a model of the hub, and the default tag."""
 
 
 def without_affixes(asked: str) -> str:

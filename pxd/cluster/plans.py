@@ -14,7 +14,7 @@ SPARE_PREFIX = "spare-"
 """Prefix of the pipeline id of a spare stage, which no pipeline needs but which stays loaded."""
 
 DRAFT_PREFIX = "draft-"
-"""Prefix of the id of the pipeline that guesses tokens for another one; its id follows."""
+"""Prefix of the id of a draft model's pipeline; the target pipeline's id follows."""
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -75,7 +75,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Tells apart revisions of the weights or of the tokenizer."""
     layers: Count = 0
     context: Count = 0
-    """The most token positions of a request."""
+    """The maximum length of a request, in tokens."""
     pipelines: Annotated[tuple[PipelinePlan, ...], msgspec.Meta(max_length=1024)] = ()
     spares: Annotated[tuple[StagePlan, ...], msgspec.Meta(max_length=1024)] = ()
     """Loaded layers that no pipeline needs now, kept for when a node is lost or comes back."""

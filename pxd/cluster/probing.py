@@ -1,4 +1,4 @@
-"""Schedules pings of other members and matches the answers. `Membership` draws the conclusions."""
+"""Schedules pings of other members and matches their acks. `Membership` draws the conclusions."""
 
 import math
 from collections.abc import Collection, Iterable, Sequence
@@ -38,7 +38,7 @@ class Probe(msgspec.Struct, eq=False):
     """When to ask other members to ping the target; infinite after that."""
     deadline: float
     timed: bool = False
-    """Whether the answer shows the round trip time, because there was already a connection."""
+    """Whether the ack shows the round trip time, because there was already a connection."""
     urgent: bool = False
     """Whether the connection to the target was lost."""
     helpers: frozenset[str] = frozenset()
@@ -178,14 +178,14 @@ class Prober:
         return relay.requester, relay.seq
 
     def due_nacks(self, now: float) -> list[tuple[str, int]]:
-        """Requesters to tell that their target is silent, each with its sequence number."""
+        """Requesters to notify that their target is silent, each with its sequence number."""
         due = [relay for relay in self._relays.values() if relay.nack_at <= now]
         for relay in due:
             relay.nack_at = math.inf
         return [(relay.requester, relay.seq) for relay in due]
 
     def postpone(self, seconds: float) -> None:
-        """Extend all probes by the time in which this node could not receive answers."""
+        """Extend all probes by the time in which this node could not receive acks."""
         for probe in self._probes.values():
             probe.indirect_at += seconds
             probe.deadline += seconds

@@ -31,10 +31,10 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     bandwidth: Measure = 0.0
     """Measured memory bandwidth in GB/s."""
     memory_limit: Count = 0
-    """The most bytes of `memory` that the system lets the device use; 0 for no limit."""
+    """The maximum bytes of `memory` that the system lets the device use; 0 for no limit."""
     executors: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
     packs: bool = False
-    """Whether PyTorch multiplies by weights of 4 or 8 bits here without spreading them out."""
+    """Whether PyTorch multiplies by weights of 4 or 8 bits here without dequantising them."""
 
 
 class KvUsage(msgspec.Struct, frozen=True, array_like=True):
@@ -83,7 +83,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     prefix_cache: bool = False
     """Whether requests can reuse the KV blocks of earlier ones."""
     offload_slots: Count = 0
-    """How many KV blocks the second KV tier can hold."""
+    """How many KV blocks KV offloading can hold."""
     can_rollback: bool = False
     """Whether positions can be removed from the end of the KV cache."""
     shares_blocks: bool = False
@@ -187,18 +187,18 @@ class ModelChoice(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Each model's name, and the directory or hub id that people gave for it. Those without are
     found by name alone. Stopped models stay, so that no other one gets their names."""
     drafts: Sources = ()
-    """The model that guesses tokens for each model, or `auto`. Those without have none."""
+    """The draft model of each model, or `auto`. Those without have none."""
 
     def source_of(self, name: str) -> str:
         return dict(self.sources).get(name, name)
 
     def draft_of(self, name: str) -> str:
-        """The model that guesses for this one, `auto`, or `off`."""
+        """This model's draft model, `auto`, or `off`."""
         return dict(self.drafts).get(name, "off")
 
 
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node tells the cluster about itself.
+    """What a node publishes about itself.
 
     Records are ordered by (incarnation, version), and the greater one replaces the other.
     """
@@ -219,11 +219,11 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     memory: Count = 0
     """The bytes that the node offers to models."""
     max_layers: Count | None = None
-    """The most layers of each model that it takes; None for no limit."""
+    """The maximum number of layers of each model that it takes; None for no limit."""
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] = 0
     """The node with the greatest priority leads."""
     seniority: Count = 0
-    """The place in join order; 0 until the node has settled."""
+    """The position in join order; 0 until the node has settled."""
     term: Count = 0
     """The greatest term that it has seen."""
     leads: Count = 0

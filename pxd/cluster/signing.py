@@ -1,8 +1,8 @@
 """Signs and verifies records and goodbyes.
 
-No other member can change a node's record, say goodbye for it, or make it believe in lives that it
-never had. Every signed statement begins with its kind, so that it cannot pass for another kind, nor
-for anything else that the node's key signs.
+No other member can change a node's record, say goodbye for it, or make it believe in incarnations
+that it never had. Every signed statement begins with its kind, so that it cannot pass for another
+kind, nor for anything else that the node's key signs.
 """
 
 import hashlib

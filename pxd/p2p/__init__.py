@@ -8,7 +8,7 @@ discovery/       finds nodes on the local network, and stays connected with all 
 connect/         dials, listens, and admits only nodes that prove the cluster key
 nat/             reaches nodes behind routers: relays and hole punching
 data_channel/    carries activations, tokens and weights in frames, over TLS where possible
-transport/       holds the layers below: TCP, Noise, Yamux
+transport/       holds the layers below: TCP, multistream-select, Noise, Yamux
 measure/         measures bandwidth and clocks
 
 pxd speaks libp2p's wire protocols (multistream-select, Noise, Yamux) and uses the identities and

@@ -61,7 +61,7 @@ class Gossip:
         expects_peers: bool,
         persist: Persist,
     ) -> None:
-        """`record` has this life's incarnation, which must already be persisted and exceed all
+        """`record` has this run's incarnation, which must already be persisted and exceed all
         earlier ones. `signer` holds the key of `record.id`. `term` is the greatest persisted term.
         `expects_peers` means that there is a ticket or that peers are remembered, so that a cluster
         with a leader may exist."""
@@ -102,8 +102,8 @@ class Gossip:
     def leads(self) -> int:
         """The term in which this node is in office; 0 if it is not.
 
-        A term counts only once it is persisted, so that no later life can use it again, or once
-        persisting it has failed for now.
+        A term counts only once it is persisted, so that no later incarnation can use it again, or
+        once persisting it has failed for now.
         """
         leads = self._leadership.leads
         return leads if leads <= self._usable_term else 0
@@ -120,7 +120,7 @@ class Gossip:
         await self._changed.wait()
 
     def update(self, **changes: Unpack[RecordChanges]) -> None:
-        """Change fields of this node's record and tell the cluster."""
+        """Change fields of this node's record and gossip it."""
         self._membership.update(**changes)
         self._dispatch()
 
@@ -324,9 +324,9 @@ def _log_event(event: GossipEvent, members: Mapping[str, Member]) -> None:
 
 
 _IGNORED = {
-    "forged": "ignored news from %s about %s with a false signature; later ones are not logged",
-    "full": "the cluster has reached its greatest size; ignored news from %s about %s",
-    "flood": "%s sends too much news; ignored some about %s",
+    "forged": "ignored an update from %s about %s with a false signature; later ones are not logged",
+    "full": "the cluster is at its size limit; ignored an update from %s about %s",
+    "flood": "%s sends too many updates; ignored some about %s",
 }
 
 _EVENT_TEXTS = {

@@ -206,7 +206,7 @@ class Libp2pNetwork:
         return self._host.invitation.view()
 
     def invited(self) -> InvitationStatus | None:
-        """How the latest invitation stands."""
+        """The status of the latest invitation."""
         return self._host.invitation.view() if self._host.invitation else None
 
     def join(self, addresses: tuple[str, ...]) -> None:

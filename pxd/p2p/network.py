@@ -24,7 +24,7 @@ class PeerUnreachable(NetworkError):
 
 
 class CallTimeout(NetworkError):
-    """No answer came in time; the peer may or may not have acted on the call."""
+    """No response came in time; the peer may or may not have acted on the call."""
 
 
 class CallFailed(NetworkError):
@@ -102,7 +102,7 @@ class Network(Protocol):
         method: Method[RequestT, ResponseT],
         handler: Callable[[str, RequestT], Awaitable[ResponseT]],
     ) -> None:
-        """Answer a call. If the handler raises `CallFailed`, the caller gets it unchanged."""
+        """Handle a call. If the handler raises `CallFailed`, the caller gets it unchanged."""
 
     async def send(self, peer: str, frame: Frame, body: Buffer = b"") -> None:
         """Send a frame on the data channel to a peer; open the channel first if there is none.

@@ -1,7 +1,7 @@
-"""Makes and answers typed calls between nodes, each on a stream of its own.
+"""Makes and serves typed calls (RPCs) between nodes, each on a stream of its own.
 
-The caller writes a `RpcRequest` and reads the answer. If it gives up, it resets the stream, which
-cancels the handler. A message is a big-endian 32-bit length and a msgpack struct.
+The caller writes an `RpcRequest` and reads the response. If it gives up, it resets the stream,
+which cancels the handler. A message is a big-endian 32-bit length and a msgpack struct.
 """
 
 import contextlib
@@ -25,10 +25,10 @@ log = logging.getLogger("pxd.p2p")
 PROTOCOL = "/pxd/call/1"
 
 MESSAGE_LIMIT = 4 << 20
-"""The most bytes of an encoded request or response."""
+"""The maximum bytes of an encoded request or response."""
 
 BYTES_SERVED = 4 * MESSAGE_LIMIT
-"""The most bytes that the running requests of one peer may hold."""
+"""The maximum bytes that the running requests of one peer may hold."""
 
 MAX_TIMEOUT = 3600.0
 
@@ -42,7 +42,7 @@ MessageT = TypeVar("MessageT")
 class RpcRequest(msgspec.Struct, frozen=True, array_like=True):
     method: Identifier
     timeout: Annotated[float, msgspec.Meta(ge=0, le=MAX_TIMEOUT)]
-    """Seconds from arrival, after which nobody waits for the answer."""
+    """Seconds from arrival, after which nobody waits for the response."""
     payload: _Payload
 
 
@@ -137,7 +137,7 @@ async def _exchange(stream: YamuxStream, message: bytes) -> RpcResponse | RpcFai
 
 
 class RpcServer:
-    """Answers the calls of all peers with the handlers that `add` registers by method name."""
+    """Serves the calls of all peers with the handlers that `add` registers by method name."""
 
     def __init__(self) -> None:
         self._handlers: dict[

@@ -29,7 +29,7 @@ def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Bud
 
 
 def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSettings) -> int:
-    """More often than that these offers together do not hold the model."""
+    """An upper bound on how many copies of the model these offers hold together."""
     budgets = [budget_of(offer, model, settings) for offer in offers]
     size = max(1, model.total_bytes)
     layers = max(1, model.layers)
@@ -57,7 +57,7 @@ class StageSizes:
     def __init__(self, model: ModelCost, min_kv_tokens: int) -> None:
         """Raises ValueError when the model's vectors do not belong together."""
         if not model.is_consistent:
-            raise ValueError("a model needs one or more layers and each figure for each of them")
+            raise ValueError("a model needs one or more layers and each value for each of them")
         self.model = model
         self.min_kv_tokens = min_kv_tokens
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
@@ -87,7 +87,7 @@ class StageSizes:
         start, last = self.cuts[position], len(self.cuts) - 1
         if position < last and self.fits(budget, start, self.cuts[last]):
             return last
-        # The last cut is left out: it alone adds the head, so sizes below it grow steadily.
+        # The last cut is left out: it alone adds `lm_head`, so sizes below it grow steadily.
         inner = self.cuts[position + 1 : last]
         return position + bisect_left(
             inner, True, key=lambda end: not self.fits(budget, start, end)

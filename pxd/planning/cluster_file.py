@@ -1,8 +1,9 @@
 """Parses a cluster file, which describes real or hypothetical machines and their links.
 
 `{"nodes": [...], "rtt_ms": {"a": {"b": 1.0}}, "bandwidth_gbps": {"a": {"b": 1.25}},
-"water_fill_only": ["a", "b"]}`. Figures of a node are those of one of its GPUs; every gbps is
-GB/s (1e9 bytes). A node gives its figures, or names a machine of the catalogue, or both.
+"water_fill_only": ["a", "b"]}`. The specifications of a node are those of one of its GPUs; every
+gbps is GB/s (1e9 bytes). A node gives its specifications, or names a machine of the catalogue, or
+both.
 """
 
 import re
@@ -96,7 +97,7 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
 
 
 def _machine(node: _Node, where: str) -> MachineSpec:
-    """One GPU of the node: the catalogue's figures with the file's own on top."""
+    """One GPU of the node: the catalogue's values with the file's own on top."""
     if not node.id.isprintable():
         raise ValueError(f"{where}: an id must be printable")
     if node.memory_gib and node.memory_gb and node.memory_gib != node.memory_gb:

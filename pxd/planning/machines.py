@@ -1,10 +1,10 @@
-"""Lists common machines with the figures that their makers state.
+"""Lists common machines with the specifications that their makers state.
 
 Compute is dense FP16 matrix arithmetic with FP32 accumulation, without sparsity: what matrix
-libraries reach for, and for GeForce cards half of the figure with FP16 accumulation. Apple
+libraries reach for, and for GeForce cards half of the value with FP16 accumulation. Apple
 publishes none for most chips since the M2, nor do others for some unified-memory machines; those
 rows are computed from cores and clock or from another number format, and their source says so. A
-chip that is sold with fewer cores has the figures of the most that come with that memory.
+chip that is sold with fewer cores has the values for the most cores that come with that memory.
 
 Memory is in GiB (what makers call GB), memory bandwidth in GB/s (1e9), of one card or machine.
 """
@@ -25,7 +25,8 @@ _UNIT = re.compile(r"(?<=\d)\s*(gib|gb|g)(?![a-z0-9])")
 
 
 class MachineSpec(msgspec.Struct, frozen=True):
-    """`tflops` in TFLOP/s, `memory_gib` in GiB, `bandwidth` in GB/s; `source`: whose figures.
+    """`tflops` in TFLOP/s, `memory_gib` in GiB, `bandwidth` in GB/s; `source`: where they come
+    from.
 
     `device` is "cuda", "rocm" or "mlx".
     """

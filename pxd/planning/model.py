@@ -31,7 +31,7 @@ class NodeOffer(msgspec.Struct, frozen=True):
 
     `tflops` (fp16) and `bandwidth` (GB/s of memory) are totals of the whole node, whatever number
     of devices it has; 0 means not known. One that is `slow` is slower than usual just now, and all
-    figures are of now. `taken` is how many bytes, of weights and KV caches, the stages of other
+    speeds reflect that. `taken` is how many bytes, of weights and KV caches, the stages of other
     models have on it. Weights take `expansion` times their stored bytes on it. With `skips_layers`,
     its stage may overlap the previous one.
     """
@@ -67,9 +67,9 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     per token (two per active weight), `attention_flops` per token and attended position,
     `windows` in positions (0: attends to all), `state_bytes` of a request whatever its length, and
     `experts` (None: the layer is dense). `lm_head_flops` is per token; `compute_scale` is how much
-    faster the model's number format multiplies than fp16. `hidden_size` and `activation_bytes` are
-    what a position takes on the wire. `expansion` is how many times their bytes weights take as
-    plain numbers, on nodes that cannot compute with quantised ones; fewer can with those that are
+    faster the model's dtype multiplies than fp16. `hidden_size` and `activation_bytes` are
+    what a position takes on the wire. `expansion` is how many times their bytes weights take
+    dequantised, on nodes that cannot compute with quantised ones; fewer can with those that are
     `float8`. `packed_expansion` is the same for nodes that can with some.
     """
 
@@ -128,7 +128,8 @@ class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The division of an offer's memory. Activations get what both shares leave over.
 
     The shares have no defaults on purpose: every capacity depends on them, so whoever plans says
-    what they are. A stage must have KV room for at least `min_kv_tokens` positions of its layers.
+    what they are. A stage must have KV capacity for at least `min_kv_tokens` positions of its
+    layers.
     """
 
     weight_share: Annotated[float, msgspec.Meta(gt=0, le=1)]

@@ -3,8 +3,8 @@
 `auto` maximises the sum over pipelines of their peak tokens/s, where a pipeline slower than the
 workload's latency bound counts for less; but it takes two pipelines or more rather than one where
 that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
-nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give
-beginnings for a local search. The classic allocators' own plans are always among the candidates, so
+nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
+points for a local search. The classic allocators' own plans are always among the candidates, so
 `auto` is never worse than they, but for what a second pipeline may cost.
 """
 
@@ -37,7 +37,7 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
     """The plan for `inputs`; without pipelines, if they cannot hold the model even once.
 
     The same for any order of the offers and links. Raises ValueError for two offers of one node
-    and for a model whose figures do not belong together.
+    and for a model whose per-layer values are inconsistent.
     """
     problem = Problem(inputs)
     nodes = range(len(problem.nodes))
@@ -119,7 +119,7 @@ def describe_plan(
     held: LoadedRanges | None = None,
     kept: Sequence[Chain] = (),
 ) -> ClusterPlan:
-    """`cuts` in words, with what becomes of all other nodes; `held` is what nodes hold already.
+    """`cuts` as a plan, with what becomes of all other nodes; `held` is what nodes hold already.
 
     A cut has only the layers that its stages run. Pipelines in `kept` also keep those they skip.
     """

@@ -162,7 +162,7 @@ def _as_held(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
     if not any(ranges):
         return cut
     cuts, weights = problem.cuts, problem.sizes.weights
-    # For each place where a stage may end: bytes to load, how far the ends are from those of `cut`,
+    # For each cut where a stage may end: bytes to load, how far the ends are from those of `cut`,
     # and the ends.
     ways: dict[int, tuple[int, int, tuple[int, ...]]] = {0: (0, 0, ())}
     following = [*ranges[1:], set()]
@@ -193,7 +193,7 @@ def _mended(
     *,
     redundant: bool,
 ) -> list[Cut]:
-    """Broken pipelines with spares in the places of lost nodes, as far as there are any."""
+    """Broken pipelines with spares replacing lost nodes, as far as there are any."""
     names = [problem.nodes[node] for node in free]
     survivors = {node for chain in previous for node, _, _ in chain}
     spares = [name for name in names if name not in survivors]

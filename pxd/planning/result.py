@@ -33,9 +33,9 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StageEstimate(msgspec.Struct, frozen=True):
-    """Seconds of one stage: a decode step of one request, the prompt, and the way to the next.
+    """Seconds of one stage: a decode step of one request, the prompt, and the hop to the next.
 
-    `hop_s` is the way of one position to the next stage; from the last it is the token's way home.
+    `hop_s` sends one position to the next stage; from the last, the token back to the first.
     """
 
     decode_s: float

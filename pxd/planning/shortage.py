@@ -15,7 +15,7 @@ def explain_shortage(
     """Why the best chain of these offers ends at layer `reached` and not at the last."""
     layers = sizes.model.layers
     offered = sum(left_over(offer, settings) for offer in offers)
-    # Some nodes hold weights as larger numbers than the files have.
+    # Some nodes hold weights in a wider dtype than the files have.
     stored = sum(left_over(offer, settings) / offer.expansion for offer in offers)
     expansion = offered / stored if stored else 1.0
     needed, missing = (_memory_from(sizes, settings, start, expansion) for start in (0, reached))

@@ -15,8 +15,9 @@ def stand_by(
     """One entry for each of `nodes`.
 
     A spare that holds a stage's range already makes the loss of that stage's node a matter of a
-    moment. Who holds one goes on doing so. Stages that nobody stands by for come first, then those
-    of the pipeline with most tokens/s, and of these the one with most bytes, the longest in coming.
+    moment. A node that holds one keeps it. Stages that nobody stands by for come first, then those
+    of the pipeline with most tokens/s, and of these the one with most bytes, which takes longest to
+    load.
     """
     stages = [
         (-cut.value, -problem.sizes.weights(start, end), start, end)

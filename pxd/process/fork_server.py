@@ -23,7 +23,7 @@ from pxd.process.worker_socket import limit_time
 
 PID = struct.Struct(">I")
 TIMEOUT_S = 25.0
-"""The longest wait by the clock for a server or a worker; less than an executor's watchdog."""
+"""The wall-clock timeout for a server or a worker; less than an executor's watchdog."""
 
 
 def serve_forks(connection: socket.socket, work: Callable[[socket.socket], None]) -> None:

@@ -27,7 +27,7 @@ QUIET_S = 2.0
 
 
 class ChangeSignal:
-    """Announces changes. Take `event`, look at the state, then wait, and you miss nothing."""
+    """Announces changes. Take `event`, read the state, then wait, and you miss nothing."""
 
     def __init__(self) -> None:
         self.event = trio.Event()
@@ -73,7 +73,7 @@ class StateFile:
 class Cluster:
     """The cluster as this node sees it now. All services share this object.
 
-    To wait for a change, take `changed.event`, look at the state, then wait for the event.
+    To wait for a change, take `changed.event`, read the state, then wait for the event.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ class Cluster:
         return self._gossip.record
 
     def update(self, **changes: Unpack[RecordChanges]) -> None:
-        """Change this node's record and tell the cluster."""
+        """Change this node's record and gossip it."""
         self._gossip.update(**changes)
 
     def frame_arrived(self) -> None:

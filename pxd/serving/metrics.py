@@ -1,6 +1,6 @@
 """Counts and times requests, for Prometheus and for the log.
 
-Figures that vLLM has, too, carry its names and mean the same, so that boards, alerts and
+Metrics that vLLM has, too, carry its names and mean the same, so that dashboards, alerts and
 autoscalers made for it work. The others begin with `pxd_`.
 """
 
@@ -31,10 +31,10 @@ class HeadLoad(Protocol):
 
 
 class Metrics:
-    """The figures of one node: of its own clients' requests, and of the pipelines that begin there.
+    """The metrics of one node: of its own clients' requests, and of the pipelines that begin there.
 
     Only the names of models and nodes are labels with many values, and only models that were served
-    have figures. No label may tell of a user or a prompt.
+    have metrics. No label may reveal a user or a prompt.
     """
 
     def __init__(self, *, log_requests: bool = False) -> None:
@@ -66,10 +66,10 @@ class Metrics:
             "vllm:request_prompt_tokens", "Tokens of a request's prompt.", TOKENS
         )
         self.generation_lengths = histogram(
-            "vllm:request_generation_tokens", "Tokens of a request's answer.", TOKENS
+            "vllm:request_generation_tokens", "Output tokens of a request.", TOKENS
         )
         self.prompt_tokens = counter("vllm:prompt_tokens", "Tokens of prompts.")
-        self.generation_tokens = counter("vllm:generation_tokens", "Tokens of answers.")
+        self.generation_tokens = counter("vllm:generation_tokens", "Output tokens.")
         self.looked_up = counter(
             "vllm:prefix_cache_queries", "Tokens of prompts that were looked up in the cache."
         )
@@ -88,7 +88,7 @@ class Metrics:
         )
 
     def text(self, heads: Mapping[str, Sequence[HeadLoad]], nodes: Iterable[NodeRecord]) -> bytes:
-        """All figures as Prometheus reads them. `heads` are the pipelines of each model that begin
+        """All metrics as Prometheus reads them. `heads` are the pipelines of each model that begin
         at this node."""
         for gauge in (self._running, self._waiting, self._kv, self._faults):
             gauge.clear()
@@ -116,7 +116,7 @@ class RequestTimes:
         self._finish = ""
 
     def add(self, tokens: int, finish: Finish | None, cached: int, now: float) -> None:
-        """Note a piece of the answer. `cached` tokens of the prompt needed no computing."""
+        """Note a piece of the output. `cached` tokens of the prompt needed no computing."""
         if not tokens and finish is None:
             return
         metrics, model = self._metrics, self._model

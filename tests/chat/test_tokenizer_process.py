@@ -164,7 +164,7 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
             pieces = [chat.vocabulary.pieces[token] or b"" for token in tokens]
             assert len(pieces) == 6
             assert b"".join(pieces).decode() == "é🎉"
-            with pytest.raises(ModelError, match="given form"):
+            with pytest.raises(ModelError, match="structured output"):
                 await chat.write_grammar(Constraint("regex", "a"), None, tokens, is_chat=False)
             chat.stop()
 

@@ -60,7 +60,7 @@ async def flood(network: Libp2pNetwork, seed: bytes, victim: str) -> None:
             fake = secrets.token_bytes(32)
             records.append(seal(largest(peer_id_of(fake), 1), NodeSigner(fake)))
         version += 1
-        payload = msgspec.msgpack.encode(GossipDelta(news=Updates(records=tuple(records))))
+        payload = msgspec.msgpack.encode(GossipDelta(updates=Updates(records=tuple(records))))
         request = rpc_calls.pack(rpc_calls.RpcRequest(GOSSIP.name, 60.0, payload))
         for _ in range(BATCH):
             stream = session.connection.muxer.open_stream()

@@ -432,7 +432,7 @@ async def test_what_forgers_send_is_logged_once_and_ignored(
     assert a.gossip.members["c"].record == c.gossip.record
     (line,) = [r for r in caplog.records if "false signature" in r.message]
     assert line.levelno == logging.WARNING
-    assert line.message.startswith("ignored news from b about c")
+    assert line.message.startswith("ignored an update from b about c")
 
 
 async def test_a_full_cluster_is_told_of_once_a_minute(
@@ -453,7 +453,7 @@ async def test_a_full_cluster_is_told_of_once_a_minute(
         b.network.cast("a", GOSSIP, GossipDelta(updates=Updates((signed(stranger),))))
         await trio.sleep(1)
     assert set(a.states()) == {"a", "b"}
-    assert len([r for r in caplog.records if "greatest size" in r.message]) == 2
+    assert len([r for r in caplog.records if "size limit" in r.message]) == 2
 
 
 async def test_messages_beyond_the_size_of_gossip_are_refused_undecoded(

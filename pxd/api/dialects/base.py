@@ -18,42 +18,42 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.recovery import RequestStream
 
 MAX_CHOICES = 2048
-"""To one request."""
+"""Of one request: prompts times `n`."""
 
 
 class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client asks for, in the words of the services."""
+    """A parsed inference request, the same for all dialects."""
 
     model: str | None
     """None for the one that has been served longest."""
     prompts: tuple[Prompt, ...]
-    """Each is answered by itself."""
+    """Each is completed independently."""
     generation: Generation
     n: int = 1
-    """Answers to each prompt."""
+    """Choices for each prompt."""
     session: str = ""
-    """Calls of one session go to one pipeline, where their prompts are cached."""
+    """Requests of one session go to one pipeline, where their prompts are cached."""
     stream: bool = False
     user: str = ""
-    """Who the client says is asking."""
+    """The end user, as the client names them."""
     referenced_bytes: int = 0
     """The size of what the request only refers to, such as a stored response."""
 
 
 class Choice:
-    """One answer as far as it is known. It exists before a pipeline has accepted it."""
+    """One completion, accumulated from its deltas. It exists before a pipeline has accepted it."""
 
     def __init__(self, index: int, model: str) -> None:
         self.index = index
         self.id, self.model = secrets.token_hex(12), model
         self.prompt = ""
-        """The prompt's text, if the reply echoes it."""
+        """The prompt's text, if the response echoes it."""
         self.prompt_tokens = 0
         self.cached_tokens = 0
-        """Of the prompt, whose KV was there already."""
+        """Prompt tokens that hit the prefix cache."""
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
         self.embedding: Sequence[float] = ()
-        """The prompt's, if that was asked for."""
+        """The prompt's embedding, if it was requested."""
         self.text = self.reasoning = ""
         self.calls: list[ToolCall] = []
         self.logprobs: list[TokenLogprobs] = []
@@ -63,11 +63,11 @@ class Choice:
         self.stopped_by = ""
         """The stop string that ended it, if any."""
         self.recovered = False
-        """Whether it has gone on after a failure since the piece before."""
+        """Whether it has recovered from a failure since the previous delta."""
         self._recoveries = 0
 
     def add(self, delta: Delta, source: RequestStream) -> None:
-        """Take the next piece, except its log probabilities, and what `source` knows by now."""
+        """Add the next delta, except its log probabilities, and what `source` knows by now."""
         self.cached_tokens, self.embedding = source.cached_tokens, source.embedding
         self.prompt_logprobs = source.prompt_logprobs
         self.recovered = source.recoveries > self._recoveries
@@ -89,7 +89,7 @@ class Choice:
 
 
 class ResponseFormatter(ABC):
-    """Puts the answers to one request into a dialect."""
+    """Formats the choices of one request as a dialect's response."""
 
     media_type = "text/event-stream; charset=utf-8"
     echoes = False
@@ -99,25 +99,25 @@ class ResponseFormatter(ABC):
 
     @abstractmethod
     def whole(self, choices: Sequence[Choice]) -> Any:
-        """The body of a response in one piece, ready for JSON."""
+        """The body of a non-streaming response, ready for JSON."""
 
     def begin(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
         """What comes first in a stream."""
         return b""
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:  # noqa: ARG002
-        """The next piece of an answer, which has it already."""
+        """The events for a delta, which has already been added to the choice."""
         return b""
 
     def keep_alive(self, choice: Choice, /) -> bytes:  # noqa: ARG002
-        """An event that adds nothing to an unfinished answer, for a stream that has been silent.
+        """An event that adds nothing to an unfinished choice, for a stream that has been silent.
 
         A comment would not do: libraries drop it before their callers' idle timers see it.
         """
         return b""
 
     def end(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
-        """What comes last, when all answers are complete."""
+        """What comes last, when all choices are complete."""
         return b""
 
     def failure(self, error: ApiError) -> bytes:
@@ -127,8 +127,8 @@ class ResponseFormatter(ABC):
 
 Parsed = tuple[ApiRequest, ResponseFormatter | Callable[[int], Any]]
 Read = Callable[[bytes], Parsed]
-"""Makes a call and its reply of a request's body. If the call only asks for the length of its
-prompt in tokens, it makes a function that puts that number into the dialect instead of a reply."""
+"""Parses a request's body. For a request that only counts the prompt's tokens, it returns a
+function that formats the count instead of a `ResponseFormatter`."""
 
 
 class ApiDialect(msgspec.Struct, frozen=True):
@@ -137,7 +137,8 @@ class ApiDialect(msgspec.Struct, frozen=True):
     routes: dict[str, Read]
     """By their paths."""
     begin: str = ""
-    """How the paths begin whose errors `error_body` writes. Others have OpenAI's shape."""
+    """The prefix of the paths whose errors `error_body` formats. Other errors have OpenAI's
+    shape."""
     error_body: Callable[[ApiError], Any] = ApiError.body
     private_routes: dict[str, Callable[[bytes, str], Parsed]] = {}
     """Routes that keep something for each API key. They get its id after the body."""

@@ -1,6 +1,6 @@
 """Serves POST /v1/chat/completions: OpenAI's chat API, plus vLLM's extra parameters.
 
-`timeout` is LiteLLM's: the answer must be complete within so many seconds.
+`timeout` is LiteLLM's: the response must be complete within so many seconds.
 """
 
 import time
@@ -251,7 +251,7 @@ def _message(message: ChatMessage, param: str) -> Message:
 
 
 def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
-    """`n` answers to each prompt have computed it once."""
+    """Count each prompt once, although it has `n` choices."""
     prompt = sum(choice.prompt_tokens for choice in choices[::n])
     completion = sum(choice.tokens for choice in choices)
     return {
@@ -315,7 +315,7 @@ class ChatFormatter(ResponseFormatter):
         return self._role(choice) or self._chunk(choice.index, {"content": ""})
 
     def _role(self, choice: Choice) -> bytes:
-        """The first chunks of an answer and of all before it, unless they were sent. OpenAI's
+        """The first chunks of a choice and of all before it, unless they were sent. OpenAI's
         library fails if choices begin out of order."""
         new = range(self._began, choice.index + 1)
         self._began += len(new)
@@ -372,7 +372,7 @@ def _choice_json(choice: Choice, custom: Container[str]) -> dict[str, Any]:
 
 
 def logprobs_object(tokens: Sequence[TokenLogprobs]) -> dict[str, Any]:
-    """The `logprobs` of a choice. What a token is that is no whole character, its `bytes` say."""
+    """The `logprobs` of a choice. `bytes` identifies tokens that are part of a character."""
     content = [
         {**_scored(token.token), "top_logprobs": [_scored(other) for other in token.top]}
         for token in tokens

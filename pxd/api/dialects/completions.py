@@ -47,7 +47,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, CompletionRequest)
     echo = bool(request.echo)
-    # OpenAI's default of 16 would cut answers. With an echo nothing need be generated at all.
+    # OpenAI's default of 16 would truncate outputs. With an echo nothing need be generated at all.
     limit = request.n_predict if request.max_tokens is None else request.max_tokens
     generation = request.generation(
         max_tokens=1 if echo and limit == 0 else limit,
@@ -86,7 +86,7 @@ class CompletionFormatter(ResponseFormatter):
     def __init__(self, *, n: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
         self._n = n
         self.echoes, self._only_echo, self._include_usage = echo, only_echo, include_usage
-        # How long the text of each answer is so far.
+        # How long the text of each choice is so far.
         self._written: dict[int, int] = {}
         self._head: dict[str, Any] = {}
 
@@ -112,7 +112,7 @@ class CompletionFormatter(ResponseFormatter):
     def _shown(
         self, choice: Choice, text: str, logprobs: Sequence[TokenLogprobs], *, first: bool
     ) -> tuple[str, Sequence[TokenLogprobs]]:
-        """A piece of the answer with its prompt, as far as the client wants to see them."""
+        """A piece of the output with its prompt, as far as the client wants to see them."""
         if self._only_echo:
             text, logprobs = "", ()
         if self.echoes and first:
@@ -152,7 +152,7 @@ class CompletionFormatter(ResponseFormatter):
 def _choice_json(
     index: int, text: str, logprobs: Sequence[TokenLogprobs], finish: str | None, begin: int = 0
 ) -> dict[str, Any]:
-    """`text` is the part of the answer from the character `begin` on."""
+    """`text` is the part of the output from the character `begin` on."""
     return {
         "index": index,
         "text": text,

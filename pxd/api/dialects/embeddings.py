@@ -27,7 +27,7 @@ class EmbeddingRequest(msgspec.Struct, kw_only=True):
 
 
 class EmbedRequest(msgspec.Struct, kw_only=True):
-    """Ollama's. It would cut texts that are too long; here they are refused."""
+    """Ollama's. It would truncate texts that are too long; here they are refused."""
 
     input: Texts
     model: Name

@@ -27,8 +27,8 @@ from pxd.serving.requests.generation import (
 from pxd.wire import Name
 
 CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
-"""Begins the system prompt of Claude Code, and is another line each time. With it, no prompt would
-begin like the one before, and each turn would compute the whole conversation."""
+"""Begins the system prompt of Claude Code, and changes each time. Left in, it would defeat prefix
+caching, and each turn would prefill the whole conversation."""
 
 _MAX_NESTING = 8
 
@@ -218,7 +218,7 @@ def _turn(turn: Turn, param: str) -> list[Message]:
             case "thinking":
                 reasonings.append(block.thinking)
             case "redacted_thinking":
-                # Another maker's server wrote it, and nobody else can read it.
+                # Another provider's server wrote it, and nobody else can read it.
                 pass
             case "tool_use":
                 calls.append(ToolCall(block.id, block.name, arguments_text(block.input)))
@@ -325,7 +325,7 @@ class MessagesFormatter(ResponseFormatter):
         return data
 
     def _turn_to(self, name: str, block: dict[str, Any]) -> bytes:
-        """Have this block be the one that grows."""
+        """Make this the open content block."""
         if self._open == name:
             return b""
         data = self._close()

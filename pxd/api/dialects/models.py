@@ -64,7 +64,7 @@ class ModelRoutes:
 
     def _entry(self, request: Request, model: ModelView) -> dict[str, Any]:
         """OpenAI's and Anthropic's fields, vLLM's `parent` of a model with an adapter, and the
-        other names under which clients look for the context."""
+        other names under which clients expect the context length."""
         context = ("context_length", "context_window", "max_model_len", "max_input_tokens")
         entry = {
             "id": model.name,

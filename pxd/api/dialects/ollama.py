@@ -85,7 +85,7 @@ class OllamaRequest(msgspec.Struct, kw_only=True):
         limit = options.num_predict
         penalises = options.repeat_penalty or options.presence_penalty or options.frequency_penalty
         generation = Generation(
-            # -1 means no limit, and -2 as much as the context has room for.
+            # -1 means no limit, and -2 until the context is full.
             max_tokens=limit if limit is not None and limit > 0 else None,
             temperature=options.temperature,
             top_p=options.top_p,

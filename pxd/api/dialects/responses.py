@@ -45,7 +45,8 @@ LOGPROBS = "message.output_text.logprobs"
 SEALED = "reasoning.encrypted_content"
 """What clients ask to be included in a response."""
 SEAL = "pxd:"
-"""Begins thoughts that clients send back unread. With them, the prompt goes on as it was cached."""
+"""The prefix of reasoning that clients send back unread, so that the next turn hits the prefix
+cache."""
 
 
 class ItemPart(ContentPart, omit_defaults=True):
@@ -61,7 +62,7 @@ Parts = str | Annotated[list[ItemPart], Meta(max_length=MAX_MESSAGES)] | None
 
 
 class Item(msgspec.Struct, omit_defaults=True):
-    """A message, a tool call, its output, or the model's thoughts."""
+    """A message, a tool call, its output, or the model's reasoning."""
 
     type: str = "message"
     id: str | None = None
@@ -244,7 +245,7 @@ def _message(item: Item, param: str) -> Message | None:
             own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else text
             return Message("assistant", "", own)
         case "additional_tools" | "web_search_call":
-            # Another provider's search comes without its results; the answer after it has them.
+            # Another provider's search comes without its results; the message after it has them.
             return None
         case "tool_search_call" | "tool_search_output" if not item.call_id:
             # A server's own search. The tools that it found are offered.
@@ -281,7 +282,7 @@ def _output(item: Item, param: str) -> str:
 
 
 def _joined(turn: list[Message]) -> Message:
-    """Thoughts, text and calls of one turn come as items of their own."""
+    """Reasoning, text and calls of one turn come as items of their own."""
     if len(turn) == 1:
         return turn[0]
     return Message(
@@ -411,7 +412,7 @@ class ResponsesFormatter(ResponseFormatter):
         return self._event("response.in_progress", response=self._response(choice))
 
     def _turn_to(self, kind: str, choice: Choice) -> bytes:
-        """Have an item of this kind be the one that grows."""
+        """Make an item of this kind the open one."""
         if self._items and self._items[-1]["type"] == kind:
             return b""
         data = self._close()
@@ -433,11 +434,11 @@ class ResponsesFormatter(ResponseFormatter):
         )
 
     def _close(self, status: str = "completed") -> bytes:
-        """End the item that grows, if any."""
+        """Close the open item, if any."""
         if not self._items:
             return b""
         item = self._items[-1]
-        # Calls are whole, even if the answer was cut behind them.
+        # Calls are whole, even if the output was truncated after them.
         item["status"] = "completed" if item["type"] in _CALLS else status
         data = b""
         if item["type"] in _STREAMED:
@@ -479,7 +480,7 @@ _CALLS = {
     "tool_search_call": "tsc",
 }
 _PREFIXES = {"message": "msg", "reasoning": "rs", **_CALLS}
-"""How the ids of items begin."""
+"""The prefixes of item ids."""
 _STREAMED = {
     "function_call": ("arguments", "function_call_arguments"),
     "custom_tool_call": ("input", "custom_tool_call_input"),

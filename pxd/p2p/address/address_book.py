@@ -67,7 +67,7 @@ class AddressBook:
         self.changed = False
 
     def load(self) -> None:
-        """Read the peers of earlier lives; there are none without a usable file."""
+        """Read the peers of earlier runs; there are none without a usable file."""
         try:
             remembered = msgspec.json.decode(self._path.read_bytes(), type=_File)
         except FileNotFoundError:
@@ -97,7 +97,7 @@ class AddressBook:
         write_private(self._path, data)
 
     def remembered(self) -> tuple[str, ...]:
-        """Peers that were admitted in this life or an earlier one."""
+        """Peers that were admitted in this run or an earlier one."""
         return tuple(self._seen)
 
     def addresses(self, peer: str) -> tuple[Address, ...]:
@@ -136,7 +136,7 @@ class AddressBook:
 
 
 ZONES = 4
-"""The most interfaces on which to look for a link-local IPv6 address."""
+"""The maximum number of interfaces on which to try a link-local IPv6 address."""
 
 ROUTES = 24
 

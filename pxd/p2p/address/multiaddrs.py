@@ -31,7 +31,7 @@ class Address(NamedTuple):
         return False
 
     def without_zone(self) -> "Address":
-        """The form to keep and tell others: a zone is valid only here and now."""
+        """The form to store and advertise: a zone is valid only here and now."""
         return self._replace(host=self.host.partition("%")[0])
 
     def __str__(self) -> str:

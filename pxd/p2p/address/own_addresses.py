@@ -1,4 +1,4 @@
-"""Lists this machine's addresses, and chooses those to tell others."""
+"""Lists this machine's addresses, and chooses those to advertise."""
 
 import ipaddress
 import logging
@@ -160,7 +160,7 @@ def _medium(name: str) -> Medium:
 
 
 MAX_ADDRESSES = 16
-"""The most addresses that a node tells others."""
+"""The maximum number of addresses that a node advertises."""
 
 
 class OwnAddresses:
@@ -168,7 +168,7 @@ class OwnAddresses:
 
     def __init__(self) -> None:
         self.locals = local_addresses()
-        """All addresses of this machine at the last look."""
+        """All addresses of this machine at the last poll."""
         self.bound: list[str] = []
         """The IP addresses that the listening sockets are bound to."""
         self.port = 0
@@ -176,10 +176,10 @@ class OwnAddresses:
         self.data_port = 0
         """The port for data channels; 0 before this node listens."""
         self.moved = trio.Event()
-        """Set, and replaced, once everything else has been told about a move."""
+        """Set, and replaced, once everything else has been notified of a move."""
 
     def hosts(self) -> list[str]:
-        """The IP addresses to tell others, the likeliest to be reachable first."""
+        """The IP addresses to advertise, the likeliest to be reachable first."""
         return reachable_hosts(self.bound, self.locals)[:MAX_ADDRESSES]
 
     async def run(self, moved: Callable[[NetworkChange], None]) -> None:

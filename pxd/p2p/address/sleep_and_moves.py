@@ -3,10 +3,10 @@
 import msgspec
 
 INTERVAL = 1.0
-"""Seconds between two looks, each of which takes less than a millisecond."""
+"""Seconds between two polls, each of which takes less than a millisecond."""
 
 SLEPT = 5.0
-"""A look that is this many seconds late means that the machine, or this process, has slept."""
+"""A poll that is this many seconds late means that the machine, or this process, has slept."""
 
 
 class NetworkChange(msgspec.Struct, frozen=True):
@@ -29,7 +29,7 @@ class NetworkChange(msgspec.Struct, frozen=True):
 
 
 class NetworkMonitor:
-    """Compares one look with the next. Pure; times are in seconds.
+    """Compares one poll with the next. Pure; times are in seconds.
 
     A steady clock stops while some systems sleep, and a wall clock may be set. The clock that
     advanced more counts, since a false alarm costs only a ping per connection.
@@ -41,7 +41,7 @@ class NetworkMonitor:
         self._addresses = addresses
 
     def poll(self, steady: float, wall: float, addresses: frozenset[str]) -> NetworkChange | None:
-        """What changed since the last look, which was due `INTERVAL` ago; None if nothing."""
+        """What changed since the last poll, which was due `INTERVAL` ago; None if nothing."""
         late = max(steady - self._steady, wall - self._wall) - INTERVAL
         moved = NetworkChange(
             slept=late if late > SLEPT else 0.0,

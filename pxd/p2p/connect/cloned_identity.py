@@ -1,7 +1,7 @@
 """Notices when two machines run with the same identity, for example after a disk was copied.
 
 Both have the same key, so each new connection of one would replace those of the other. A node
-connected with both tells the one that started later, which then takes a new identity. Two such
+connected with both notifies the one that started later, which then takes a new identity. Two such
 nodes that meet directly find out by themselves. A restart does not count as a copy, because the
 earlier process no longer answers.
 """
@@ -24,7 +24,7 @@ PROTOCOL = "/pxd/copied/1"
 """Opening a stream of this protocol is the whole message."""
 
 PING_TIMEOUT = 2.0
-"""How many seconds an earlier life has to prove that it continues."""
+"""How many seconds an earlier incarnation has to prove that it continues."""
 
 FIRST_DELAY, MAX_DELAY = 0.5, 30.0
 
@@ -43,8 +43,8 @@ class CloneDetector:
         self.found.set()
 
     async def is_copy(self, connection: Connection) -> bool:
-        """Whether to drop `connection`, which was just admitted, because an earlier life of the
-        peer continues. Also tells a later life that is already connected."""
+        """Whether to drop `connection`, which was just admitted, because an earlier incarnation of
+        the peer continues. Also notifies a later incarnation that is already connected."""
         session = self._sessions.get(connection.peer)
         if session is None or session.instance == connection.instance or not session.alive:
             return False
@@ -62,7 +62,7 @@ class CloneDetector:
         try:
             (await later.open_stream(PROTOCOL)).finish()
         except StreamClosed as error:
-            log.debug("%s cannot be told that it is a copy: %s", later.address, error)
+            log.debug("%s cannot be notified that it is a copy: %s", later.address, error)
         return later is connection
 
     async def check(self, host: Host, addresses: Sequence[Address]) -> None:
@@ -74,7 +74,7 @@ class CloneDetector:
                 try:
                     await host.dial(address)
                 except DialFailed as error:
-                    log.debug("looked who has this identity at %s: %s", address.host, error)
+                    log.debug("checked who has this identity at %s: %s", address.host, error)
                     if error.reason not in ("unreachable", "nobody"):
                         left.remove(address)
             await trio.sleep(backoff.next())

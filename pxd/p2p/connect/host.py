@@ -33,13 +33,13 @@ RELAYED_ADMISSION_TIMEOUT = 15.0
 
 STREAM_TIMEOUT = 5.0
 CALLS_IN_FLIGHT = 32
-"""The most calls to one peer at a time. Casts have a limit of their own."""
+"""The maximum number of calls to one peer at a time. Casts have a limit of their own."""
 STREAMS_PER_MEMBER = 4 * CALLS_IN_FLIGHT
 """Enough for calls and casts, for those just ending, and for everything else that members do."""
 
 STREAMS_PER_STRANGER = 2
 BYTES_PER_STRANGER = 256 * 1024
-"""A proof takes less than a thousand bytes, but the dialer may send more once it has the answer."""
+"""A proof takes less than a thousand bytes, but the dialer may send more once it has the reply."""
 
 CONNECTION_LIMIT = 1024
 

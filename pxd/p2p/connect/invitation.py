@@ -5,8 +5,8 @@ A member keeps an `Invitation` open for some minutes, and the new machine shows 
 Whoever listens learns nothing about either, and whoever takes part can test one guess. The new
 machine proves first that it has the key. The member then sends the ticket, encrypted with it.
 
-The code begins with the number of a room, which is no secret: a member looks only at codes for its
-own room, so that a code for another member costs it no try. The other digits are the secret.
+The code begins with a prefix, which is no secret: a member checks only codes with its own prefix,
+so that a code for another member costs it no try. The other digits are the secret.
 """
 
 import hmac
@@ -56,7 +56,7 @@ class InvitationRefused(Exception):
 
 
 def protocol_of(code: str) -> str:
-    """What the two speak: it names the room."""
+    """The protocol name, which contains the code's prefix."""
     return f"/pxd/join/1/{code[:PREFIX_DIGITS]}"
 
 

@@ -82,7 +82,7 @@ class Hello(NamedTuple):
 
     nonce: bytes
     instance: bytes
-    """Identifies this life of the sender's process."""
+    """Identifies this incarnation of the sender."""
     version: int = PROTOCOL_VERSION
 
     @classmethod
@@ -129,7 +129,7 @@ class KeyProof:
     """
 
     def __init__(self, admission: Admission, peer_id: str) -> None:
-        # A later life has a greater instance, as long as clocks are right.
+        # A later incarnation has a greater instance, as long as clocks are right.
         self.instance = time.time_ns().to_bytes(8, "big") + secrets.token_bytes(8)
         self._admission = admission
         self._peer_id = peer_id

@@ -18,7 +18,7 @@ SURPLUS_GRACE = 10.0
 SURPLUS_POLL = 1.0
 CONNECTIONS_PER_PEER = 4
 CHECK_TIMEOUT = 4.0
-"""How many seconds a doubtful connection has to prove that it works. Another one is used until
+"""How many seconds an unconfirmed connection has to prove that it works. Another one is used until
 then. This is long enough for a network that loses every other packet."""
 
 

@@ -1,7 +1,7 @@
 """Finds the member that made an invitation code, and gets the cluster's ticket from it.
 
 Anybody on the network can claim to have made the code. So all machines are asked at once, each of
-them once, and the first right answer counts. No more than `TRIES` of them get to test a guess.
+them once, and the first valid reply counts. No more than `TRIES` of them get to test a guess.
 """
 
 import trio

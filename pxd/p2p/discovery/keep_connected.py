@@ -1,4 +1,4 @@
-"""Stays connected with every known member, and switches when a better path appears."""
+"""Stays connected with every known member."""
 
 import logging
 import random

@@ -97,7 +97,7 @@ class LanDiscovery:
     """Announces this node and listens to others while it runs.
 
     It restarts when the machine's addresses or the cluster key change, and logs once what prevents
-    it from working. `instance` tells this life of the node from others.
+    it from working. `instance` tells this incarnation of the node from others.
     """
 
     def __init__(

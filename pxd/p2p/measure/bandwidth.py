@@ -20,7 +20,7 @@ from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.p2p.recent import Recent
 
 ROUNDS = (64 << 10, 256 << 10, 1 << 20, 3 << 20)
-"""Bytes per round. Together they are the most that one measurement sends."""
+"""Bytes per round. Together they are the maximum that one measurement sends."""
 
 FRAMES = 16
 """Frames per round."""
@@ -50,7 +50,7 @@ class BeginMeasurement(msgspec.Struct, frozen=True):
 
 
 class RoundSent(msgspec.Struct, frozen=True):
-    """Says that a round is on its way. The answer comes once the round has arrived."""
+    """Says that a round is on its way. The response comes once the round has arrived."""
 
     number: _Number
     round: _RoundIndex

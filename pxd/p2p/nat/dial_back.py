@@ -1,4 +1,4 @@
-"""Dials another member's addresses on request, to tell it which of them can be reached.
+"""Dials another member's addresses on request, to report which of them can be reached.
 
 A member has proved the cluster key, but must still not use this node to scan networks. So this node
 dials only addresses in the member's own record, loopback only if the member is connected over

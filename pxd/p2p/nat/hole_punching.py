@@ -1,7 +1,7 @@
 """Replaces a relayed connection with a direct one, by dialling again or punching through NAT.
 
 Both ends tell each other over the relay which address they will call from. They then call each
-other at the same moment until a call gets through: to the routers, each looks like the answer to
+other at the same moment until a call gets through: to the routers, each looks like the reply to
 the other. Each round calls from a new port instead of the listen port, because routers keep the
 number of a port that no other machine uses.
 
@@ -36,7 +36,7 @@ AGAIN_AFTER = 0.2
 
 FIRST_DELAY = 15.0
 MAX_DELAY = 600.0
-"""The longest pause, in seconds, between attempts to replace a relay. Pauses double up to this."""
+"""The maximum pause, in seconds, between attempts to replace a relay. Pauses double up to this."""
 
 _STAYS = (
     "no direct connection with %s can be made, neither directly nor by hole punching; "
@@ -54,7 +54,7 @@ class Punch(msgspec.Struct, frozen=True):
     hosts: Annotated[tuple[_Host, ...], msgspec.Meta(max_length=HOSTS)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     response_delay: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT)] = 0.0
-    """Seconds until the sender has the answer and calls. Some routers reject a call that comes
+    """Seconds until the sender has the response and calls. Some routers reject a call that comes
     before one from the inside, and then both are lost."""
 
 

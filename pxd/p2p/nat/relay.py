@@ -35,7 +35,7 @@ STOP = "/pxd/relay/stop/1"
 HANDSHAKE_TIMEOUT = 5.0
 MESSAGE_LIMIT = 256
 WINDOW = 256 * 1024
-"""The most bytes that each end of a circuit buffers, and the relay in each direction."""
+"""The maximum bytes that each end of a circuit buffers, and the relay in each direction."""
 
 SEPARATOR = "/p2p-circuit/p2p/"
 
@@ -141,7 +141,7 @@ def split_circuit(text: str) -> tuple[Address, str]:
 
 CIRCUITS = 128
 CIRCUITS_PER_MEMBER = 16
-"""The most circuits of which a member is either end."""
+"""The maximum number of circuits of which a member is either end."""
 
 IDLE_TIMEOUT = 30.0
 """Seconds without a byte in either direction. Live nodes ping each other far more often."""

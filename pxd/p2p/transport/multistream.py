@@ -22,7 +22,7 @@ def protocol_request(protocol: str) -> bytes:
 
 
 async def expect(protocol: str, stream: Any) -> None:
-    """Read the answer to a `protocol_request`. Raises `StreamClosed`."""
+    """Read the reply to a `protocol_request`. Raises `StreamClosed`."""
     if await _read_line(stream) != _MULTISTREAM or await _read_line(stream) != protocol:
         raise StreamClosed(f"{protocol} is not served")
 

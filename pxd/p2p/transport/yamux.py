@@ -29,7 +29,7 @@ COALESCE = 4 * 1024
 CONTROL_LIMIT = 4096
 
 _FIRST_QUESTION = 1 << 31
-"""Pings from this number on have a task waiting for the answer."""
+"""Pings from this number on have a task waiting for the ack."""
 
 PING_INTERVAL = 2.0
 MISSED_PINGS = 4

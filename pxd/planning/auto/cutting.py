@@ -1,9 +1,9 @@
-"""Splits a model into stages for a given node order, and compares the resulting plans.
+"""Splits a model into stages for a given node order.
 
 Dynamic programming over (stage, cut), for many orders of equally many nodes at once. For each
-number of requests the slowest stage is made as fast as it can be, and among such cuts the whole
-way as short as it can be; where the way round is longer than what the slowest stage takes for all
-micro-batches, the slowest stage is then given as much time as shortens the way.
+number of requests it minimises the slowest stage, and among such cuts the total latency. If a round
+trip takes longer than the slowest stage needs for all micro-batches, that stage may become slower
+to shorten the round trip.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,12 +24,12 @@ LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
 _SLACK = 1 + 1e-9
 _HALVINGS = 5
 _RELAXATIONS = (1.1, 1.25, 1.5, 2.0, 4.0)
-"""How much longer than it must the slowest stage may take, to shorten the way of a pipeline that
-breaks the latency bound."""
+"""Factors by which the slowest stage may exceed its minimum, to lower the latency of a pipeline
+that breaks the latency bound."""
 _RUNNERS_UP, _FINALISTS = 2, 4
-"""Orders that are looked at closely, and those where a pipeline breaks the latency bound."""
+"""How many orders are refined, and how many if a pipeline breaks the latency bound."""
 _ELEMENTS = 1 << 20
-"""Of one array in a batch of orders; bounds memory."""
+"""The maximum elements of one array in a batch of orders, which bounds memory."""
 
 
 def as_chain(problem: Problem, cut: Cut) -> Chain:
@@ -113,7 +113,8 @@ def _best_of(
 def _first_estimates(
     problem: Problem, orders: Sequence[Order], relaxations: Sequence[float]
 ) -> Iterator[tuple[Load, Floats]]:
-    """For ever fewer requests, the value of each order as far as it is easily told; 0 for none."""
+    """For decreasing loads, a quick estimate of each order's value, (orders,); 0 if it does not
+    fit."""
     hops = np.array([sum(problem.hops(order)) for order in orders])
     possible = np.isfinite(_Steps(problem, orders, problem.decode(1), 1).min_seconds(np.maximum))
     before = np.zeros(len(orders))
@@ -148,7 +149,7 @@ def _alone(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
 def _refined(
     problem: Problem, order: Order, load: Load, relaxations: Sequence[float]
 ) -> Iterator[tuple[int, ...]]:
-    """The ends of stages that are worth a closer look."""
+    """Candidate stage ends that are worth scoring exactly."""
     requests, waves, size = load
     hops = sum(problem.hops(order))
     steps = _Steps(problem, [order], problem.balanced(size), requests)
@@ -173,7 +174,7 @@ def _refined(
 
 
 class _Steps:
-    """Seconds of every possible stage, per order and place in it: (order, from cut, to cut)."""
+    """Seconds of every possible stage, per order and stage: (order, from cut, to cut)."""
 
     def __init__(
         self, problem: Problem, orders: Sequence[Order], tables: Tables, requests: int
@@ -198,7 +199,7 @@ class _Steps:
     def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
         """Per order: the fewest seconds of all stages joined, with none above its `limit`.
 
-        Joined by `np.maximum` that is the slowest stage, by `np.add` the whole way.
+        Joined by `np.maximum` that is the slowest stage, by `np.add` the total latency.
         """
         reached = np.full((self._count, self._cuts), np.inf)
         reached[:, 0] = 0.0

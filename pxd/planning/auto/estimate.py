@@ -1,9 +1,9 @@
 """Estimates a chain of stages: time to first token, time per token, peak tokens/s, bottleneck.
 
-Chains are compared by `Problem.balanced`, in which the head counts for less than in the peak.
+Chains are compared by `Problem.balanced`, in which `lm_head` counts for less than in the peak.
 
 With M micro-batches in flight, one round of a pipeline takes as long as the slowest stage needs for
-all of them, or as one of them needs for the whole way round, whichever is longer.
+all of them, or as one of them needs for a round trip, whichever is longer.
 
 A chain is given as the nodes in `order`, whose stages end at the cuts `ends`.
 """
@@ -70,7 +70,8 @@ def _round(seconds: Floats, waves: int, hops: float) -> float:
 
 
 def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> int:
-    """The number of requests of the workload's length that have room at once; at least one."""
+    """The number of requests of the workload's length that fit the KV cache at once; at least
+    one."""
     max_requests = problem.workload.max_requests
     for node, start, end in zip(order, (0, *ends[:-1]), ends, strict=True):
         need = problem.request_bytes[end] - problem.request_bytes[start]
@@ -82,7 +83,8 @@ def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -
 def stage_seconds(
     problem: Problem, tables: Tables, order: Sequence[int], ends: Sequence[int]
 ) -> Floats:
-    """Seconds of a step on each stage, from tables such as `Problem.decode` makes."""
+    """Seconds of a step on each stage, float64 (stages,), from tables such as `Problem.decode`
+    makes."""
     sums, beside = tables
     rows = [problem.kinds[node] for node in order]
     seconds: Floats = sums[rows, ends] - sums[rows, [0, *ends[:-1]]] + beside[rows]

@@ -18,7 +18,7 @@ from pxd.planning.auto.node_orders import few_orders, max_orders, orders
 from pxd.planning.auto.problem import Problem
 
 MAX_DIVISIONS = 60_000
-"""Of a set into a part and a rest, over all sets."""
+"""The maximum number of ways to split a set into a part and a rest, over all sets."""
 THRIFTY_ABOVE = 3
 MAX_STAGES = 8
 """Longer chains are left to the search."""
@@ -37,7 +37,7 @@ def _groups(problem: Problem, nodes: Sequence[int]) -> list[list[int]]:
 
 
 def effort_of(problem: Problem, nodes: Sequence[int], *, thrifty: bool = False) -> float:
-    """The effort of `best_partitions` of these nodes, in stages times places to begin and end them.
+    """The effort of `best_partitions` of these nodes, in stages times pairs of cuts.
 
     Infinite where there are too many ways to divide them.
     """

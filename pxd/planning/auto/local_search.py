@@ -21,10 +21,10 @@ from pxd.planning.auto.redundancy import preferred, value_of
 PAIR_EFFORT = 1_500_000
 PAIR_SPARES = 2
 SOLVE_EFFORT = 30_000
-"""The cost of asking, however small the answer."""
+"""The fixed cost of solving a subproblem, however small."""
 MIN_GAIN = 1 + 1e-6
 NEIGHBOURS = 4
-"""Spares or pipelines that a step looks at."""
+"""Spares or pipelines that a step considers."""
 
 Nodes = tuple[int, ...]
 

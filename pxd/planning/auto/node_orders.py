@@ -1,7 +1,7 @@
 """Lists the orders in which a set of nodes is worth trying as a chain.
 
 Only the ends of a chain carry more than layers, and only links tell its neighbours apart. So what
-is tried is which kinds of node stand at the ends, and where links differ, short ways round.
+is tried is which kinds of node stand at the ends, and where links differ, short round trips.
 """
 
 from collections.abc import Iterable, Sequence
@@ -64,7 +64,7 @@ def _with_ends(chain: Order, first: int, last: int) -> Order:
 
 
 def _round_trips(problem: Problem, chain: Order) -> list[Order]:
-    """A short way round, cut open beside its largest node, which bears an end of the model best.
+    """A short round trip, cut open beside its largest node, which bears an end of the model best.
 
     Nearest neighbours from the first node, then 2-opt until nothing improves.
     """

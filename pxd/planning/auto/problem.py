@@ -22,14 +22,14 @@ from pxd.planning.result import PlanInputs
 Floats = npt.NDArray[np.float64]
 Bools = npt.NDArray[np.bool_]
 Tables = tuple[Floats, Floats]
-"""Seconds per kind: (kind, cut), sums over the layers up to each cut with the head in the last;
+"""Seconds per kind: (kind, cut), sums over the layers up to each cut with `lm_head` in the last;
 and (kind,), what a stage takes beside its layers."""
 
 STAGE_OVERHEAD_S = 0.0005
-"""Of every step on every stage: framing, the executor's pipe, launching."""
+"""The overhead of every step on every stage: framing, the executor's pipe, launching."""
 PREFILL_CHUNK = 2048
 MAX_CUTS = 256
-"""Of models with more layers only so many cuts are considered."""
+"""The maximum number of cuts considered, however many layers a model has."""
 FALLBACK_TFLOPS, FALLBACK_BANDWIDTH = 1.0, 50.0
 
 
@@ -50,7 +50,7 @@ class Problem:
     """Inputs in canonical order (most memory first, then by id) with everything looked up.
 
     `nodes` are those that can hold anything of the model at all; a node is its index in it, and
-    `kinds[node]` its row in the tables. A place where the model may be cut is its index in
+    `kinds[node]` its row in the tables. A point where the model may be cut is its index in
     `cuts`. Raises ValueError for two offers of one node, or a model whose layers do not fit
     together.
     """
@@ -113,7 +113,7 @@ class Problem:
 
     @cached_property
     def request_bytes(self) -> Floats:
-        """Bytes of KV and state that one request takes up to each cut."""
+        """Bytes of KV and state that one request takes up to each cut, float64 (cuts,)."""
         positions = np.minimum(self.prompt + self.output, self._windows)
         return self._upto(self._kv * positions + self._state)
 
@@ -127,18 +127,16 @@ class Problem:
         return fits
 
     def decode(self, batch: int) -> Tables:
-        """A decode step of `batch` requests, half-way through their answers."""
+        """A decode step of `batch` requests, half-way through their outputs."""
         if batch not in self._decode:
             sums, beside = self._decode_roofline(batch)
             self._decode[batch] = sums * self._decode_scale[:, None], beside * self._decode_scale
         return self._decode[batch]
 
     def balanced(self, batch: int) -> Tables:
-        """The same, but for a head that counts for less: it has no work while prompts are read.
-
-        It counts for as much as answers are of the work of the layers, so that stages which are
-        even by these figures are so in the long run.
-        """
+        """The same, but `lm_head` counts for less, as it has no work during prefill. Its weight is
+        decoding's share of the layers' work, so that stages which these tables balance are balanced
+        in the long run."""
         if batch not in self._balanced:
             sums, beside = self.decode(batch)
             decoding, all_work = (
@@ -158,7 +156,7 @@ class Problem:
         return self._scales(self._decode_roofline(1), measured)
 
     def _decode_roofline(self, batch: int, read: float = 0.0, *, lm_head: int = 1) -> Tables:
-        """A step that also reads so many positions of prompts; `lm_head` 0 leaves the head out."""
+        """A step that also prefills `read` tokens; `lm_head` 0 leaves that projection out."""
         seen, before = (
             np.minimum(positions, self._windows)
             for positions in (self.prompt + self.output / 2, self.prompt / 2)
@@ -183,9 +181,9 @@ class Problem:
         return sums * scale[:, None], beside * scale
 
     def hops(self, order: Sequence[int], positions: int = 1) -> list[float]:
-        """Seconds on the way on from each stage, for the hidden states of some positions.
+        """Seconds of the hop after each stage, for the hidden states of some positions.
 
-        From the last stage it is the token's way home to the first.
+        From the last stage it carries the token back to the first.
         """
         size = positions * self.model.hidden_size * self.model.activation_bytes
         names = [self.nodes[node] for node in order]
@@ -195,7 +193,8 @@ class Problem:
     def _scales(self, roofline: Tables, measured: Sequence[float]) -> Floats:
         """Per kind: measured time over expected time of the same layers.
 
-        Who has not measured itself yet is taken to miss its roofline by as much as the others.
+        A node that has not measured itself yet is assumed to miss its roofline by as much as the
+        others.
         """
         sums, beside = roofline
         scales: Floats = np.full(len(self.kind_list), np.nan)

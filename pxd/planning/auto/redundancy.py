@@ -6,7 +6,7 @@ from math import fsum
 from pxd.planning.auto.estimate import Cut
 
 REDUNDANCY_SHARE = 0.15
-"""Of the objective that is given up, at most, to have more than one pipeline."""
+"""The maximum share of the objective that is given up to have more than one pipeline."""
 
 
 def value_of(cuts: Sequence[Cut]) -> float:

@@ -18,7 +18,7 @@ Matrices = Mapping[str, int]
 
 
 class Mixer(msgspec.Struct, frozen=True, kw_only=True):
-    """`kv` are numbers kept per position, `state` bytes kept per request whatever its length.
+    """`kv` are elements kept per position, `state` bytes kept per request whatever its length.
 
     `flops` are per token and attended position; with a `window` only so many positions are.
     """

@@ -21,9 +21,9 @@ MAX_TOTAL = 1 << 60
 
 
 class _Weights(msgspec.Struct, frozen=True):
-    """Of one layer: its bytes, those of one of its experts, those that it had as `plain` numbers,
-    and those that it has `packed` by PyTorch; how many a token meets, and the `bits` of these,
-    without scales."""
+    """Of one layer: its bytes, those of one of its experts, those that it takes unquantised
+    (`plain`), and those that it has `packed` by PyTorch; how many weights are active per token, and
+    the `bits` of these, without scales."""
 
     size: int
     expert: int
@@ -40,7 +40,7 @@ def cost_from_config(
 
     `tensors` are the bytes of each tensor, by name: with them the sizes of layers, experts and
     ends are exact, and formulas serve for speed alone. KV caches are taken to be kept in the
-    model's own number format. Raises ValueError, in one line that names the field.
+    model's own dtype. Raises ValueError, in one line that names the field.
     """
     fields = ConfigFields(config)
     formats = WeightSizes(fields)

@@ -7,7 +7,7 @@ from pxd.planning.cost.fields import ConfigFields
 
 
 class FeedForward(msgspec.Struct, frozen=True, kw_only=True):
-    """`matrices` meet every token; of the `total` experts, each `expert` large, `active` do."""
+    """Every token uses `matrices`, and `active` of the `total` experts, each of size `expert`."""
 
     matrices: Matrices = {}
     expert: Matrices = {}

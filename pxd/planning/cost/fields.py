@@ -139,7 +139,7 @@ class ConfigFields:
 
     @property
     def element_bytes(self) -> int:
-        """Bytes of a number that is not quantised."""
+        """Bytes of an element that is not quantised."""
         dtype = _name(self.raw("dtype") or self.raw("torch_dtype")).removeprefix("torch.")
         return 4 if dtype == "float32" else 2
 

@@ -57,7 +57,7 @@ _Rule = tuple[str, WeightSize]
 class WeightSizes:
     """The formats of a model's matrices. `plain` is that of everything not quantised. `float8`
     tells whether the others are floating-point numbers of 8 bits, and `packs` whether PyTorch can
-    multiply by them without spreading them out, perhaps `only_on_cpus`."""
+    multiply by them without dequantising them, perhaps `only_on_cpus`."""
 
     def __init__(self, fields: ConfigFields) -> None:
         """Raises ValueError for a quantisation that cannot be right.

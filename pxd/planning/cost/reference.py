@@ -1,7 +1,7 @@
 """Implements the cost model of Parallax v0.1.2, which assumes identical layers.
 
-Kept beside `config` because public vectors are defined by it. What it gets wrong (the FLOPs of
-experts) is corrected.
+`pxd plan` accepts its fields instead of a config.json, and public test vectors are defined by it.
+What it gets wrong (the FLOPs of experts) is corrected.
 """
 
 import math

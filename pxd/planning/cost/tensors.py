@@ -1,4 +1,4 @@
-"""Sums a checkpoint's tensors by their names: bytes per layer, embedding, head and expert."""
+"""Sums a checkpoint's tensors by their names: bytes per layer, embedding, `lm_head` and expert."""
 
 import re
 from collections import Counter, defaultdict

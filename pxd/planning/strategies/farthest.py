@@ -25,7 +25,7 @@ def farthest_chain(sizes: StageSizes, budgets: Mapping[str, Budget]) -> tuple[in
     """The farthest layer that a chain of these nodes can reach, and such a chain.
 
     Every node of the chain holds at least one layer. Deterministic for a given mapping, whatever
-    its order. The model fits if the first figure is its number of layers.
+    its order. The model fits if the first value is its number of layers.
     """
     kinds = sorted(set(budgets.values()), reverse=True)
     supply = [sorted(node for node in budgets if budgets[node] == kind) for kind in kinds]

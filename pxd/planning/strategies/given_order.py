@@ -24,7 +24,7 @@ def water_fill(
 
     They are the shares min(capacity, max(minimum, λ·compute)) rounded by largest remainder, where
     ties go to the node that comes first. A node's minimum is never more than its capacity. None
-    when the capacities do not sum to `layers`, or the minimums exceed it. Every compute figure must
+    when the capacities do not sum to `layers`, or the minimums exceed it. Every compute value must
     be positive.
     """
     minimums = [min(minimum, capacity) for capacity in capacities]

@@ -1,7 +1,7 @@
 """Allocates layers greedily as Parallax v0.1.2 does: largest nodes first.
 
 With three differences: the node that a pipeline starts and ends with pays for both ends; a node
-that has no room for the head still counts in full as a stage before the last; a pipeline is cut
+that has no memory for `lm_head` still counts in full as a stage before the last; a pipeline is cut
 by exact sizes, and gets one more node where these do not bear the estimate out.
 """
 
@@ -41,7 +41,7 @@ def _next_pipeline(inputs: SortedNodes, left: Sequence[int]) -> tuple[set[int], 
         closes = (size.lm_head if members else size.both) >= missing
         if closes and (chain := inputs.cut([*members, node])) is not None:
             return {*members, node}, chain
-        # One piece always stays for the node that will hold the head.
+        # One piece always stays for the node that will hold `lm_head`.
         still_missing = max(1, missing - (size.plain if members else size.embedding))
         if closes or still_missing < missing:
             members.append(node)

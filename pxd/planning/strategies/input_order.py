@@ -17,7 +17,7 @@ from pxd.planning.strategies.given_order import clamp, cut_chain, water_fill
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """Pieces that a node holds alone, beside the embedding, beside the head, beside both.
+    """Pieces that a node holds alone, beside the embedding, beside `lm_head`, beside both.
 
     They may be more than the model has: the larger node comes first even if both hold all of it.
     """

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from pxd.planning.strategies.input_order import Capacity
 
 Groups = list[list[int]]
-"""Indices of nodes in canonical order: the first has the embedding, the last the head."""
+"""Indices of nodes in canonical order: the first has the embedding, the last `lm_head`."""
 
 _Open = tuple[int, list[int]]
 """The pieces that a pipeline still needs, never 0, and its nodes."""
@@ -35,7 +35,7 @@ class _State(NamedTuple):
 
 
 class PipelinePacker:
-    """Builds pipelines from nodes in canonical order. `steps` counts the states looked at."""
+    """Builds pipelines from nodes in canonical order. `steps` counts the states visited."""
 
     def __init__(self, capacities: Sequence[Capacity], pieces: int) -> None:
         self._nodes, self._pieces = capacities, pieces
@@ -91,7 +91,7 @@ class PipelinePacker:
         return self._largest[last] - self._largest[state.node] < needed
 
     def _successors(self, state: _State, *, balanced: bool) -> Iterator[_State]:
-        """The states after the next node, each with it in another place."""
+        """The states after the next node, each with it in another pipeline, or skipped."""
         new: list[_Open] = [(self._pieces, [])] if state.unstarted else []
         # Of those that need as much the first gets the node.
         distinct = {pipeline[0]: pipeline for pipeline in reversed(state.opened)}
@@ -105,7 +105,7 @@ class PipelinePacker:
             closing, beginning = (
                 (size.lm_head, size.plain) if members else (size.both, size.embedding)
             )
-            # One piece always stays for the node that will hold the head.
+            # One piece always stays for the node that will hold `lm_head`.
             left = 0 if closing >= needs else max(1, needs - beginning)
             if left >= needs:
                 continue

@@ -278,7 +278,8 @@ class AccessControl:
         return await self._publish()
 
     async def _publish(self) -> Confirmations:
-        """Tell all members. Those not reached will ask once they see this node's record."""
+        """Push the state to all members. Those not reached will ask once they see this node's
+        record."""
         confirmations = Confirmations(confirmed=[], unconfirmed=[])
         state = self._state()
         async with trio.open_nursery() as nursery:

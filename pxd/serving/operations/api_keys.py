@@ -64,7 +64,7 @@ class ApiKeys:
             self._running[key.hash] -= 1
 
     def spend(self, key: ApiKey, tokens: int) -> None:
-        """Count the tokens of a prompt and its answer."""
+        """Count the tokens of a prompt and its output."""
         self._tokens[key.hash] += tokens
 
     async def create(

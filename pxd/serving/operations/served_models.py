@@ -33,15 +33,16 @@ from pxd.settings import DEFAULT_MODEL
 log = logging.getLogger("pxd.serving.choice")
 
 SETTLE_S = 20.0
-"""Programs that ask for a choice wait at least this long for the answer."""
+"""Programs that ask for a choice wait at least this long for the response."""
 SAVE_AGAIN_S = 10.0
 """How soon to retry storing a choice, however often it changes meanwhile."""
 RETRY_S, MAX_RETRY_S = 30.0, 3600.0
-"""The first and the longest pause after the model that was named at the start has failed."""
+"""The first and the maximum pause after the model that was named at the start has failed."""
 
 
 class ServedModels:
-    """Makes and follows choices of models. `asked` is the model named when this node started."""
+    """Changes the set of served models, and adopts other nodes' changes. `asked` is the model named
+    when this node started."""
 
     def __init__(self, cluster: Cluster, shelf: ModelManager, asked: str | None) -> None:
         self._cluster = cluster
@@ -61,7 +62,7 @@ class ServedModels:
             self._announce()
             name = known_name(self._cluster, asked)
             if choice.by and DEFAULT_MODEL in choice.names and name not in choice.names:
-                # The toy must not answer meanwhile, even if it was chosen before this start.
+                # The demo model must not answer meanwhile, even if it was chosen before this start.
                 choice = stop(choice, own.id, DEFAULT_MODEL)
                 self._cluster.update(choice=choice)
             # Other nodes need the copy first.
@@ -118,8 +119,8 @@ class ServedModels:
         hub_only: bool = False,
     ) -> ModelChoiceResult:
         """Have the cluster serve a model, or a copy of it with `bits` bits. `named` explains
-        `wanted`. `trust_code` says whether its makers' code may run here from now on; None changes
-        nothing. `drafter` is the model that guesses for it, `auto` or `off`; empty changes nothing.
+        `wanted`. `trust_code` says whether its remote code may run here from now on; None changes
+        nothing. `drafter` is its draft model, `auto` or `off`; empty changes nothing.
         `located` explains `hub_only`. Raises `ChoiceError`, also if there is no such model."""
         await self._settle()
         cluster, shelf = self._cluster, self._shelf
@@ -149,7 +150,7 @@ class ServedModels:
             return await self._choose(name, choice, left_out)
 
     async def _drafter(self, model: str, asked: str) -> str:
-        """The name of a model that is to guess for another one. Raises what `use` expects."""
+        """Find and check the draft model of `model`; return its name. Raises what `use` expects."""
         source = await self._shelf.models.located(asked)
         async with named(self._cluster, source) as name:
             await self._shelf.choose(name)
@@ -206,7 +207,7 @@ class ServedModels:
         )
 
     async def _serve_asked(self) -> None:
-        """Choose what was asked for when this node started, after a look at its files. If that
+        """Choose what was asked for when this node started, after checking its files. If that
         fails, the node's record says why, and it tries again."""
         pause = RETRY_S
         with self._preparing:

@@ -1,4 +1,4 @@
-"""Defines the argument and result types of cluster operations, and finds nodes by name."""
+"""Defines the argument and result types of cluster operations."""
 
 from typing import Literal, get_args
 
@@ -25,7 +25,7 @@ class NodeRef(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Confirmations(msgspec.Struct, frozen=True, kw_only=True):
-    """Lists the members that confirmed a change, and those that could not be told yet."""
+    """Lists the members that confirmed a change, and those that could not be reached yet."""
 
     confirmed: list[NodeRef]
     unconfirmed: list[NodeRef]

@@ -152,7 +152,7 @@ def _offer(record: NodeRecord, model: str, cost: ModelCost) -> NodeOffer:
     device = record.device
     assert device is not None, "_present leaves out nodes that have not measured themselves"
     report = next((r for r in record.stages if r.model == model and r.decode_s > 0), None)
-    # Figures that a stage measured since the node became slow already include the slowness.
+    # Speeds that a stage measured since the node became slow already include the slowness.
     slow = max(1.0, record.slow if report is None else report.slow)
     kinds = [KINDS[name] for name in device.executors if name in KINDS]
     expands = any(kind.expands_float8 if cost.float8 else kind.expands_quantized for kind in kinds)

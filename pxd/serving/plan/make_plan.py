@@ -129,7 +129,7 @@ class Planner:
 
     async def _replan(self) -> float:
         """Publish a plan if it differs from the one in force. Returns the seconds until the next
-        look if nothing changes."""
+        check if nothing changes."""
         before, choice = self._cluster.plan, self._cluster.choice
         requests, fixed = await self._requests(before, choice)
         made = await self._side_by_side(requests, fixed, before, choice)
@@ -261,7 +261,7 @@ class Planner:
         before: Plan | None,
         choice: ModelChoice,
     ) -> list[ModelPlan]:
-        """Plan all models. Those about to end continue while there is room for all."""
+        """Plan all models. Those about to end continue while there is memory for all."""
         served = before.models if before else ()
         unwanted = [m for m in served if m.name not in choice.names and m.all_pipelines]
         plan = partial(plan_beside, requests)

@@ -27,7 +27,7 @@ LEAVE_GRACE_S = 10.0
 """The same if a node is waiting to leave."""
 PROPAGATION_S = 2.0
 """Time until all nodes know that a model was stopped, and its heads have reported their requests
-since then. Its answers have no other pipeline to move to."""
+since then. Its requests have no other pipeline to move to."""
 STOP_GRACE_S = 60.0
 """How long requests to a model that was stopped may go on before they end with an error."""
 DISUSE_S = 600.0
@@ -45,7 +45,7 @@ class Rollout:
     def arrange(
         self, models: Sequence[ModelPlan], before: Plan | None, members: Members, now: float
     ) -> tuple[list[ModelPlan], float]:
-        """Add retiring pipelines and spares to `models`; also return when to look again.
+        """Add retiring pipelines and spares to `models`; also return when to check again.
 
         Outgoing and stopped models are left out once none of their pipelines remain.
         """
@@ -96,7 +96,7 @@ class Rollout:
     def _spares(
         self, model: ModelPlan, unused: Sequence[StagePlan], claims: Claims, members: Members
     ) -> tuple[tuple[StagePlan, ...], Claims]:
-        """Choose spares. Loaded stages in `unused` come first. Others are added if there is room
+        """Choose spares. Loaded stages in `unused` come first. Others are added if there is memory
         beside them and beside retiring pipelines."""
         kept: dict[tuple[str, int, int], StagePlan] = {}
         stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
@@ -173,7 +173,7 @@ def _has_ended(pipeline: PipelinePlan, members: Members) -> bool:
 def _candidates(
     model: ModelPlan, old: ModelPlan | None, members: Members
 ) -> Iterable[PipelinePlan]:
-    """Pipelines of the previous plan that still serve and have no place in the new one."""
+    """Pipelines of the previous plan that still serve and are not in the new one."""
     if old is None or old.fingerprint != model.fingerprint:
         return
     current = {pipeline.id for pipeline in model.pipelines}
@@ -210,7 +210,7 @@ def end_unwanted(
     """Return the models in `made`, and those no longer chosen that still have to end.
 
     A model that is being replaced continues until the others serve. `alone` has the same models as
-    `made`, planned as if the unwanted ones were gone. If a model has room only there, all unwanted
+    `made`, planned as if the unwanted ones were gone. If a model fits only there, all unwanted
     ones must end first.
     """
     crowded = [

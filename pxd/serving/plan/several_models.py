@@ -31,7 +31,7 @@ class PlanRequest(msgspec.Struct, frozen=True):
 
 
 def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan]:
-    """Make one plan for each order, without using the memory in `reserved`.
+    """Make one plan for each request, without using the memory in `reserved`.
 
     The stages of all these models, together with `reserved`, never take more memory than a node
     offers. A single model with all memory is planned as in `pxd.planning.replan.decide`.
@@ -39,7 +39,7 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[Model
     secured: list[ModelPlan | None] = [None] * len(requests)
     if len(requests) > 1:
         secured = _secured(requests, reserved)
-    # A model that lacks an absent node keeps its stages loaded, unless other models need the room
+    # A model that lacks an absent node keeps its stages loaded, unless other models need the memory
     # for their first pipeline.
     loaded = [request.before for request, kept in zip(requests, secured, strict=True) if not kept]
     waiting = all_claims(filter(None, loaded))
@@ -58,9 +58,9 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[Model
 
 
 def _secured(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan | None]:
-    """Reserve room for all existing pipelines, and for one pipeline of each model without any.
+    """Reserve memory for all existing pipelines, and for one pipeline of each model without any.
 
-    If they do not fit together, reserve room for one pipeline per model.
+    If they do not fit together, reserve memory for one pipeline per model.
     """
     there = [_kept(request, reserved) for request in requests]
     for kept in (there, [plan and _with_first(plan) for plan in there]):

@@ -1,4 +1,4 @@
-"""Computes the leader's plan again, and tells the cluster if the result differs."""
+"""Computes the leader's plan again, and reports if the result differs."""
 
 import logging
 
@@ -57,7 +57,7 @@ def overcommitted(plan: Plan, own: NodeOffer) -> str:
 
 
 async def audit(cluster: Cluster) -> None:
-    """Check each new plan by another node, and tell the cluster what is wrong with it, until
+    """Check each new plan by another node, and report what is wrong with it, until
     cancelled."""
     checked: Plan | None = None
     while True:
