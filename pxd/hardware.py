@@ -31,7 +31,7 @@ _GIB = 1 << 30
 _SYSCTL_TIMEOUT = _GPU_TIMEOUT = 5.0
 _CPU_BRAND, _WIRED_LIMIT = "machdep.cpu.brand_string", "iogpu.wired_limit_mb"
 
-FiguresT = TypeVar("FiguresT")
+ValueT = TypeVar("ValueT")
 
 
 def memory_total() -> int:
@@ -90,28 +90,28 @@ def machine_key() -> str:
     )
 
 
-def load_cached(path: Path, key: str, kind: type[FiguresT]) -> FiguresT | None:
-    """Return the figures stored under `key`, decoded as `kind`; None if they must be measured."""
+def load_cached(path: Path, key: str, kind: type[ValueT]) -> ValueT | None:
+    """Return the value stored under `key`, decoded as `kind`; None if it must be measured."""
     try:
         cached = msgspec.json.decode(path.read_bytes(), type=_Cache)
         if cached.key == key:
-            return msgspec.json.decode(cached.figures, type=kind)
+            return msgspec.json.decode(cached.value, type=kind)
     except FileNotFoundError:
         return None
     except (OSError, *DECODE_ERRORS) as error:
-        log.warning("cannot read %s (%s); its figures are found out anew", path, error)
+        log.warning("cannot read %s (%s); measuring again", path, error)
     return None
 
 
-def store(path: Path, key: str, figures: msgspec.Struct) -> None:
-    """Store figures for `load_cached`, replacing all others. Raises OSError."""
-    content = _Cache(key=key, figures=msgspec.Raw(msgspec.json.encode(figures)))
+def store(path: Path, key: str, value: msgspec.Struct) -> None:
+    """Store a value for `load_cached`, replacing all others. Raises OSError."""
+    content = _Cache(key=key, value=msgspec.Raw(msgspec.json.encode(value)))
     write_private(path, msgspec.json.format(msgspec.json.encode(content)))
 
 
 class _Cache(msgspec.Struct, frozen=True):
     key: str
-    figures: msgspec.Raw
+    value: msgspec.Raw = msgspec.field(name="figures")
 
 
 def cgroup_memory(
@@ -154,10 +154,10 @@ def _number(path: Path) -> int | None:
 
 
 def _cache_bytes(group: Path) -> int:
-    figures = dict(
+    stats = dict(
         line.split(" ", 1) for line in _read(group / "memory.stat").splitlines() if " " in line
     )
-    return int(figures.get("total_inactive_file", figures.get("inactive_file", 0)))
+    return int(stats.get("total_inactive_file", stats.get("inactive_file", 0)))
 
 
 def _read(path: Path) -> str:

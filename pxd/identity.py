@@ -159,7 +159,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """Its `drafts`."""
     asked: str | None = None
     """What `--model` named, until that is part of the choice or people choose something else."""
-    places: Mapping[str, str] = {}
+    local_sources: Mapping[str, str] = msgspec.field(default_factory=dict, name="places")
     """The directory or hub id that people gave on this node for a model, by its name."""
     drained: bool = False
     added: tuple[str, ...] = ()
@@ -180,7 +180,7 @@ class StateChanges(TypedDict, total=False):
     sources: tuple[tuple[str, str], ...]
     drafts: tuple[tuple[str, str], ...]
     asked: str | None
-    places: Mapping[str, str]
+    local_sources: Mapping[str, str]
     drained: bool
     added: tuple[str, ...]
     quantized: Mapping[str, tuple[str, int]]

@@ -102,7 +102,7 @@ def test_memory_where_no_cgroup_can_be_seen(monkeypatch: pytest.MonkeyPatch) -> 
     assert 0 < hardware.memory_available() <= hardware.memory_total()
 
 
-def test_measured_figures_are_remembered_for_the_same_machine_only(tmp_path: Path) -> None:
+def test_measured_speeds_are_remembered_for_the_same_machine_only(tmp_path: Path) -> None:
     path = tmp_path / "hardware.json"
     assert hardware.load_cached(path, "here", Device) is None
     hardware.store(path, "here", DEVICE)
@@ -120,7 +120,7 @@ def test_a_damaged_cache_means_measuring_again(
     path = tmp_path / "hardware.json"
     path.write_bytes(content)
     assert hardware.load_cached(path, "here", Device) is None
-    assert "found out anew" in caplog.text
+    assert "measuring again" in caplog.text
 
 
 def test_an_old_cache_of_another_shape_is_measured_again(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ def log() -> Log:
     return Log()
 
 
-def test_one_place_logs_so_much_and_says_what_it_left_out(log: Log) -> None:
+def test_one_call_site_logs_so_much_and_says_what_it_left_out(log: Log) -> None:
     for number in range(10_000):
         log.logger.warning("a frame of %s", number)
     assert len(log.lines) == BURST

@@ -23,7 +23,7 @@ def fill(patch: pytest.MonkeyPatch, number: int = errno.ENOSPC) -> None:
     patch.setattr(identity, "write_private", full)
 
 
-def test_a_first_start_needs_room_for_the_keys(
+def test_a_first_start_needs_disk_space_for_the_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(monkeypatch)

@@ -91,7 +91,7 @@ class Caller:
         return Tenant(self.name if self.key else "", salt)
 
     async def compute(self, seconds: float) -> None:
-        """Wait until it may keep the event loop busy for so long."""
+        """Charge `seconds` of event loop time, and wait while the caller is over its quota."""
         if self.is_owner or (due := self._quotas.charge(self.name, seconds)) <= trio.current_time():
             return
         try:
@@ -102,7 +102,7 @@ class Caller:
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
-        """Wait for its other such requests, and charge the processor time that this one takes."""
+        """Run a caller's costly requests one at a time, and charge their processor time."""
         if self.is_owner:
             yield
             return

@@ -87,7 +87,7 @@ class ChoiceRunner:
                     self._note_piece(choice, delta, source)
                     await take(choice, delta)
             if not choice.finish:
-                raise GenerationFailed("the answer broke off")
+                raise GenerationFailed("the output broke off")
         except RequestError as error:
             self._failure = self._failure or error
             everything.cancel()

@@ -43,7 +43,7 @@ class Daemon(Protocol):
         """Like `status`, with the measured and expected speed of each pipeline."""
 
     def metrics(self) -> bytes:
-        """This node's figures as Prometheus reads them."""
+        """This node's metrics as Prometheus reads them."""
 
     async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""

@@ -16,7 +16,7 @@ from hypercorn.typing import AppWrapper, ConnectionState
 from hypercorn.utils import parse_socket_addr
 
 MAX_CONNECTIONS = 512
-"""One can take 100 KiB before its caller is charged."""
+"""Each can take 100 KiB before its caller is charged."""
 SEND_TIMEOUT_S = 30.0
 PIECE_BYTES = 64 << 10
 RECEIVE_BYTES = 8 << 10
@@ -24,7 +24,7 @@ RECEIVE_BYTES = 8 << 10
 
 @dataclass
 class ConnectionUsage:
-    """What the app says of a connection's latest request, in `scope["state"]["usage"]`."""
+    """What the app reports about a connection's latest request, in `scope["state"]["usage"]`."""
 
     key: str = ""
     """Names the API key that it had."""

@@ -9,7 +9,7 @@ from pxd.models.catalogue import asked_for
 
 
 def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:
-    """The name of the model that a request gets if it asks for `asked`. Raises `ApiError` if its
+    """Resolve the requested model name. Raises `ApiError` if its
     key is for other models."""
     key = caller_of(request).key
     if key is None or not key.models:

@@ -94,7 +94,7 @@ class _Server:
 
 
 def _gives_way(connections: Iterable[HttpConnection]) -> HttpConnection:
-    """The connection to close when there are too many; at least one must be new.
+    """The connection to evict when there are too many; at least one must be new.
 
     Those without a key go first. But every connection begins as one of them, so the last few are
     spared while a key has many that it does not use.

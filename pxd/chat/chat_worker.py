@@ -125,7 +125,7 @@ JobResult = (
 class Job(msgspec.Struct, frozen=True):
     command: Command
     seconds: float
-    """Of processor time. The daemon enforces it; the worker does so later, if that is gone."""
+    """The limit on processor time. The daemon enforces it, and the worker itself a little later."""
 
 
 reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobResult)

@@ -27,7 +27,7 @@ from pxd.models.errors import ModelError
 from pxd.wire import MAX_GRAMMAR
 
 LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
-"""A state takes one to two kB. The fuel for each mask is llguidance's default."""
+"""A state takes one to two kB. The fuel (work limit) for each mask is llguidance's default."""
 
 TRIAL_S = 0.5
 """Processor time for a matcher and its first mask, during which a step waits."""
@@ -42,7 +42,7 @@ _WHITESPACE = r" |\n[ \t]{0,16}"
 """A space, or a new line with its indentation: weak models would write white space for ever."""
 
 _DEPTH = 16
-"""How deep errors are looked for."""
+"""The maximum depth in a schema at which errors are located."""
 
 Part = dict[str, Any]
 """A grammar in llguidance's notation that others can refer to by its `name`."""
@@ -77,7 +77,7 @@ def write_grammar(
     `thinks` says that the prompt ends inside the reasoning. Raises `GrammarRefused`.
     """
     if not vocabulary.eos:
-        raise GrammarRefused("this model has no token that ends an answer")
+        raise GrammarRefused("this model has no token that ends the output")
     control = {vocabulary.piece(t).decode(errors="replace"): t for t in vocabulary.control}
     rules, parts, outputs = [_HEAD], [], list[str]()
     if calls is None or not calls.needed:
@@ -137,7 +137,7 @@ class _Table(TokenizerWrapper):
 def table_of(vocabulary: Vocabulary) -> LLTokenizer:
     """Takes a second and 100 MiB for 150,000 tokens."""
     if not vocabulary.eos:
-        raise ValueError("it has no token that ends an answer")
+        raise ValueError("it has no token that ends the output")
     return LLTokenizer(_Table(vocabulary), eos_token=list(vocabulary.eos))
 
 

@@ -42,7 +42,7 @@ def canonical(chat: Chat) -> list[Message]:
             written += results.in_order(list(messages))
             continue
         for message in messages:
-            # A single assistant would only learn to begin its answers with its name.
+            # A single assistant would only learn to begin its responses with its name.
             named = message.role != "assistant" or len(assistants) > 1
             if named and message.content and message.name not in ("", message.role):
                 message = replace(message, content=f"{message.name}: {message.content}")

@@ -27,7 +27,8 @@ CPU_SHARE, CPU_BURST_S = 0.05, 1.0
 """What a queue may use of a processor at normal priority."""
 LOWEST_PRIORITY = 19
 BYTES_PER_S = 16 << 20
-"""Of a queue's jobs, which the event loop has to copy. One request may have many choices."""
+"""The throughput limit for a queue's jobs, which the event loop has to copy. One request may have
+many choices."""
 MAX_LARGE = 4
 """Long chats and grammars that run at once, of all tenants. Each may take much memory."""
 MAX_KEPT = 64 << 20

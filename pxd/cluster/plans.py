@@ -68,11 +68,11 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     source: Name = ""
     """The directory or hub id that it was chosen by; empty if that was its name."""
     fingerprint: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """Tells apart revisions of the weights."""
+    """A digest of the weights."""
     revision: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """The hub's commit of the files; empty if they do not come from there."""
     mark: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """Tells apart revisions of the weights or of the tokenizer."""
+    """A digest of the weights and the tokenizer."""
     layers: Count = 0
     context: Count = 0
     """The maximum length of a request, in tokens."""

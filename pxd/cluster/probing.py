@@ -8,14 +8,16 @@ import msgspec
 import numpy as np
 
 PROBE_EVERY_S = 1.0
-"""Time between two pings of members. This and the next timeout grow with the node's ill health."""
+"""Time between two pings of members. This and the next timeout grow with the node's local health
+multiplier."""
 PROBE_TIMEOUT_S = 0.5
 """How long a ping waits before other members are asked to ping the node too."""
 NACK_AFTER_S = 0.3
 """How long a helper waits for the ping before it reports silence. The report must arrive within
 `PROBE_EVERY_S` - `PROBE_TIMEOUT_S`."""
 LOST_TIMEOUT_S = 0.5
-"""How long a node has to answer after its connection was lost. This also grows with ill health."""
+"""How long a node has to answer after its connection was lost. This also grows with that
+multiplier."""
 MAX_ILL_HEALTH = 8
 _MAX_WIDTH = 32
 _MAX_RELAYS_PER_PEER = 64

@@ -40,7 +40,7 @@ def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSett
 
 
 def left_over(offer: NodeOffer, settings: PlanSettings) -> int:
-    """The bytes of an offer that other models leave: as much as a node has that offers the rest."""
+    """The offered bytes that remain after other models' stages, shares included."""
     share = settings.weight_share + settings.kv_share
     return max(0, offer.memory - math.ceil(offer.taken / share))
 

@@ -25,7 +25,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True, order=True):
 class Links:
     """Looks links up. One measured in one direction only counts for both.
 
-    A pair that nobody has measured is taken to be as slow as the slowest that somebody has, and no
+    An unmeasured pair is assumed to be as slow as the slowest measured one, and no
     better than gigabit Ethernet.
     """
 

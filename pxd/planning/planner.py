@@ -27,7 +27,7 @@ from pxd.planning.strategies.given_order import cut_chain
 from pxd.planning.strategies.greedy import greedy
 
 EXACT_EFFORT = 12_000_000
-"""Up to which nodes are divided exactly; see `auto.exact_search.effort_of`."""
+"""The maximum effort for an exact search; see `auto.exact_search.effort_of`."""
 SEARCHES = 3
 SEARCH_EFFORT = 9_000_000
 EFFORT_PER_NODE = 30_000
@@ -79,8 +79,8 @@ def divide(problem: Problem, nodes: Sequence[int], *, redundant: bool = True) ->
 
 
 def divide_in_several(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
-    """The best two or more pipelines over some nodes that `divide` comes upon, whatever they cost;
-    none if it comes upon none."""
+    """The best two or more pipelines over some nodes among `divide`'s candidates, whatever they
+    cost; empty if there are none."""
     several = filter(is_redundant, _candidates(problem, nodes))
     return _best_first(max(several, key=value_of, default=[]))
 

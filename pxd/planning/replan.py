@@ -62,7 +62,7 @@ def decide(basis: Basis) -> ClusterPlan:
     if basis.rebalance and _pays(fresh, cuts):
         cuts = fresh
     elif basis.second and len(cuts) == 1:
-        # That another lone pipeline is much faster yet does not count: it is not to be had.
+        # Compare with the current plan: a faster single pipeline is not on offer here.
         several = divide_in_several(problem, everything)
         cuts = several if several and is_near(several, cuts) else cuts
     modest = value_of(cuts) <= value_of(unchanged) * (1 + INTERRUPT_GAIN)
@@ -94,10 +94,8 @@ def _with_joined(problem: Problem, basis: Basis) -> list[Chain]:
 
 
 def _pays(fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
-    """Whether `cuts` are worth being interrupted for `fresh`.
-
-    The share that a second pipeline may cost is less than what it takes to give it up again.
-    """
+    """Whether `fresh` gains enough to interrupt `cuts`. Adding a second pipeline may cost less than
+    it takes to remove it again, so plans do not flap."""
     if is_redundant(fresh) and not is_redundant(cuts):
         return is_near(fresh, cuts)
     return value_of(fresh) > value_of(cuts) * (1 + REBALANCE_GAIN)

@@ -82,7 +82,7 @@ class Cluster:
         self.changed = ChangeSignal()
         self.plan: Plan | None = None
         """The plan in force. Only `PlanSync` sets it."""
-        self.places = dict(saved.state.places)
+        self.local_sources = dict(saved.state.local_sources)
         """The sources that people gave on this node, by the models' names."""
         self._gossip = gossip
         self._saved = saved
@@ -138,7 +138,7 @@ class Cluster:
         """Where to look for a model's files: what people said on this node, and on others."""
         choice = self.record.choice
         shared = choice.source_of(name) if choice else name
-        return tuple(dict.fromkeys((self.places.get(name, shared), shared)))
+        return tuple(dict.fromkeys((self.local_sources.get(name, shared), shared)))
 
     @property
     def partners(self) -> frozenset[str]:

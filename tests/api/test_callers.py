@@ -133,7 +133,7 @@ async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.Mock
 
 
 @pytest.mark.parametrize("cost", ["ANSWER_BYTES", "NUMBER_BYTES"])
-def test_answers_and_embeddings_count_for_the_share_of_memory(
+def test_choices_and_embeddings_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
 ) -> None:
     monkeypatch.setattr(f"pxd.api.choice_runner.{cost}", callers.MAX_MEMORY // 8)
@@ -142,7 +142,7 @@ def test_answers_and_embeddings_count_for_the_share_of_memory(
         assert response.status_code == status
 
 
-async def test_parallel_counts_answers(autojump_clock: trio.testing.MockClock) -> None:
+async def test_parallel_counts_sequences(autojump_clock: trio.testing.MockClock) -> None:
     daemon, ends = FakeDaemon(), [trio.Event() for _ in range(6)]
     daemon.ingress.scripts += [[end, Delta("a", 1, "stop")] for end in ends]
     guest = {"x-api-key": (await daemon.api_keys.create("guest", None, (), 2)).key}

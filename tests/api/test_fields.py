@@ -123,7 +123,7 @@ def test_values_that_mean_nothing(fields: dict[str, Any], param: str) -> None:
         ("continue_final_message", True),
     ],
 )
-def test_fields_that_would_change_the_answer(field: str, value: Any) -> None:
+def test_fields_that_would_change_the_output(field: str, value: Any) -> None:
     error = refused({field: value})
     assert error.param == field
     assert error.code == "unsupported_parameter"
@@ -172,7 +172,7 @@ def test_whether_to_think(fields: dict[str, Any], options: dict[str, Any]) -> No
         ({"guided_choice": ["a", "b"]}, "regex"),
     ],
 )
-def test_what_the_answer_must_look_like(fields: dict[str, Any], expected: str) -> None:
+def test_structured_output_fields(fields: dict[str, Any], expected: str) -> None:
     constraint = chat(json.dumps({"messages": [USER]} | fields).encode()).generation.constraint
     assert constraint is not None
     assert constraint.kind == expected

@@ -47,7 +47,7 @@ async def sent(client: _Client, data: bytes) -> list[Event]:
     return protocol.heard
 
 
-async def test_a_large_answer_may_take_its_time(autojump_clock: MockClock) -> None:
+async def test_a_large_response_may_take_its_time(autojump_clock: MockClock) -> None:
     answer = bytes(range(256)) * (10 * PIECE_BYTES // 256)
     client = _Client(speed=PIECE_BYTES / (SEND_TIMEOUT_S - 1))
     assert await sent(client, answer) == []

@@ -74,7 +74,7 @@ def answer_of(server: LiveServer) -> FakeAnswer:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_client_that_leaves_cancels_its_answer(server: LiveServer, stream: bool) -> None:
+def test_a_client_that_leaves_cancels_its_request(server: LiveServer, stream: bool) -> None:
     server.daemon.ingress.scripts.append([Delta("a", 1), trio.Event()])
     with connect(server) as connection:
         connection.sendall(request_bytes(stream))
@@ -257,7 +257,7 @@ def test_a_client_that_hangs_up_takes_up_no_connection(server: LiveServer) -> No
         assert connection.recv(1) == b""
 
 
-def test_shutdown_lets_a_running_answer_end() -> None:
+def test_shutdown_lets_a_running_request_end() -> None:
     gate = trio.Event()
     with live_server(grace=DEADLINE_S) as server, connect(server) as connection:
         server.daemon.ingress.scripts.append([Delta("a", 1), gate, Delta("b", 1, "stop")])

@@ -94,7 +94,7 @@ def test_a_space_before_the_text_is_no_part_of_it() -> None:
         assert not fits(grammar, "  yes")
 
 
-def test_thoughts_are_free() -> None:
+def test_reasoning_is_not_constrained() -> None:
     plain = vocabulary(KNOWN[0])
     grammar = write_grammar(plain, YES, None, thinks=False)
     assert fits(grammar, "yes")
@@ -177,7 +177,7 @@ def write_at_random(
 @pytest.mark.parametrize("key", FORMATS)
 @pytest.mark.parametrize("needed", [True, False])
 def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool) -> None:
-    """In each family's format, after thoughts and without any."""
+    """In each family's format, after reasoning and without any."""
     forms = (*FORMATS[key].forms, *FORMATS[PLAIN].forms)
     markers = {"<|constrain|>": HARMONY, "<|open|>": KNOWN[-1]}.get(key, KNOWN[0])
     words = "".join((*(f"{form.begin}{form.call}{form.end}" for form in forms), *markers))
@@ -250,12 +250,12 @@ def test_only_strict_functions_are_refused() -> None:
         ({"properties": {"format": {"const": {"format": "x"}}}}, {"format": {"format": "x"}}),
     ],
 )
-def test_what_only_describes_an_answer_refuses_none(schema: dict[str, Any], value: object) -> None:
+def test_what_only_describes_an_output_refuses_none(schema: dict[str, Any], value: object) -> None:
     constraint = Constraint("json_schema", json.dumps(schema))
     assert fits(write_grammar(vocabulary(), constraint, None, thinks=False), json.dumps(value))
 
 
-def test_an_answer_that_cannot_go_on_is_stuck() -> None:
+def test_an_output_that_cannot_go_on_is_an_error() -> None:
     ready = masks()
     grammar = write_grammar(vocabulary(), YES, None, thinks=False)
     for opening in (

@@ -1,4 +1,4 @@
-"""Thoughts and answers in pieces against the whole of them."""
+"""Reasoning and content are the same, streamed or whole."""
 
 import re
 from itertools import pairwise
@@ -42,8 +42,8 @@ def tokenizer_with(*special: str, template: str = THINKING_TEMPLATE) -> PreTrain
 def divide(
     markers: ReasoningMarkers | None, pieces: list[str], *, begun: bool = False
 ) -> tuple[str, str]:
-    thoughts = ReasoningParser(markers, begun=begun)
-    parts = [*(thoughts.add(piece) for piece in pieces), thoughts.finish()]
+    parser = ReasoningParser(markers, begun=begun)
+    parts = [*(parser.add(piece) for piece in pieces), parser.finish()]
     said_at = [place for place, (_, said) in enumerate(parts) if said]
     reasoning_at = [place for place, (reasoning, _) in enumerate(parts) if reasoning]
     assert not said_at or not reasoning_at or max(reasoning_at) <= min(said_at)
@@ -66,9 +66,7 @@ def divide(
         ("", False, "", ""),
     ],
 )
-def test_what_is_thought_and_what_is_said(
-    text: str, begun: bool, reasoning: str, said: str
-) -> None:
+def test_reasoning_and_content_are_split(text: str, begun: bool, reasoning: str, said: str) -> None:
     assert divide(PLAIN_THINK, [text], begun=begun) == (reasoning, said)
     assert divide(PLAIN_THINK, list(text), begun=begun) == (reasoning, said)
 
@@ -99,10 +97,10 @@ def test_pieces_of_any_size_give_the_same(parts: list[str], places: list[int], b
 
 @given(st.text("<think>/ab \n"), st.text("<think>/ab \n"))
 def test_without_markers_all_is_said_at_once(first: str, second: str) -> None:
-    thoughts = ReasoningParser(None)
-    assert thoughts.add(first) == ("", first)
-    assert thoughts.add(second) == ("", second)
-    assert thoughts.finish() == ("", "")
+    parser = ReasoningParser(None)
+    assert parser.add(first) == ("", first)
+    assert parser.add(second) == ("", second)
+    assert parser.finish() == ("", "")
 
 
 def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
@@ -120,13 +118,13 @@ def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
 
 def answer(tokenizer: ChatTokenizer, text: str, **options: object) -> tuple[str, str]:
     prompt = tokenizer.encode_chat((Message("user", text),), options)
-    thoughts = tokenizer.vocabulary.reasoning_parser(prompt)
-    (reasoning, said), rest = thoughts.add("so</think>it is"), thoughts.finish()
+    parser = tokenizer.vocabulary.reasoning_parser(prompt)
+    (reasoning, said), rest = parser.add("so</think>it is"), parser.finish()
     return reasoning + rest[0], said + rest[1]
 
 
 @pytest.mark.parametrize("tokens", [("<think>", "</think>"), ()])
-def test_only_the_end_of_the_prompt_can_begin_thoughts(tokens: tuple[str, ...]) -> None:
+def test_only_the_end_of_the_prompt_can_begin_reasoning(tokens: tuple[str, ...]) -> None:
     tokenizer = ChatTokenizer(tokenizer_with(*tokens))
     assert answer(tokenizer, "go", forced=1) == ("so", "it is")
     assert answer(tokenizer, "go") == ("", "so</think>it is")

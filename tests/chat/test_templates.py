@@ -143,7 +143,7 @@ def test_a_template_without_tools_gets_them_as_text(source: str) -> None:
     assert "user:<tool_response>\n18\n</tool_response>" in text
 
 
-def test_a_result_names_its_call_where_its_place_does_not() -> None:
+def test_a_result_names_its_call_where_its_position_does_not() -> None:
     asked, called, paris, rome = CALLED
     late = (asked, called, rome, Message("assistant", "Wait."), paris)
     assert template(CALLS).write(late, {}).split(";")[2:5] == [

@@ -41,7 +41,7 @@ def decode(tokenizer: ChatTokenizer, ids: list[int]) -> str:
     return detokenizer.add(ids) + detokenizer.finish()
 
 
-def test_a_chat_is_templated_up_to_the_answer(tokenizer: ChatTokenizer) -> None:
+def test_a_chat_is_templated_up_to_the_response(tokenizer: ChatTokenizer) -> None:
     ids = tokenizer.encode_chat((Message("system", "Be kind."), Message("user", "Grüße 👋")))
     assert all(isinstance(token, int) for token in ids)
     assert decode(tokenizer, ids) == (
@@ -49,7 +49,7 @@ def test_a_chat_is_templated_up_to_the_answer(tokenizer: ChatTokenizer) -> None:
     )
 
 
-def test_an_answer_that_has_begun_goes_on(tokenizer: ChatTokenizer) -> None:
+def test_the_assistants_last_message_is_continued(tokenizer: ChatTokenizer) -> None:
     ids = tokenizer.encode_chat((Message("user", "2 + 2?"), Message("assistant", "It is ")))
     assert decode(tokenizer, ids) == "<|user|>2 + 2?<|end|><|assistant|>It is "
 
@@ -104,7 +104,7 @@ def test_a_template_may_be_mlx_lms_own_code(
     assert decode(ours, ours.encode_chat(chat, options | {"reasoning_effort": "low"})) == wanted
 
 
-def test_what_a_template_in_python_cannot_use_is_told(directory: Path, tmp_path: Path) -> None:
+def test_what_a_template_in_python_cannot_use_is_reported(directory: Path, tmp_path: Path) -> None:
     ours = with_template(directory, tmp_path, None, chat_template_type="deepseek_v32")
     with pytest.raises(ModelError, match="refuses this chat: ThinkingMode"):
         ours.encode_chat([Message("assistant", "Yes?")])
@@ -119,7 +119,7 @@ def test_no_other_code_runs_as_a_template(directory: Path, tmp_path: Path, name:
         with_template(directory, tmp_path, None, chat_template_type=name)
 
 
-def test_a_format_of_answers_leaves_the_template_to_the_model(
+def test_a_response_format_leaves_the_template_to_the_model(
     directory: Path, tmp_path: Path
 ) -> None:
     ours = with_template(directory, tmp_path, CHAT_TEMPLATE, chat_template_type="muse_spark")
@@ -150,7 +150,7 @@ def test_special_tokens_in_a_message_are_text_of_the_user(tokenizer: ChatTokeniz
 
 
 @pytest.mark.parametrize(
-    ("wishes", "expected"),
+    ("defaults", "expected"),
     [
         ({}, (None, 1.0, 0, 0.0)),
         ({"do_sample": True}, (1.0, 1.0, 0, 0.0)),
@@ -163,13 +163,18 @@ def test_special_tokens_in_a_message_are_text_of_the_user(tokenizer: ChatTokeniz
     ],
 )
 def test_a_model_may_wish_how_it_is_sampled(
-    tmp_path: Path, wishes: dict[str, object], expected: tuple[float | None, float, int, float]
+    tmp_path: Path, defaults: dict[str, object], expected: tuple[float | None, float, int, float]
 ) -> None:
     path = write_model(tmp_path / "model")
     save_tokenizer(path)
-    (path / "generation_config.json").write_text(json.dumps(wishes))
-    wishing = ChatTokenizer.load(path).vocabulary
-    assert (wishing.temperature, wishing.top_p, wishing.top_k, wishing.min_p) == expected
+    (path / "generation_config.json").write_text(json.dumps(defaults))
+    vocabulary = ChatTokenizer.load(path).vocabulary
+    assert (
+        vocabulary.temperature,
+        vocabulary.top_p,
+        vocabulary.top_k,
+        vocabulary.min_p,
+    ) == expected
 
 
 def test_a_models_repetition_penalty_holds_also_for_greedy_decoding(tmp_path: Path) -> None:

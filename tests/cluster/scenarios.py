@@ -28,7 +28,7 @@ Progress = Callable[[str], None]
 def memberlist_suspicion(nodes: int) -> float:
     """Seconds that memberlist at its LAN defaults leaves a suspect when enough others confirm:
     `suspicionTimeout` in its util.go, SuspicionMult * max(1, log10(N)) * ProbeInterval. Without
-    confirmations it is six times that; the time to be probed and to spread the news comes on top.
+    confirmations it is six times that; the time to be probed and to spread the update comes on top.
     """
     scale = max(1.0, math.log10(max(1, nodes)))
     return MEMBERLIST_SUSPICION_MULT * scale * MEMBERLIST_PROBE_INTERVAL
@@ -167,13 +167,17 @@ class Scenario:
         return [self.simulator.processes[name] for name in sorted(self._alive())]
 
     def _all_know(self, restarted: list[str]) -> bool:
-        """All running nodes see each other alive, the restarted ones in their present life."""
+        """All running nodes see each other alive, the restarted ones in their present
+        incarnation."""
         running = self._running()
         names = {process.name for process in running}
-        lives = {name: self.simulator.disks[name].incarnation for name in restarted}
+        incarnations = {name: self.simulator.disks[name].incarnation for name in restarted}
         return len({process.leadership.leader for process in running}) == 1 and all(
             self.simulator.sees_exactly(process, names)
-            and all(process.members[name].incarnation >= life for name, life in lives.items())
+            and all(
+                process.members[name].incarnation >= incarnation
+                for name, incarnation in incarnations.items()
+            )
             for process in running
         )
 
@@ -202,7 +206,7 @@ class Scenario:
         if not isinstance(event, MemberEvent) or event.kind not in ("suspected", "died"):
             return
         node, now = event.record.id, self.simulator.now
-        # Of one that is back its earlier life has ended all the same.
+        # Of one that is back its earlier incarnation has ended all the same.
         present = event.record.incarnation >= self._lives.get(node, 0)
         false = node not in self._down and present
         if event.kind == "suspected":

@@ -43,7 +43,7 @@ def scale(
 
     Of each size: how long until a death is suspected and known, what gossip costs, how long it
     takes a tenth of the nodes to come back, and what grows by how much with the number of nodes.
-    The same seed gives the same figures everywhere.
+    The same seed gives the same results everywhere.
     """
     if context.invoked_subcommand is not None:
         return

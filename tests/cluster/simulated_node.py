@@ -1,4 +1,4 @@
-"""One life of a simulated node: drives the state machines as `pxd.p2p.gossip` does.
+"""One incarnation of a simulated node: drives the state machines as `pxd.p2p.gossip` does.
 
 It sees its own clock only, which started when it liked and goes as fast as it likes, and its disk,
 which takes a moment to write.
@@ -19,7 +19,7 @@ from tests.cluster.simulated_plans import PlanMessage, SimulatedPlans, Step
 from tests.signers import FakeSigner
 
 PERSIST = (0.001, 0.03)
-"""Seconds from the wish to store something until it is stored."""
+"""Seconds from the request to store something until it is stored."""
 
 
 class Disk:

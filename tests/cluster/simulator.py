@@ -414,7 +414,7 @@ class Simulator:
                 self.after(delay, self._deliver, source, receiver, message)
 
     def _deliver(self, source: str, receiver: Process, message: Message) -> None:
-        # What was sent to an earlier life of a node died with its connection.
+        # What was sent to an earlier incarnation of a node died with its connection.
         banned = source in receiver.disk.banned
         if not banned and (source, receiver.name) not in self.blocked:
             self._enter(receiver, receiver.receive, source, message)

@@ -28,7 +28,7 @@ def test_a_revocation_counts_whatever_the_order() -> None:
         assert table == ApiKeyTable().merge(reversed(updates))
 
 
-def test_a_revoked_key_that_made_room_stays_out() -> None:
+def test_a_revoked_key_that_was_pushed_out_stays_out() -> None:
     full = ApiKeyTable([revoked(key(1)), *(key(n) for n in range(2, MAX_API_KEYS + 1))])
     assert full.ends_with_next(0) is None
     newer = full.merge([key(MAX_API_KEYS + 1)])

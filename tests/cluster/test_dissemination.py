@@ -21,7 +21,7 @@ def others(count: int) -> list[str]:
     return [f"peer{i}" for i in range(count)]
 
 
-def test_news_goes_to_as_many_peers_as_the_cluster_size_asks() -> None:
+def test_an_update_goes_to_as_many_peers_as_the_cluster_size_asks() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a"))
     told = [peer for peer in others(99) if queue.take(peer, others(99)).records]
@@ -29,7 +29,7 @@ def test_news_goes_to_as_many_peers_as_the_cluster_size_asks() -> None:
     assert not queue
 
 
-def test_in_a_small_cluster_everybody_is_told_once() -> None:
+def test_in_a_small_cluster_everybody_gets_an_update_once() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a"), "peer0")
     assert not queue.take("peer0", others(3)).records
@@ -39,13 +39,13 @@ def test_in_a_small_cluster_everybody_is_told_once() -> None:
     assert not queue
 
 
-def test_the_owner_is_not_told_its_own_record() -> None:
+def test_the_owner_is_not_sent_its_own_record() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("peer0"))
     assert not queue.take("peer0", others(9)).records
 
 
-def test_newer_news_of_a_node_replaces_older() -> None:
+def test_a_newer_update_of_a_node_replaces_older() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a", 1))
     queue.push_record(record("a", 2))
@@ -56,7 +56,7 @@ def test_newer_news_of_a_node_replaces_older() -> None:
     assert updates.claims == (Claim("a", "suspect", 1, "y"),)
 
 
-def test_a_new_life_makes_claims_about_the_old_one_void() -> None:
+def test_a_new_incarnation_makes_claims_about_the_old_one_void() -> None:
     queue = BroadcastQueue()
     queue.push_claim(Claim("a", "suspect", 0, "x"))
     queue.push_record(record("a"))
@@ -75,7 +75,7 @@ def test_what_does_not_fit_waits() -> None:
     assert set(told) == {"a", "b", "c"}
 
 
-def test_the_least_told_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_least_sent_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     queue = BroadcastQueue()
     queue.push_record(record("old", padding=28_000))
     queue.push_record(record("older", padding=28_000))
@@ -85,7 +85,7 @@ def test_the_least_told_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [r.node for r in queue.take("peer1", others(9)).records] == ["new"]
 
 
-def test_a_dropped_node_is_no_news() -> None:
+def test_a_dropped_node_is_no_update() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a"))
     queue.push_claim(Claim("a", "left", 1, "a"))
@@ -93,7 +93,7 @@ def test_a_dropped_node_is_no_news() -> None:
     assert not queue
 
 
-def test_however_much_waits_it_is_all_told_in_the_end() -> None:
+def test_however_much_waits_it_is_all_sent_in_the_end() -> None:
     queue = BroadcastQueue()
     for index in range(3000):
         queue.push_record(record(f"n{index}"), "source")
@@ -108,7 +108,7 @@ def test_however_much_waits_it_is_all_told_in_the_end() -> None:
     assert not queue
 
 
-def test_news_that_all_have_is_none() -> None:
+def test_an_update_that_all_have_is_not_sent() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a"), *others(3))
     queue.push_claim(Claim("b", "suspect", 1, "x"), *others(3))

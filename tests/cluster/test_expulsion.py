@@ -41,7 +41,7 @@ def test_who_is_let_in_again_comes_back_with_its_next_word() -> None:
 
 
 @pytest.mark.parametrize("claim", [Claim("a", "suspect", 1, "b"), left("a")], ids=lambda c: c.state)
-def test_a_node_that_is_doubted_or_gone_is_expelled_too(claim: Claim) -> None:
+def test_a_node_that_is_suspected_or_gone_is_expelled_too(claim: Claim) -> None:
     membership = member(record("a"), record("b"))
     tell(membership, claim)
     membership.take_events()

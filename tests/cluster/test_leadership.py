@@ -71,7 +71,7 @@ def test_one_that_expects_peers_waits_for_them() -> None:
     assert (6.0, TookOffice("me", 1)) in drive(machine, View(), 10.0, synced=False, since=5.9)
 
 
-def test_a_newcomer_takes_the_last_place_and_does_not_lead() -> None:
+def test_a_newcomer_takes_the_last_seniority_and_does_not_lead() -> None:
     machine, view = leadership(expects_peers=True), View()
     view.put("a", seniority=1, leads=4, term=4)
     view.put("b", seniority=7)
@@ -171,7 +171,7 @@ def test_after_a_partition_the_lesser_one_steps_down() -> None:
         {"plan": Epoch(1, "z", 8)},
         {"plan": Epoch(9, "me", 8)},
     ],
-    ids=["same term", "heard of a term", "plan of same term", "plan of past life"],
+    ids=["same term", "heard of a term", "plan of same term", "plan of past incarnation"],
 )
 def test_the_remaining_leader_outbids_every_term(rival: dict[str, object]) -> None:
     machine, view = leadership(), View()
@@ -300,7 +300,7 @@ def test_a_plan_made_up_in_the_leader_s_name_is_outbid() -> None:
     assert machine.leads == machine.term == 2
 
 
-def test_at_the_end_of_all_terms_and_places_nothing_breaks() -> None:
+def test_at_the_end_of_all_terms_and_seniorities_nothing_breaks() -> None:
     machine, view = leadership(MAX_COUNT), View()
     view.put("z", seniority=MAX_COUNT)
     drive(machine, view, 10.0)
@@ -404,7 +404,7 @@ def test_a_leader_whose_process_has_ended_is_followed_at_once() -> None:
         assert [(when, event.leader) for when, event in events] == [(now, follower)]
 
 
-def test_long_patience_ends_with_the_unrest() -> None:
+def test_the_long_timeout_ends_with_the_unrest() -> None:
     machine, view = three_leaders()
     view.put("a", "dead", vanished=True, seniority=1, leads=1)
     drive(machine, view, 10.0, since=10.0)

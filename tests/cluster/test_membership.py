@@ -60,15 +60,17 @@ def test_only_newer_records_replace_older_ones() -> None:
     assert kinds(membership) == [("updated", "a")]
 
 
-def test_suspicion_of_oneself_is_refuted_and_told() -> None:
+def test_suspicion_of_oneself_is_refuted_and_published() -> None:
     membership = member(record("a"))
     tell(membership, Claim("me", "suspect", 1, "a"))
     assert membership.record.incarnation == 2
     assert kinds(membership) == [("refuted", "me")]
     tell(membership, Claim("me", "dead", 1, "a"))
-    assert membership.record.incarnation == 2, "that claim is about a life long refuted"
+    assert membership.record.incarnation == 2, "that claim is about an incarnation long refuted"
     tell(membership, left("me", 8, "a"))
-    assert membership.record.incarnation == 9, "it has said that in a life that it has forgotten"
+    assert membership.record.incarnation == 9, (
+        "it has said that in an incarnation that it has forgotten"
+    )
     membership.tick(1.0)
     gossiped = [
         told
@@ -82,7 +84,7 @@ def test_suspicion_of_oneself_is_refuted_and_told() -> None:
 @pytest.mark.parametrize(
     "foreign",
     [record("me", 4, 0), record("me", 1, 7), record("me", 1, 0, memory=7)],
-    ids=["later life", "later version", "other content"],
+    ids=["later incarnation", "later version", "other content"],
 )
 def test_nobody_else_can_change_the_own_record(foreign: NodeRecord) -> None:
     membership = member()
@@ -97,7 +99,7 @@ def test_the_own_record_coming_back_is_no_contradiction() -> None:
     assert membership.record.incarnation == 1
 
 
-def test_a_digest_with_a_later_own_life_is_contradicted() -> None:
+def test_a_digest_with_a_later_own_incarnation_is_contradicted() -> None:
     membership = member()
     entry = DigestEntry("me", (6, 0), "alive", 6)
     membership.receive(0.0, "a", Digest(after=None, until=None, entries=(entry,)))
@@ -127,13 +129,13 @@ def test_a_death_by_hearsay_is_only_a_suspicion() -> None:
     assert membership.members["a"].state == "suspect"
 
 
-def test_claims_of_a_past_life_are_ignored() -> None:
+def test_claims_of_a_past_incarnation_are_ignored() -> None:
     membership = member(record("a", 3))
     tell(membership, Claim("a", "suspect", 2, "b"), Claim("a", "left", 2, "a"))
     assert membership.members["a"].state == "alive"
 
 
-def test_a_goodbye_counts_at_once_and_a_return_needs_a_new_life() -> None:
+def test_a_goodbye_counts_at_once_and_a_return_needs_a_new_incarnation() -> None:
     membership = member(record("a"))
     tell(membership, left("a"), now=3.0)
     assert membership.members["a"].state == "left"
@@ -151,7 +153,7 @@ def test_claims_about_strangers_mean_nothing() -> None:
     assert set(membership.members) == {"me"}
 
 
-def test_a_dropped_node_stays_away_until_it_shows_a_new_life() -> None:
+def test_a_dropped_node_stays_away_until_it_shows_a_new_incarnation() -> None:
     membership = member(record("a"))
     tell(membership, left("a"))
     membership.tick(DROP_AFTER_S)
@@ -390,10 +392,10 @@ def test_large_views_travel_in_bounded_messages() -> None:
     assert [node for answer in answers for node in answer.wants] == wants
 
 
-lives = st.tuples(st.sampled_from("abc"), st.integers(1, 3), st.integers(0, 3))
+incarnations = st.tuples(st.sampled_from("abc"), st.integers(1, 3), st.integers(0, 3))
 
 
-@given(st.lists(lives, max_size=12), st.randoms(use_true_random=False))
+@given(st.lists(incarnations, max_size=12), st.randoms(use_true_random=False))
 def test_tables_that_heard_the_same_records_agree(
     heard: list[tuple[str, int, int]], shuffler: object
 ) -> None:
@@ -418,7 +420,7 @@ def test_one_exchange_of_digests_makes_two_views_equal(
 ) -> None:
     one, other = membership_of(record("x")), membership_of(record("y"))
     for membership, heard in ((one, mine), (other, theirs)):
-        membership.receive(0.0, "teller", updates(*(record(*life) for life in heard)))
+        membership.receive(0.0, "teller", updates(*(record(*incarnation) for incarnation in heard)))
         membership.take_outbox()
     one.join("y")
     for _ in range(4):

@@ -158,7 +158,7 @@ def test_a_flood_of_forgeries_is_not_even_looked_at(monkeypatch: pytest.MonkeyPa
     assert membership.members["a"].record.version == 1, "which costs nobody else anything"
 
 
-def test_own_changes_are_told_at_a_bounded_rate_and_the_last_one_in_the_end() -> None:
+def test_own_changes_are_published_at_a_bounded_rate_and_the_last_one_in_the_end() -> None:
     membership = member(record("a"))
     told: set[int] = set()
     for step in range(2000):
@@ -180,7 +180,7 @@ def test_load_does_not_keep_important_changes_waiting() -> None:
     assert membership.record.version in records_in(said, "me")
 
 
-def test_load_is_told_less_often_the_more_members_there_are() -> None:
+def test_load_is_published_less_often_the_more_members_there_are() -> None:
     def versions_told(members: int) -> int:
         membership = member(*(record(f"n{index:03}") for index in range(members)))
         told: set[int] = set()
@@ -275,10 +275,10 @@ def test_members_that_come_and_go_do_not_lengthen_the_round(
 ) -> None:
     monkeypatch.setattr("pxd.cluster.member_list.DROP_AFTER_S", 0.1)
     membership = member(record("a"))
-    for life in range(1, 3000):
-        membership.receive(life / 1000, "bad", updates(record("bad", life)))
-        tell(membership, left("bad", life), now=life / 1000)
-        membership.tick(life / 1000)
+    for incarnation in range(1, 3000):
+        membership.receive(incarnation / 1000, "bad", updates(record("bad", incarnation)))
+        tell(membership, left("bad", incarnation), now=incarnation / 1000)
+        membership.tick(incarnation / 1000)
         membership.take_outbox()
         membership.take_events()
     assert len(membership._prober._round) < 3000

@@ -140,7 +140,7 @@ def test_records_of_later_versions_are_passed_on_as_they_were_signed() -> None:
         Claim("a", "left", 2, "a", left("a", 1).proof),
         Claim("a", "left", 1, "a", signed(record("a")).signature),
     ],
-    ids=["unsigned", "nonsense", "somebody else's", "of another life", "of something else"],
+    ids=["unsigned", "nonsense", "somebody else's", "of another incarnation", "of something else"],
 )
 def test_nobody_else_can_say_goodbye(claim: Claim) -> None:
     membership = member(record("a"))
@@ -179,7 +179,7 @@ def test_a_goodbye_is_passed_on_with_its_proof() -> None:
     assert other.members["a"].state == "left"
 
 
-def test_claims_about_lives_nobody_has_shown_are_void() -> None:
+def test_claims_about_incarnations_nobody_has_shown_are_void() -> None:
     membership = member(record("a", 3))
     for incarnation in (4, MAX_COUNT):
         tell(membership, Claim("a", "suspect", incarnation, "bad"), by="bad")
@@ -190,7 +190,7 @@ def test_claims_about_lives_nobody_has_shown_are_void() -> None:
 
 @pytest.mark.parametrize("state", ["suspect", "dead", "left"])
 @pytest.mark.parametrize("incarnation", [2, MAX_COUNT])
-def test_a_node_does_not_outbid_claims_about_lives_it_never_had(
+def test_a_node_does_not_outbid_claims_about_incarnations_it_never_had(
     state: str, incarnation: int
 ) -> None:
     membership = member(record("a"))
@@ -202,7 +202,7 @@ def test_a_node_does_not_outbid_claims_about_lives_it_never_had(
     run(membership, 3.0)
     assert membership.record == record("me")
     tell(membership, Claim("me", "suspect", 1, "a"), now=3.0)
-    assert membership.record.incarnation == 2, "doubts about this life are another matter"
+    assert membership.record.incarnation == 2, "suspicion of this incarnation is another matter"
 
 
 def test_at_the_end_of_all_numbers_nothing_breaks() -> None:
@@ -253,7 +253,7 @@ def test_slander_costs_the_cluster_no_more_than_a_record_per_second() -> None:
     assert membership.record.incarnation == before
 
 
-def test_honest_news_counts_whoever_passes_it_on() -> None:
+def test_an_honest_update_counts_whoever_passes_it_on() -> None:
     membership = member(record("a"))
     membership.receive(1.0, "bad", updates(record("a", 1, 1, memory=4)))
     assert membership.members["a"].record.memory == 4

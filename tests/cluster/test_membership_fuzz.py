@@ -24,19 +24,21 @@ from tests.signers import signed
 
 nodes = st.sampled_from(["me", "a", "b", "bad", "ghost", "\u00e9" * 128])
 counts = st.sampled_from([0, 1, 2, 3, MAX_COUNT - 1, MAX_COUNT]) | st.integers(0, MAX_COUNT)
-lives = st.integers(0, 4) | st.sampled_from([MAX_COUNT - 1, MAX_COUNT])
-proofs = st.binary(max_size=128) | st.builds(lambda n, i: left(n, i).proof, nodes, lives)
+incarnations = st.integers(0, 4) | st.sampled_from([MAX_COUNT - 1, MAX_COUNT])
+proofs = st.binary(max_size=128) | st.builds(lambda n, i: left(n, i).proof, nodes, incarnations)
 forged = st.builds(
     SignedRecord, nodes, counts, counts, st.binary(max_size=40), st.binary(min_size=64, max_size=64)
 )
-genuine = st.builds(lambda n, i, v: signed(record(n, i, v)), nodes, lives, lives)
-claims = st.builds(Claim, nodes, st.sampled_from(["suspect", "dead", "left"]), lives, nodes, proofs)
+genuine = st.builds(lambda n, i, v: signed(record(n, i, v)), nodes, incarnations, incarnations)
+claims = st.builds(
+    Claim, nodes, st.sampled_from(["suspect", "dead", "left"]), incarnations, nodes, proofs
+)
 entries = st.builds(
     DigestEntry,
     nodes,
-    st.tuples(lives, lives),
+    st.tuples(incarnations, incarnations),
     st.sampled_from(["alive", "suspect", "dead", "left"]),
-    lives,
+    incarnations,
     proofs,
 )
 updates = st.builds(

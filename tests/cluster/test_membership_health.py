@@ -73,8 +73,8 @@ def test_a_lost_connection_says_nothing_about_this_node() -> None:
 
 def test_being_suspected_is_a_bad_sign_and_answers_are_good_ones() -> None:
     membership = of_four()
-    for life in (1, 2):
-        tell(membership, Claim("me", "suspect", life, "a"), now=0.1)
+    for incarnation in (1, 2):
+        tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.1)
     assert membership._prober.health == 2
     worst_health(membership, "nobody", "", 10.0)
     assert membership._prober.health == 0
@@ -84,8 +84,8 @@ def test_it_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.probing.MAX_ILL_HEALTH", 3)
     monkeypatch.setattr("pxd.cluster.member_list.DROP_AFTER_S", 1e9)
     membership = member(record("a"), record("b"))
-    for life in range(1, 4):
-        tell(membership, Claim("me", "suspect", life, "a"), now=0.1)
+    for incarnation in range(1, 4):
+        tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.1)
     assert membership._prober.health == 3
     tell(membership, Claim("me", "suspect", 4, "a"), now=5.1)
     assert membership.record.incarnation == 5
@@ -104,8 +104,8 @@ def test_ill_health_ends_when_there_is_nobody_left_to_judge() -> None:
 def test_ill_health_stretches_the_probes(health: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.dissemination._DENIAL_BURST", 9.0)
     membership = of_four()
-    for life in range(1, health + 1):
-        tell(membership, Claim("me", "suspect", life, "a"), now=0.0)
+    for incarnation in range(1, health + 1):
+        tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.0)
     while all(member.state == "alive" for member in membership.members.values()):
         now = membership.next_wakeup
         membership.tick(now)
@@ -161,8 +161,8 @@ def test_many_who_are_not_there_are_found_out_many_at_a_time() -> None:
     membership = member(record("real"), *ghosts)
     membership.connected("real")
     run_answered(membership, 30.0, lambda node: node == "real")
-    doubted = [m for m in membership.members.values() if m.state in ("suspect", "dead")]
-    assert len(doubted) == 200
+    suspected = [m for m in membership.members.values() if m.state in ("suspect", "dead")]
+    assert len(suspected) == 200
     run_answered(membership, 90.0, lambda node: node == "real")
     assert {node for node, m in membership.members.items() if m.live} == {"me", "real"}
 

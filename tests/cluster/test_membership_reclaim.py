@@ -32,7 +32,7 @@ def test_a_dead_node_is_dropped_when_another_one_listens_in_its_place(place: str
     membership.receive(6.0, "teller", updates(at("old", place)))
     assert "old" not in membership.members, "there is a tombstone"
     membership.receive(6.0, "old", updates(at("old", place, incarnation=2)))
-    assert membership.members["old"].state == "alive", "a later life is still welcome"
+    assert membership.members["old"].state == "alive", "a later incarnation is still welcome"
 
 
 def test_nor_does_it_stay_when_it_dies_after_the_other_one_came() -> None:

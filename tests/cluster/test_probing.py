@@ -13,7 +13,7 @@ def test_samples_are_fair_and_without_repetition() -> None:
     assert sample(dice, "", 3) == []
 
 
-def test_the_same_seed_draws_the_same() -> None:
+def test_the_same_seed_samples_the_same() -> None:
     one, other = (sample(np.random.default_rng(7), range(100), 9) for _ in range(2))
     assert one == other
     assert one != sample(np.random.default_rng(8), range(100), 9)

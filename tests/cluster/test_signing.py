@@ -34,7 +34,7 @@ def test_the_outside_must_be_that_of_the_inside() -> None:
         assert unseal(msgspec.structs.replace(sealed, **change)) is None
 
 
-def test_a_goodbye_is_of_one_node_and_one_life() -> None:
+def test_a_goodbye_is_of_one_node_and_one_incarnation() -> None:
     proof = goodbye("a", 3, SIGNER)
     assert is_proven(Claim("a", "left", 3, "x", proof), SIGNER)
     assert not is_proven(Claim("a", "left", 4, "x", proof), SIGNER)
@@ -42,7 +42,7 @@ def test_a_goodbye_is_of_one_node_and_one_life() -> None:
     assert not is_proven(Claim("a", "left", 3, "x"), SIGNER)
 
 
-def test_evidence_of_a_life_is_no_goodbye_and_the_other_way_round() -> None:
+def test_evidence_of_an_incarnation_is_no_goodbye_and_the_other_way_round() -> None:
     proof = evidence(seal(RECORD, SIGNER))
     assert is_proven(Claim("a", "dead", 3, "x", proof), SIGNER)
     assert not is_proven(Claim("a", "dead", 4, "x", proof), SIGNER)

@@ -65,7 +65,7 @@ def test_where_nobody_listens_any_more_death_is_soon_certain() -> None:
     assert membership.members["a"].vanished
 
 
-def test_silence_alone_takes_longer_and_leaves_a_doubt() -> None:
+def test_silence_alone_takes_longer_and_leaves_it_uncertain() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     membership.connected("a")
     membership.disconnected(1.0, "a")
@@ -76,7 +76,7 @@ def test_silence_alone_takes_longer_and_leaves_a_doubt() -> None:
     assert not membership.members["a"].vanished
 
 
-def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_door() -> None:
+def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_port() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     membership.vanished(1.0, "a")
     run_answered(membership, 10.0)

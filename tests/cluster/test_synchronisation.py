@@ -110,7 +110,7 @@ def test_two_that_differ_are_one_after_a_digest() -> None:
     assert one.members[lost.id].state == "suspect"
 
 
-def test_a_doubt_about_an_unknown_life_comes_along_with_its_record() -> None:
+def test_a_suspicion_of_an_unknown_incarnation_comes_along_with_its_record() -> None:
     one, other = member(record("a", 3)), member(record("a", 4), node="you")
     claim = Claim("a", "suspect", 4, "b")
     tell(one, claim)
@@ -142,7 +142,7 @@ def test_the_author_of_a_plan_tells_of_it_in_any_crowd() -> None:
     assert tells_of(membership, 8.0)
 
 
-def test_later_versions_in_answers_are_not_passed_on_and_new_lives_are() -> None:
+def test_later_versions_in_replies_are_not_passed_on_and_new_incarnations_are() -> None:
     membership = member(*CROWD)
     membership.synced = True
     run_answered(membership, 5.0)

@@ -170,7 +170,7 @@ async def test_a_goodbye_is_heard_before_leave_returns(
     assert "suspected" not in nodes[1].kinds("a") + nodes[2].kinds("a")
 
 
-async def test_leaving_does_not_wait_longer_than_told(
+async def test_leaving_does_not_wait_longer_than_its_timeout(
     autojump_clock: MockClock, nursery: trio.Nursery, hub: MemoryHub
 ) -> None:
     a, b = Node(hub, "a", alone=True), Node(hub, "b")
@@ -257,7 +257,7 @@ async def test_a_full_disk_does_not_stop_the_node(
     )
 
 
-async def test_what_a_full_disk_refused_is_stored_once_there_is_room(
+async def test_what_a_full_disk_refused_is_stored_once_there_is_space(
     autojump_clock: MockClock, nursery: trio.Nursery, hub: MemoryHub
 ) -> None:
     node = Node(hub, "a", alone=True)
@@ -435,7 +435,7 @@ async def test_what_forgers_send_is_logged_once_and_ignored(
     assert line.message.startswith("ignored an update from b about c")
 
 
-async def test_a_full_cluster_is_told_of_once_a_minute(
+async def test_a_full_cluster_is_logged_once_a_minute(
     autojump_clock: MockClock,
     nursery: trio.Nursery,
     hub: MemoryHub,

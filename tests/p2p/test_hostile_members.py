@@ -161,7 +161,7 @@ async def test_another_ones_record_cannot_be_claimed(three: Trio, forgery: Forge
     assert three.at_a.members[three.bad.peer_id].record.memory == 7, "its own is its own affair"
 
 
-async def test_an_old_record_of_another_one_is_no_news(three: Trio) -> None:
+async def test_an_old_record_of_another_one_is_no_update(three: Trio) -> None:
     old = seal(three.at_b.record, signer(2))
     three.at_b.update(memory=5)
     await eventually(lambda: three.at_a.members[three.b].record.memory == 5)
@@ -170,9 +170,9 @@ async def test_an_old_record_of_another_one_is_no_news(three: Trio) -> None:
 
 
 async def test_another_ones_goodbye_cannot_be_said(three: Trio) -> None:
-    life = three.at_b.record.incarnation
-    for proof in (b"", b"x" * 64, goodbye(three.b, life, signer(3))):
-        await three.say(claims=(Claim(three.b, "left", life, three.b, proof),))
+    incarnation = three.at_b.record.incarnation
+    for proof in (b"", b"x" * 64, goodbye(three.b, incarnation, signer(3))):
+        await three.say(claims=(Claim(three.b, "left", incarnation, three.b, proof),))
     assert three.at_a.members[three.b].state == "alive"
     await three.at_b.leave(5)
     assert three.at_a.members[three.b].state == "left"

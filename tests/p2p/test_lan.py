@@ -115,7 +115,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
             yield started
 
 
-def test_all_useful_addresses_are_told_and_the_fastest_way_is_taken(two: list[Node]) -> None:
+def test_all_useful_addresses_are_advertised_and_the_fastest_way_is_taken(two: list[Node]) -> None:
     ann, bob = two
     ann.until(alive_at("bob", "169.254.7.3"))
     bob.until(alive_at("ann", "169.254.7.2"))
@@ -218,6 +218,6 @@ def test_the_bandwidth_of_slow_links_is_about_right(tmp_path: Path) -> None:
     print("GB/s", found)
     for name, mbit in limits.items():
         gbs = mbit / 8 / 1000
-        for figure in found[name].values():
-            assert gbs / 3 < figure < gbs * 3
+        for value in found[name].values():
+            assert gbs / 3 < value < gbs * 3
     assert min(found["ann"].values()) > max(found["cat"].values()) > max(found["bob"].values())

@@ -36,14 +36,14 @@ async def test_a_killed_peer_is_gone_at_once_and_heals_when_started_again(
     at_a = Collector(a)
     changes: list[bool] = []
     a.on_peer(lambda peer, up: changes.append(up))
-    for life in range(2):
+    for incarnation in range(2):
         async with trio.open_nursery() as nursery:
             process = await start_peer(nursery, tmp_path / "peer", *a.addresses())
             await eventually(lambda: bool(a.peers()), within=60)
             (peer,) = a.peers()
             assert await a.call(peer, ECHO, Text("hi"), timeout=10) == Text("hi")
-            await a.send(peer, step(life, 2), b"back")
-            await at_a.wait_for(life + 1)
+            await a.send(peer, step(incarnation, 2), b"back")
+            await at_a.wait_for(incarnation + 1)
             process.send_signal(signal.SIGKILL)
             await eventually(lambda: not a.peers(), within=5)
             with pytest.raises(PeerUnreachable):

@@ -35,7 +35,7 @@ def offers_of(machines: Sequence[str]) -> tuple[NodeOffer, ...]:
 
 def model_of(layers: int, layer_gib: float = 2.99, **changes: object) -> ModelCost:
     """A dense model of equal layers; `layer_gib` of each, two bytes a weight."""
-    figures: dict[str, object] = {
+    values: dict[str, object] = {
         "layer_bytes": (int(layer_gib * GIB),) * layers,
         "embedding_bytes": GIB,
         "lm_head_bytes": GIB,
@@ -45,7 +45,7 @@ def model_of(layers: int, layer_gib: float = 2.99, **changes: object) -> ModelCo
         "attention_flops": (4 * 4096,) * layers,
         "hidden_size": 4096,
     }
-    return ModelCost(**{**figures, **changes})  # type: ignore[arg-type]
+    return ModelCost(**{**values, **changes})  # type: ignore[arg-type]
 
 
 def inputs_of(

@@ -68,7 +68,7 @@ def test_within_two_percent_of_the_best_for_unequal_layers_and_any_machines(
     near_best(inputs_of(model, offers, workload=Workload(token_limit_s=limit)))
 
 
-def test_an_order_that_is_better_only_at_a_closer_look_is_found() -> None:
+def test_an_order_that_is_better_only_when_scored_exactly_is_found() -> None:
     model = model_of(4, 1.0, attention_flops=(16384,) * 4)
     offers = (
         NodeOffer(id="small", memory=4 * GIB, tflops=30.0, bandwidth=1008.0),
@@ -180,7 +180,7 @@ def layers_of(plan: ClusterPlan) -> dict[str, int]:
     return {node: end - start for chain in chains_of(plan) for node, start, end in chain}
 
 
-def test_measured_figures_replace_rooflines() -> None:
+def test_measured_speeds_replace_rooflines() -> None:
     offers = offers_of(["rtx5090", "rtx5090"])
     model = model_of(12, 2.9, embedding_bytes=0, lm_head_bytes=0)
     assert layers_of(plan_cluster(inputs_of(model, offers))) == {"rtx5090-0": 6, "rtx5090-1": 6}

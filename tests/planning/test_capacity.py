@@ -29,7 +29,7 @@ def test_without_others_all_is_left() -> None:
     assert left_over(replace(offer, taken=1 << 50), SETTINGS) == 0
 
 
-def test_how_often_the_layers_have_room_at_most() -> None:
+def test_how_often_the_layers_fit_at_most() -> None:
     whole = NodeOffer("n", 19 * GIB)
     assert budget_of(whole, MODEL, SETTINGS).weights > 4 * 2.99 * GIB + 2 * GIB
     assert max_copies((), MODEL, SETTINGS) == 0

@@ -30,7 +30,7 @@ def refusal(raw: bytes) -> str:
     return message
 
 
-def test_figures_are_those_of_one_gpu() -> None:
+def test_specifications_are_those_of_one_gpu() -> None:
     found = parse_cluster(cluster({**A, "device": "cuda", "num_gpus": 2}))
     assert found.offers == (NodeOffer("a", 48 << 30, 330.0, 2016.0),)
     assert found.machines == {"a": "2x cuda 24 GiB"}
@@ -47,7 +47,7 @@ def test_a_machine_of_the_catalogue() -> None:
     assert found.machines == {"b": "rtx-4090"}
 
 
-def test_own_figures_go_before_those_of_the_catalogue() -> None:
+def test_own_specifications_go_before_those_of_the_catalogue() -> None:
     found = parse_cluster(cluster({**B, "memory_gib": 48}))
     expected = find_machine("rtx-4090")
     assert found.offers == (NodeOffer("b", 48 << 30, expected.tflops, expected.bandwidth),)
@@ -55,8 +55,8 @@ def test_own_figures_go_before_those_of_the_catalogue() -> None:
 
 
 def test_memory_gb_is_another_name_of_memory_gib() -> None:
-    figures = {key: value for key, value in A.items() if key != "memory_gib"}
-    assert parse_cluster(cluster({**figures, "memory_gb": 24})) == parse_cluster(cluster(A))
+    values = {key: value for key, value in A.items() if key != "memory_gib"}
+    assert parse_cluster(cluster({**values, "memory_gb": 24})) == parse_cluster(cluster(A))
     assert "differ" in refusal(cluster({**A, "memory_gb": 23}))
 
 

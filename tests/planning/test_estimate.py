@@ -19,12 +19,12 @@ MS = 1e-3
 OVER = STAGE_OVERHEAD_S
 
 
-def node(name: str, **figures: Any) -> NodeOffer:
+def node(name: str, **values: Any) -> NodeOffer:
     plain: dict[str, Any] = {"memory": 10**11, "tflops": 1.0, "bandwidth": 1000.0}
-    return NodeOffer(id=name, **plain | figures)
+    return NodeOffer(id=name, **plain | values)
 
 
-def model(layers: int = 2, **figures: Any) -> ModelCost:
+def model(layers: int = 2, **values: Any) -> ModelCost:
     plain: dict[str, Any] = {
         "layer_bytes": (10**9,) * layers,
         "embedding_bytes": 0,
@@ -34,7 +34,7 @@ def model(layers: int = 2, **figures: Any) -> ModelCost:
         "splits": tuple(range(1, layers)),
         "hidden_size": 500_000,
     }
-    return ModelCost(**plain | figures)
+    return ModelCost(**plain | values)
 
 
 def estimated(
@@ -86,7 +86,7 @@ def test_faster_number_formats_speed_arithmetic_alone() -> None:
     assert found.token_s == pytest.approx(2 * MS + OVER)
 
 
-def test_the_head_is_read_at_every_token_and_never_for_the_prompt() -> None:
+def test_lm_head_is_read_at_every_token_and_never_for_the_prompt() -> None:
     found = estimated(model(lm_head_bytes=3 * 10**9), (node("a"), 0, 1), (node("b"), 1, 2))
     plain = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2))
     assert [stage.decode_s for stage in found.stages] == pytest.approx(
@@ -123,7 +123,7 @@ def test_the_slowest_stage_bounds_the_peak() -> None:
         assert found.tokens_per_s == pytest.approx(4 / (2 * (3 * MS + OVER)))
 
 
-def test_room_for_requests_bounds_the_batch() -> None:
+def test_kv_capacity_bounds_the_batch() -> None:
     # 10^11 bytes of memory are 2 * 10^10 of KV, and a request of 1,100 tokens takes 8.8 * 10^9.
     small = model(kv_bytes_per_token=(4_000_000,) * 2)
     found = estimated(small, (node("a", tflops=1000.0), 0, 2))
@@ -147,7 +147,7 @@ def test_one_more_token_in_the_prompt_is_little_more_work() -> None:
     assert full.ttft_s < more.ttft_s < 1.01 * full.ttft_s
 
 
-def test_measured_figures_are_what_is_expected() -> None:
+def test_measured_speeds_are_what_is_expected() -> None:
     a = node("a", measured=MeasuredSpeed(0, 1, 7 * MS, 0.5 * MS))
     b = node("b", measured=MeasuredSpeed(1, 3, 11 * MS, 0.25 * MS))
     found = estimated(model(3, lm_head_bytes=10**9), (a, 0, 1), (b, 1, 3))
@@ -156,7 +156,7 @@ def test_measured_figures_are_what_is_expected() -> None:
     assert found.token_s == pytest.approx(18 * MS + sum(stage.hop_s for stage in found.stages))
 
 
-def test_measured_figures_carry_over_to_other_layers_in_proportion() -> None:
+def test_measured_speeds_carry_over_to_other_layers_in_proportion() -> None:
     # Three layers took twice their roofline, so the fourth is taken to do so too.
     slow = node("a", measured=MeasuredSpeed(0, 3, 2 * (3 * MS + OVER)))
     found = estimated(model(4), (slow, 0, 4))

@@ -107,7 +107,7 @@ def test_exact_and_within_bounds(given_nodes: list[tuple[int, float]], data: st.
 
 
 @given(nodes)
-def test_among_nodes_with_room_the_faster_never_gets_less(
+def test_among_nodes_with_capacity_the_faster_never_gets_less(
     given_nodes: list[tuple[int, float]],
 ) -> None:
     compute = [speed for _, speed in given_nodes]

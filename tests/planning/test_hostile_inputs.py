@@ -1,4 +1,4 @@
-"""Figures come from other nodes: whatever passes their bounds, a plan can be made from it."""
+"""Inputs come from other nodes: whatever passes their bounds, a plan can be made from it."""
 
 import numpy as np
 from hypothesis import given
@@ -69,7 +69,7 @@ def all_inputs(draw: st.DrawFn) -> PlanInputs:
 
 
 @given(all_inputs())
-def test_no_figures_keep_a_plan_from_being_made(inputs: PlanInputs) -> None:
+def test_no_values_keep_a_plan_from_being_made(inputs: PlanInputs) -> None:
     assert inputs.model.is_consistent
     with np.errstate(all="ignore"):
         plan = decide(Basis(inputs=inputs, rebalance=True, second=True))

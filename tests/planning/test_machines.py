@@ -36,7 +36,9 @@ def test_a_machine_is_found_however_it_is_spelt(spelling: str, name: str) -> Non
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.name)
-def test_every_machine_has_figures_a_source_and_a_name_of_its_own(machine: MachineSpec) -> None:
+def test_every_machine_has_specifications_a_source_and_a_name_of_its_own(
+    machine: MachineSpec,
+) -> None:
     assert find_machine(machine.name) is machine
     assert find_machine(f"{machine.name} {machine.memory_gib:g} GB") is machine
     assert machine.source.split()[0] in ("NVIDIA", "AMD", "Apple")
@@ -84,14 +86,14 @@ def test_gpus_of_one_node_count_together() -> None:
     assert offer.bandwidth == 4 * machine.bandwidth
 
 
-def test_figures_of_the_makers() -> None:
+def test_specifications_of_the_makers() -> None:
     """Spot checks, each against the maker's data sheet."""
-    figures = {
+    values = {
         name: (found.tflops, found.memory_gib, found.bandwidth)
         for name in ("a100-80", "h100", "rtx-4090", "rtx-3090", "m1-max-64", "m3-ultra-512")
         for found in [find_machine(name)]
     }
-    assert figures == {
+    assert values == {
         "a100-80": (312.0, 80, 2039),
         "h100": (989.4, 80, 3350),
         "rtx-4090": (165.2, 24, 1008),

@@ -41,7 +41,7 @@ def test_water_filling_follows_its_definition(case: dict[str, Any], settings: Pl
     assert in_order(cost, nodes, settings) == Restated(cost, nodes, settings).filled(nodes)
 
 
-def test_the_first_node_pays_for_the_embedding_and_the_last_for_the_head() -> None:
+def test_the_first_node_pays_for_the_embedding_and_the_last_for_lm_head() -> None:
     cost = model_of(4, 1.0, embedding_bytes=2 * GIB, lm_head_bytes=GIB)
     small, large = NodeOffer("small", 4 * GIB, 1.0), NodeOffer("large", 11 * GIB, 9.0)
     assert in_order(cost, [large, small], HALVES) == (("large", 0, 3), ("small", 3, 4))

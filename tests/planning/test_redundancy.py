@@ -157,7 +157,7 @@ def second(inputs: PlanInputs, *previous: Chain) -> ClusterPlan:
     return decide(Basis(inputs=inputs, previous=previous, second=True))
 
 
-def test_a_look_for_a_second_pipeline_compares_it_with_what_is_served() -> None:
+def test_a_search_for_a_second_pipeline_compares_it_with_what_is_served() -> None:
     served = (("large", 0, 4), ("small", 4, 12))
     best, several = objective_of(UNEQUAL, best_chain(UNEQUAL)), objective_of(UNEQUAL, APART)
     assert several < best * NEAR

@@ -87,7 +87,7 @@ def test_capacities_follow_the_ratio() -> None:
 
 @pytest.mark.parametrize("node", VECTORS["latencies"])
 def test_roofline_latency(node: dict[str, Any]) -> None:
-    """The vectors' figures were made without any request running, so that no expert is read."""
+    """The vectors' values were made without any request running, so that no expert is read."""
     start, end = node["range"]
     stage = ReferenceStage(
         layers=end - start,

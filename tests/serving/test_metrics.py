@@ -20,7 +20,7 @@ from .requests.http_harness import serving
 PACE = 0.25
 """Seconds for each position."""
 
-Figures = dict[tuple[str, str], float]
+Samples = dict[tuple[str, str], float]
 """By name, and by what a label says beside the model's name."""
 
 
@@ -36,7 +36,7 @@ async def ask(http: httpx.AsyncClient, text: str, tokens: int) -> None:
     (await http.post("/v1/chat/completions", json=body)).raise_for_status()
 
 
-async def figures(node: ServingNode) -> Figures:
+async def scrape(node: ServingNode) -> Samples:
     """All that are not 0, without those that say when others began."""
     async with http_client(node) as http:
         response = await http.get("/metrics")
@@ -52,15 +52,15 @@ async def figures(node: ServingNode) -> Figures:
     return found
 
 
-async def test_each_node_tells_of_its_clients_and_of_its_pipelines(clock: MockClock) -> None:
+async def test_each_node_reports_its_clients_and_of_its_pipelines(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         a, b = cluster.nodes["a"], cluster.nodes["b"]
         await cluster.ready(cluster.publish("b"))
-        assert await figures(a) == await figures(b) == {}
+        assert await scrape(a) == await scrape(b) == {}
         b.pace = PACE
         async with http_client(a) as http:
             await ask(http, "hello", 5)
-        assert await figures(a) == {
+        assert await scrape(a) == {
             ("vllm:time_to_first_token_seconds_count", ""): 1,
             ("vllm:time_to_first_token_seconds_sum", ""): pytest.approx(5 * PACE),
             ("vllm:inter_token_latency_seconds_count", ""): 4,
@@ -76,7 +76,7 @@ async def test_each_node_tells_of_its_clients_and_of_its_pipelines(clock: MockCl
             ("vllm:prefix_cache_queries_total", ""): 5,
             ("vllm:request_success_total", "length"): 1,
         }
-        assert await figures(b) == {("vllm:request_queue_time_seconds_count", ""): 1}
+        assert await scrape(b) == {("vllm:request_queue_time_seconds_count", ""): 1}
 
 
 async def test_trouble_shows_and_each_request_can_have_its_line_in_the_log(
@@ -100,9 +100,13 @@ async def test_trouble_shows_and_each_request_can_have_its_line_in_the_log(
 
         nursery.start_soon(leave)
         await cluster.until(lambda: b.waiting == 1)
-        told = await figures(b)
-        assert told["vllm:num_requests_running", ""] == told["vllm:num_requests_waiting", ""] == 1
-        assert told["vllm:kv_cache_usage_perc", ""] == 0.75
+        samples = await scrape(b)
+        assert (
+            samples["vllm:num_requests_running", ""]
+            == samples["vllm:num_requests_waiting", ""]
+            == 1
+        )
+        assert samples["vllm:kv_cache_usage_perc", ""] == 0.75
         leaving.cancel()
         await cluster.until(lambda: not b.waiting)
         b.gate.set()
@@ -110,11 +114,11 @@ async def test_trouble_shows_and_each_request_can_have_its_line_in_the_log(
             lambda: any(isinstance(each, Output) and each.tokens for *_, each in cluster.frames)
         )
         b.executors[0].die("of old age")
-    told = await figures(a)
-    assert told["pxd_recoveries_total", ""] == 1
-    assert told["vllm:request_success_total", "length"] == 1
-    assert told["vllm:request_success_total", "abort"] == 1
-    assert told["vllm:generation_tokens_total", ""] == 10
+    samples = await scrape(a)
+    assert samples["pxd_recoveries_total", ""] == 1
+    assert samples["vllm:request_success_total", "length"] == 1
+    assert samples["vllm:request_success_total", "abort"] == 1
+    assert samples["vllm:generation_tokens_total", ""] == 10
     left, done = (each.getMessage() for each in caplog.records if each.name == "pxd.requests")
     assert "abort, 120 tokens in, 0 cached, 0 out, TTFT unknown, speed unknown" in left
     assert "secret" not in left
@@ -131,5 +135,5 @@ async def test_what_was_cached_is_what_clients_are_told() -> None:
         for _ in range(2):
             response = await client.complete(prompt="Is this long? " * 40, max_tokens=9)
             cached += response.json()["usage"]["prompt_tokens_details"]["cached_tokens"]
-        told = await figures(client.node)
-        assert told["vllm:prefix_cache_hits_total", ""] == cached > 0
+        samples = await scrape(client.node)
+        assert samples["vllm:prefix_cache_hits_total", ""] == cached > 0

@@ -34,7 +34,7 @@ _MAX_NESTING = 8
 
 
 class DocumentSource(msgspec.Struct):
-    """Of a document."""
+    """The source of a document block."""
 
     type: str = ""
     data: str = ""

@@ -94,7 +94,7 @@ class PendingConnections:
 
     @contextmanager
     def admit(self, address: str, *, within: float) -> Iterator[trio.CancelScope]:
-        """Cancel the block after `within` seconds, or earlier if its place is needed."""
+        """Cancel the block after `within` seconds, or earlier if its slot is needed."""
         if self._count(address) >= self._per_address:
             self._evict(address)
         elif len(self._scopes) >= self._total:

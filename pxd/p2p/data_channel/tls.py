@@ -19,7 +19,7 @@ from pxd.wire import Buffer
 
 CHUNK = 256 * 1024
 RECORD = 16 * 1024
-"""The most bytes in a TLS record. Parts that fit into one are encrypted together."""
+"""The maximum bytes in a TLS record. Parts that fit into one are encrypted together."""
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 

@@ -50,10 +50,8 @@ def as_cut(problem: Problem, chain: Chain) -> Cut:
 
 
 def renamed(problem: Problem, cut: Cut, left: list[int], held: LoadedRanges) -> Cut:
-    """The same cut on nodes like its own, which are taken out of `left`.
-
-    Of several that are alike it is the one that holds most of the layers already, then the first.
-    """
+    """Move a cut to equivalent nodes, which are removed from `left`. It prefers the node that has
+    most of the layers loaded already, then the first."""
     order = []
     for node, (_, start, end) in zip(cut.order, as_chain(problem, cut), strict=True):
         overlaps = {}
@@ -95,14 +93,14 @@ def best_cuts(
 def _best_of(
     problem: Problem, estimated: dict[Order, tuple[float, Load]], relaxations: Sequence[float]
 ) -> Cut | None:
-    """The best cut of those orders that seem best, each with the load that seems best for it."""
+    """Score the orders with the best estimates exactly, and return the best cut."""
     best: Cut | None = None
     ranked = sorted(estimated, key=lambda order: -estimated[order][0])
     for index, order in enumerate(ranked[: _FINALISTS if relaxations else _RUNNERS_UP]):
-        # Estimates are exact enough to tell more orders apart but for the latency bound.
+        # The estimates rank orders well enough, unless the latency bound is broken.
         if index >= _RUNNERS_UP and best and best.token_s <= problem.workload.token_limit_s:
             break
-        # Halving comes to the same cuts again and again.
+        # Bisection often yields the same cuts.
         for ends in dict.fromkeys(_refined(problem, order, estimated[order][1], relaxations)):
             scored = score(problem, order, ends)
             if best is None or scored.value > best.value * _SLACK:
@@ -140,7 +138,7 @@ def _first_estimates(
 
 
 def _alone(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
-    """Per order: about how much of a step's time a token of one request alone takes."""
+    """The time of a single request's token as a share of a batched step, roughly: (orders,)."""
     one, several = problem.decode(1)[0][:, -1], problem.balanced(batch)[0][:, -1]
     share = one / several
     return np.array([share[[problem.kinds[node] for node in order]].mean() for order in orders])
@@ -197,7 +195,8 @@ class _Steps:
             self._seconds.append(took if len(distinct) == 1 else took[back])
 
     def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
-        """Per order: the fewest seconds of all stages joined, with none above its `limit`.
+        """The minimum joined seconds of all stages, (orders,), with no stage above `limit`,
+        (orders,).
 
         Joined by `np.maximum` that is the slowest stage, by `np.add` the total latency.
         """
@@ -210,7 +209,7 @@ class _Steps:
         return reached[:, -1]
 
     def shortest_way(self, limit: float) -> tuple[float, tuple[int, ...]]:
-        """For the one order there is: seconds of all stages, and the cuts where they end."""
+        """For a single order: the minimum seconds of all stages, and the cuts where they end."""
         reached = np.full(self._cuts, np.inf)
         reached[0] = 0.0
         back = []

@@ -19,7 +19,7 @@ from pxd.planning.result import PipelineEstimate, StageEstimate
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """A pipeline: stages on the nodes of `order` that end at the cuts `ends`, and what it is worth.
+    """A pipeline: stages on the nodes of `order` that end at the cuts `ends`, and its score.
 
     `value` is its share of a plan's objective, in tokens/s with `requests` at once, of which every
     step holds `batch`; `token_s` the time per token of one request alone.

@@ -1,6 +1,6 @@
 """Finds the best division of few nodes into pipelines: every possible set of nodes is tried.
 
-Nodes that are alike are counted, not told apart, so that many nodes of few kinds are few too. The
+Interchangeable nodes are only counted, so many nodes of few kinds stay cheap to search. The
 best plan for a set of nodes is that without one of them, or the best chain of some of them beside
 the best plan for the rest (dynamic programming over multisets).
 """

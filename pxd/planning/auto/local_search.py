@@ -30,7 +30,7 @@ Nodes = tuple[int, ...]
 
 
 class LocalSearch:
-    """Searches among some nodes of the problem; what one search finds out, the next one knows."""
+    """Searches among some nodes of the problem; results are cached between searches."""
 
     def __init__(self, problem: Problem, nodes: Sequence[int]) -> None:
         self._problem, self._nodes = problem, nodes
@@ -43,7 +43,7 @@ class LocalSearch:
         solved = [self._solve(cut.order) or cut for cut in cuts]
         cuts = [max(each, key=lambda cut: cut.value) for each in zip(cuts, solved, strict=True)]
         self._effort = effort
-        # What costs least is tried first, and again after every success.
+        # The cheapest step is tried first, and again after every success.
         steps = (
             partial(self._change_each, _grown),
             partial(self._change_each, _traded),

@@ -56,7 +56,7 @@ class Problem:
     """
 
     def __init__(self, inputs: PlanInputs, links: Links | None = None) -> None:
-        """`links` are those of the inputs, if somebody has sorted them already."""
+        """Pass `links` to reuse an index of the inputs' links."""
         self.model = model = _with_fewer_cuts(inputs.model)
         self.inputs, self.workload = inputs, inputs.workload
         self.sizes = StageSizes(model, inputs.settings.min_kv_tokens)
@@ -86,14 +86,14 @@ class Problem:
         self.kv_budgets = floats([kind.budget.kv for kind in self.kind_list])
         self.links = links or Links(inputs.links)
         self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
-        """Equal for nodes that may stand for each other."""
+        """Equal for interchangeable nodes."""
 
         self.prompt, self.output = _clipped(inputs)
         self.chunks = max(1, -(-self.prompt // PREFILL_CHUNK))
         self.chunk = max(1, -(-self.prompt // self.chunks))
         """Tokens in one prefill chunk of the workload's prompt."""
         nothing = (0,) * model.layers
-        # Two FLOPs per weight of two bytes, where nobody has counted them.
+        # Two FLOPs per weight of two bytes, if the model's FLOPs are unknown.
         self._flops = floats(model.layer_flops or model.layer_bytes)
         self._attention = floats(model.attention_flops or nothing)
         self._kv = floats(model.kv_bytes_per_token)
@@ -191,7 +191,7 @@ class Problem:
         return [*onward, self.links.transfer(names[-1], names[0], 0)]
 
     def _scales(self, roofline: Tables, measured: Sequence[float]) -> Floats:
-        """Per kind: measured time over expected time of the same layers.
+        """Measured over expected time of the same layers, float64 (kinds,).
 
         A node that has not measured itself yet is assumed to miss its roofline by as much as the
         others.
@@ -208,7 +208,7 @@ class Problem:
         return np.where(np.isfinite(scales), scales, usual)
 
     def _weights_read(self, tokens: float) -> Floats:
-        """Bytes per layer that `tokens` tokens touch: of the experts, those somebody chose."""
+        """Bytes of weights that `tokens` tokens read, (layers,); only routed-to experts count."""
         weights = floats(self.model.layer_bytes)
         for layer, experts in enumerate(self.model.experts):
             if experts is not None and experts.total > 0:
@@ -228,7 +228,7 @@ class Problem:
         return sums, np.full(len(self.kind_list), STAGE_OVERHEAD_S)
 
     def _upto(self, per_layer: Floats) -> Floats:
-        """Sums over the layers up to each cut."""
+        """Prefix sums at each cut: (layers,) to (cuts,)."""
         return np.concatenate([[0.0], np.cumsum(per_layer)])[list(self.cuts)]
 
 

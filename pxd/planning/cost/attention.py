@@ -55,7 +55,7 @@ def windowed_attention(fields: ConfigFields) -> Mixer:
 
 
 def borrows_cache(fields: ConfigFields) -> bool:
-    """Whether this is one of the last layers, which read what an earlier one keeps (Gemma)."""
+    """Whether this is one of the last layers, which share an earlier layer's KV cache (Gemma)."""
     shared = fields.maybe("num_kv_shared_layers") or 0
     return fields.layer >= fields.count("num_hidden_layers") - shared > 0
 
@@ -82,7 +82,7 @@ def _grouped(
 
 
 def _latent(fields: ConfigFields) -> Mixer:
-    """MLA: what is kept of a position is one compressed latent and one rotary key.
+    """MLA: the KV cache of a position is one compressed latent and one rotary key.
 
     The FLOPs are those of prefill, which expands the latent; decoding is bound by memory anyway.
     """

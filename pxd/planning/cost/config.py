@@ -65,7 +65,7 @@ def cost_from_config(
         splits=tuple(range(1, count)),
         layer_flops=tuple(2 * layer.active for layer in weights),
         attention_flops=tuple(mixer.flops for mixer in mixers),
-        # A window that is never filled is none.
+        # A window as long as the context is no window.
         windows=tuple(m.window if m.window < (context or MAX_POSITIONS) else 0 for m in mixers),
         state_bytes=tuple(mixer.state for mixer in mixers),
         experts=tuple(

@@ -58,7 +58,7 @@ _LIMITS = {
 class ConfigFields:
     """A configuration: that of the language model, where it is nested, before the outer one.
 
-    Behind both stands what the code of the model's family takes for granted. A list where a count
+    The defaults of the model's family come last. A list where a count
     belongs holds one per layer: `at` picks one, and `layer` is -1 before that. Every method raises
     ValueError, in one line that names the field, for what cannot be right.
     """

@@ -18,7 +18,7 @@ from pxd.planning.strategies.packing import Groups, PipelinePacker, fit
 EXACT_NODES = 14
 SEARCH_STEPS = 15_000
 _STEPS_BEYOND_A_WALK = 500
-"""Of one search, after the first walk through all nodes."""
+"""The steps that one search may take after the first walk through all nodes."""
 
 
 def dynamic(

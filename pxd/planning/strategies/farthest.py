@@ -35,7 +35,7 @@ def farthest_chain(sizes: StageSizes, budgets: Mapping[str, Budget]) -> tuple[in
     chains: dict[_Counts, _Chain] = {(0,) * len(kinds): farthest}
 
     def rank(counts: _Counts) -> tuple[int, int, _Counts]:
-        """Who got farthest comes first; among equals, who used up the least memory."""
+        """Sort by the farthest cut, then by the least memory used."""
         spent = sum(count * kind.weights for count, kind in zip(counts, kinds, strict=True))
         return -chains[counts][0], spent, counts
 

@@ -2,7 +2,7 @@
 
 With three differences: the node that a pipeline starts and ends with pays for both ends; a node
 that has no memory for `lm_head` still counts in full as a stage before the last; a pipeline is cut
-by exact sizes, and gets one more node where these do not bear the estimate out.
+by exact sizes, and gets one more node if the estimate was too optimistic.
 """
 
 from collections.abc import Sequence

@@ -21,7 +21,8 @@ _Open = tuple[int, list[int]]
 
 
 class _State(NamedTuple):
-    """`opened` begins with who needs least. `stages` is how many nodes may still be used."""
+    """`opened` is sorted by the pieces still needed. `stages` is how many nodes may still be
+    used."""
 
     node: int
     opened: list[_Open]

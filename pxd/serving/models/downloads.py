@@ -156,8 +156,10 @@ class Downloads:
 
     async def _remember(self, names: set[str], recipes: dict[str, Recipe]) -> None:
         try:
-            places = dict(self._cluster.places)
-            await self._cluster.save(added=tuple(sorted(names)), quantized=recipes, places=places)
+            sources = dict(self._cluster.local_sources)
+            await self._cluster.save(
+                added=tuple(sorted(names)), quantized=recipes, local_sources=sources
+            )
         except OSError as error:
             raise ChoiceError("storage", f"this node cannot save that: {error}") from error
         self._recipes = recipes

@@ -31,7 +31,7 @@ def known_sources(cluster: Cluster) -> dict[str, str]:
     known = {name: name for name in (DEFAULT_MODEL, *cluster.state.added)}
     for member in cluster.members.values():
         known |= {model.name: model.source or model.name for model in member.record.models}
-    return known | cluster.places | served(cluster.choice) | dict(cluster.choice.sources)
+    return known | cluster.local_sources | served(cluster.choice) | dict(cluster.choice.sources)
 
 
 def known_name(cluster: Cluster, asked: str) -> str | None:
@@ -40,7 +40,7 @@ def known_name(cluster: Cluster, asked: str) -> str | None:
     known = known_sources(cluster)
     if asked in known:
         return asked
-    for name, source in (*cluster.places.items(), *known.items()):
+    for name, source in (*cluster.local_sources.items(), *known.items()):
         if is_same_source(source, asked):
             return name
     if "/" in asked:
@@ -52,7 +52,7 @@ def known_name(cluster: Cluster, asked: str) -> str | None:
 def put_down(cluster: Cluster, name: str, asked: str) -> None:
     """Remember the place that a person gave for a model, unless it was just a name."""
     if "/" in asked and asked not in known_sources(cluster):
-        cluster.places[name] = asked
+        cluster.local_sources[name] = asked
 
 
 @asynccontextmanager
@@ -85,14 +85,14 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
         name = name_for(asked)
         if not await _has_files_of(cluster, name, asked):
             name = name_for(asked, known_sources(cluster))
-    before = cluster.places.get(name)
+    before = cluster.local_sources.get(name)
     put_down(cluster, name, asked)
     try:
         yield name
     except BaseException:
-        cluster.places.pop(name, None)
+        cluster.local_sources.pop(name, None)
         if before is not None:
-            cluster.places[name] = before
+            cluster.local_sources[name] = before
         raise
 
 

@@ -176,7 +176,7 @@ class ModelSource:
         other models can be described meanwhile."""
         file = await _in_thread(self._library.gguf, name)
         # What has that path on another node may be another file.
-        if file is None or name not in self._cluster.places:
+        if file is None or name not in self._cluster.local_sources:
             return None
         async with self._converting:
             with self._looking(name) as look:
@@ -184,7 +184,7 @@ class ModelSource:
 
     async def _adapted(self, name: str) -> Pin | None:
         """Merge the adapter that people gave for a model here, if any, into a copy of it."""
-        model, adapter = split_adapter(self._cluster.places.get(name, ""))
+        model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
             return None
         store = self._library.store

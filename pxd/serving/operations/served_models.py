@@ -237,7 +237,7 @@ class ServedModels:
         if choice := self._cluster.record.choice:
             changes["choice"], changes["models"] = None, to_state(choice)
             changes["sources"], changes["drafts"] = choice.sources, choice.drafts
-            changes["places"] = dict(self._cluster.places)
+            changes["local_sources"] = dict(self._cluster.local_sources)
         await self._cluster.save(**changes)
 
     async def run(self) -> None:
@@ -278,20 +278,23 @@ def from_state(state: identity.NodeState) -> ModelChoice | None:
 
 def with_given_names(state: identity.NodeState) -> identity.NodeState:
     """Name the added models of a release of pxd that called them by their sources."""
-    choice, places = from_state(state), dict(state.places)
+    choice, local_sources = from_state(state), dict(state.local_sources)
     names = {
-        source: name for name, source in (*(choice.sources if choice else ()), *places.items())
+        source: name
+        for name, source in (*(choice.sources if choice else ()), *local_sources.items())
     }
 
     def name_of(source: str) -> str:
-        if "/" not in source or source in places:
+        if "/" not in source or source in local_sources:
             return source
         name = names.setdefault(source, name_for(source, names.values()))
-        places[name] = source
+        local_sources[name] = source
         return name
 
     quantized = {
         name_of(name): (name_of(source), bits) for name, (source, bits) in state.quantized.items()
     }
     added = tuple(map(name_of, state.added))
-    return msgspec.structs.replace(state, added=added, quantized=quantized, places=places)
+    return msgspec.structs.replace(
+        state, added=added, quantized=quantized, local_sources=local_sources
+    )

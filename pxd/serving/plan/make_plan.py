@@ -119,7 +119,7 @@ class Planner:
             await trio.sleep(POLL_S)
 
     def _view(self) -> tuple[object, ...]:
-        """What may call for another plan when it changes, except for measurements and readiness."""
+        """The inputs whose change may need a new plan, except for measurements and readiness."""
         return self._cluster.choice, taking_part(self._cluster.members)
 
     def _is_stranded(self) -> bool:

@@ -18,7 +18,7 @@ from pxd.serving.plan.inputs import beside
 
 
 class PlanRequest(msgspec.Struct, frozen=True):
-    """A model to plan. `basis` is what its plan would follow from if it had all nodes to itself.
+    """A model to plan. `basis` holds the planner's inputs as if it had all nodes to itself.
 
     `before` is the model in the plan in force. `hint` tells people more about a shortage: why its
     layers cannot be split freely, or which nodes are left out.

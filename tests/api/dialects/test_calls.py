@@ -116,8 +116,8 @@ def test_responses(asked: LiveServer, client: openai.OpenAI, stream: bool) -> No
         assert kinds.count("response.output_item.done") == 4
     else:
         response = client.responses.create(model="demo", input=RESPONSES_INPUT, tools=tools)
-    thoughts, text, first, second = response.output
-    assert thoughts.content[0].text == "I must look."
+    reasoning, text, first, second = response.output
+    assert reasoning.content[0].text == "I must look."
     assert text.content[0].text == response.output_text == "Let me see."
     assert (first.call_id, first.name, first.arguments) == ("call_a", "weather", PARIS)
     assert (second.call_id, second.arguments) == ("call_b", "{}")
@@ -149,8 +149,8 @@ def test_messages(asked: LiveServer, claude: anthropic.Anthropic, stream: bool) 
             answer = events.get_final_message()
     else:
         answer = claude.messages.create(**options)
-    thoughts, text, first, second = answer.content
-    assert (thoughts.thinking, text.text) == ("I must look.", "Let me see.")
+    reasoning, text, first, second = answer.content
+    assert (reasoning.thinking, text.text) == ("I must look.", "Let me see.")
     assert (first.id, first.name, first.input) == ("call_a", "weather", {"city": "Paris"})
     assert (second.id, second.input) == ("call_b", {})
     assert answer.stop_reason == "tool_use"

@@ -19,7 +19,7 @@ from tests.api.fakes import LiveServer
 HELLO = [{"role": "user", "content": "hello there you"}]
 
 
-def test_a_whole_answer(client: openai.OpenAI) -> None:
+def test_a_whole_response(client: openai.OpenAI) -> None:
     completion = client.chat.completions.create(model="demo", messages=HELLO)
     assert completion.id == "chatcmpl-fake0"
     assert completion.object == "chat.completion"
@@ -50,7 +50,7 @@ def test_the_largest_integer_is_no_limit(client: openai.OpenAI) -> None:
     assert completion.choices[0].finish_reason == "stop"
 
 
-def test_a_streamed_answer(client: openai.OpenAI) -> None:
+def test_a_streamed_response(client: openai.OpenAI) -> None:
     chunks = list(client.chat.completions.create(model="demo", messages=HELLO, stream=True))
     assert {chunk.id for chunk in chunks} == {"chatcmpl-fake0"}
     assert chunks[0].choices[0].delta.role == "assistant"
@@ -88,7 +88,7 @@ THINKING = [
 ]
 
 
-def test_thoughts_are_kept_apart(server: LiveServer, client: openai.OpenAI) -> None:
+def test_reasoning_is_kept_apart(server: LiveServer, client: openai.OpenAI) -> None:
     server.daemon.ingress.scripts.append(list(THINKING))
     completion = client.chat.completions.create(model="demo", messages=HELLO)
     message = completion.choices[0].message
@@ -100,7 +100,9 @@ def test_thoughts_are_kept_apart(server: LiveServer, client: openai.OpenAI) -> N
     assert "reasoning_content" not in plain.choices[0].message.model_dump()
 
 
-def test_thoughts_are_streamed_before_the_answer(server: LiveServer, client: openai.OpenAI) -> None:
+def test_reasoning_is_streamed_before_the_content(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     server.daemon.ingress.scripts.append(list(THINKING))
     chunks = client.chat.completions.create(model="demo", messages=HELLO, stream=True)
     deltas = [chunk.choices[0].delta.model_dump(exclude_none=True) for chunk in chunks]
@@ -308,7 +310,7 @@ def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> N
         next(chunks)
 
 
-def test_an_answer_that_breaks_off_is_a_failure(server: LiveServer, client: openai.OpenAI) -> None:
+def test_an_output_that_breaks_off_is_a_failure(server: LiveServer, client: openai.OpenAI) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1)])
     with pytest.raises(openai.InternalServerError, match="broke off"):
         client.chat.completions.create(model="demo", messages=HELLO)

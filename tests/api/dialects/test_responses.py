@@ -26,7 +26,7 @@ def test_a_conversation_goes_on(server: LiveServer, client: openai.OpenAI) -> No
     )
 
 
-def test_parts_of_an_answer_come_back(server: LiveServer, client: openai.OpenAI) -> None:
+def test_parts_of_a_response_come_back(server: LiveServer, client: openai.OpenAI) -> None:
     """As a reference to what this node remembers, or unread by a client that wants no memory."""
     thinks = [Delta("", 1, reasoning="Hm."), Delta("one", 1, "stop")]
     server.daemon.ingress.scripts.extend([list(thinks), list(thinks), list(thinks)])
@@ -73,7 +73,7 @@ def test_what_is_forgotten(client: openai.OpenAI, monkeypatch: pytest.MonkeyPatc
         client.responses.create(model="demo", input="three", previous_response_id=first.id)
 
 
-def test_an_answer_that_was_cut(server: LiveServer, client: openai.OpenAI) -> None:
+def test_a_truncated_output(server: LiveServer, client: openai.OpenAI) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1, "length")])
     response = client.responses.create(model="demo", input="one", max_output_tokens=1)
     assert response.status == "incomplete"

@@ -36,14 +36,14 @@ def test_the_book_keeps_what_works_first_and_remembers_it(tmp_path: Path) -> Non
     assert much_later.remembered() == ()
 
 
-def test_the_book_keeps_no_zone_and_knows_news_when_it_hears_them() -> None:
+def test_the_book_keeps_no_zone_and_notices_changes() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
     here, there = Address("fe80::1", 1, PEER), Address("192.0.2.1", 1, PEER)
     assert book.learn(PEER, (here, there))
     book.worked(here._replace(host="fe80::1%eth0"))
     assert book.addresses(PEER) == (here, there)
     assert not book.learn(PEER, (there, here))
-    # What worked is kept although the peer no longer tells of it, and yet comes back as news.
+    # What worked is kept although the peer no longer announces it, and yet counts as a change.
     assert book.learn(PEER, (there,))
     assert book.addresses(PEER) == (here, there)
     assert book.learn(PEER, (here, there))

@@ -102,7 +102,7 @@ def test_what_cannot_be_dialled_directly_comes_last_and_without_a_zone_not_at_al
 
 
 @given(st.lists(st.ip_addresses(), max_size=16), st.integers(0, 12))
-def test_routes_are_bounded_and_each_is_somewhere_that_was_told(
+def test_routes_are_bounded_and_each_is_somewhere_that_was_announced(
     told: list[object], count: int
 ) -> None:
     among = [LocalAddress("fe80::1", f"eth{n}", "fe80::/64", Medium.WIRED, n) for n in range(count)]

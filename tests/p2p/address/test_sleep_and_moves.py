@@ -1,7 +1,7 @@
 from pxd.p2p.address.sleep_and_moves import INTERVAL, SLEPT, NetworkChange, NetworkMonitor
 
 
-def test_a_move_is_a_change_of_addresses_or_a_look_that_comes_late() -> None:
+def test_a_move_is_a_change_of_addresses_or_a_poll_that_comes_late() -> None:
     one, two = frozenset({"192.0.2.1"}), frozenset({"192.0.2.2"})
     watch = NetworkMonitor(100.0, 5000.0, one)
     assert watch.poll(101.0, 5001.0, one) is None

@@ -55,7 +55,7 @@ async def test_two_alone_find_out_by_themselves(nodes: Nodes) -> None:
     assert not original.copied.is_set()
 
 
-async def test_a_node_is_no_copy_of_itself_nor_of_its_former_life(
+async def test_a_node_is_no_copy_of_itself_nor_of_its_former_incarnation(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG", "pxd.p2p")

@@ -108,7 +108,7 @@ def knock(victim: Libp2pNetwork) -> Address:
     return Address("127.0.0.1", port, victim.peer_id)
 
 
-async def test_wrong_proofs_close_the_door_before_noise_and_members_get_in(
+async def test_wrong_proofs_close_connections_before_noise_and_members_get_in(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(penalties_module, "BURST", 3.0)

@@ -95,7 +95,7 @@ async def test_a_channel_at_rest_takes_the_better_way(
     assert not outbox.lost
 
 
-async def test_a_broken_channel_is_told_once(outbox: Outbox, autojump_clock: MockClock) -> None:
+async def test_a_broken_channel_is_reported_once(outbox: Outbox, autojump_clock: MockClock) -> None:
     await outbox.send(b"1")
     Session.close_streams(outbox.session)
     await trio.sleep(1)

@@ -82,7 +82,7 @@ async def test_nodes_on_one_network_find_each_other(
     assert not stranger.peers()
     await eventually(lambda: bool(stranger.discovery().foreign))
     await eventually(lambda: caplog.text.count("another cluster key") == 3)
-    # They do not even try each other's doors.
+    # They do not even try to connect.
     assert not stranger.refusals()
     assert not [refusal for refusal in a.refusals() if refusal.peer == stranger.peer_id]
 

@@ -51,7 +51,7 @@ def filler(number: int, round_: int = 0, size: int = ROUNDS[0] // FRAMES) -> wir
     return wire.Filler(number=number, round=round_, tensor=wire.Tensor("i32", (size // 4,)))
 
 
-async def test_a_measurement_takes_little_and_yields_a_figure(
+async def test_a_measurement_takes_little_and_yields_a_bandwidth(
     two: tuple[Measured, Measured],
 ) -> None:
     a, b = two

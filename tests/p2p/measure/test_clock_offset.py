@@ -53,5 +53,5 @@ async def test_a_peer_that_does_not_tell(nodes: Nodes) -> None:
         await ClockProber().compare(b, a.peer_id, timeout=5)
 
 
-async def test_the_answer_is_the_wall_clock() -> None:
+async def test_the_response_is_the_wall_clock() -> None:
     assert await ClockProber(wall=lambda: 12.5).serve("anybody", None) == ClockReading(12.5)

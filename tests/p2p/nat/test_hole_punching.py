@@ -37,7 +37,7 @@ async def test_hole_punching_cannot_be_asked_for_all_the_time(
     assert a.relayed() == {b.peer_id}
 
 
-async def test_an_address_is_told_as_it_is_seen(star: Star) -> None:
+async def test_an_address_is_reported_as_it_is_seen(star: Star) -> None:
     a, b = await star.joined()
     with trio.fail_after(5):
         assert await a.call(star.middle.peer_id, OBSERVED, None, timeout=5) == "127.0.0.1"

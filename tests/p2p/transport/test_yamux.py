@@ -124,7 +124,7 @@ async def test_a_stream_that_nobody_reads_holds_back_its_writer_only(
     assert len(await other.read(100_000)) == 100_000
 
 
-async def test_many_tiny_frames_take_no_more_room_than_a_large_one(ends: Ends) -> None:
+async def test_many_tiny_frames_take_no_more_memory_than_a_large_one(ends: Ends) -> None:
     _, there = await ends.stream()
     tracemalloc.start()
     try:

@@ -145,7 +145,7 @@ def test_a_joining_node_takes_the_lightest_layer_and_those_after_it() -> None:
     assert loads.join(NodeOffer("c", 60)) == ("c", 3, 6)
 
 
-def test_who_reaches_the_end_pays_for_the_head_and_who_begins_for_the_embedding() -> None:
+def test_who_reaches_the_end_pays_for_lm_head_and_who_begins_for_the_embedding() -> None:
     loads = LayerLoads(small_model(8, head=20), SETTINGS)
     loads.host(NodeOffer("a", 1000), 0, 5)
     assert loads.join(NodeOffer("b", 60)) == ("b", 5, 7)

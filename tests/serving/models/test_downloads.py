@@ -327,7 +327,7 @@ async def test_what_cannot_be_quantised(clock: MockClock, tmp_path: Path) -> Non
     with pytest.raises(ChoiceError, match="is already quantised to 8 bits: serve it as it is"):
         await node.added.add(str(node.source), 4)
     config.write_text(whole)
-    node.view.places[COPY] = str(write_random(tmp_path / "another", layers=1))
+    node.view.local_sources[COPY] = str(write_random(tmp_path / "another", layers=1))
     with pytest.raises(ChoiceError, match="this node already has another source-4bit"):
         await node.added.add(str(node.source), 4)
     other = Node(tmp_path / "other")

@@ -75,13 +75,13 @@ async def test_what_cannot_be_served_leaves_no_name_behind(ben: Cluster) -> None
     with pytest.raises(ModelError):
         async with named(ben, "acme/broken"):
             raise ModelError("it has no tokenizer")
-    assert ben.places == {}
+    assert ben.local_sources == {}
 
 
 async def test_a_model_with_an_adapter_is_called_as_the_adapter(ben: Cluster) -> None:
     asked = with_adapter("Qwen/Qwen3-8B", "/home/ben/runs/sql")
     assert await name_of(ben, asked) == "sql"
-    assert ben.places == {
+    assert ben.local_sources == {
         "Qwen3-8B": "Qwen/Qwen3-8B",
         "sql": with_adapter("Qwen3-8B", "/home/ben/runs/sql"),
     }

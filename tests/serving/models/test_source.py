@@ -273,7 +273,7 @@ async def test_a_tokenizer_that_is_code_needs_leave(nursery: trio.Nursery, tmp_p
         await stranger.models.check_code(str(path))
     gone = str(tmp_path / "gone")
     misled = Source(nursery, tmp_path, Lending(None), trusted=(gone,))
-    misled.cluster.places[str(path)] = gone
+    misled.cluster.local_sources[str(path)] = gone
     with pytest.raises(CodeRefused):
         await misled.models.tokenizer(str(path))
     assert not (path / "ran").exists()
@@ -306,7 +306,7 @@ async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     source = Source(nursery, tmp_path, Lending(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
     assert await source.models.located("qwen3:8b") == repository
-    source.cluster.places["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
+    source.cluster.local_sources["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
     assert await source.models.located("qwen3:8b") == "qwen3:8b"
 
 
@@ -326,7 +326,7 @@ async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
     source = Source(nursery, tmp_path, Lending(None))
     for _ in range(2):
         assert await source.models.located(asked) == str(file)
-        source.cluster.places["tiny-GGUF:Q4_K_M"] = str(file)
+        source.cluster.local_sources["tiny-GGUF:Q4_K_M"] = str(file)
         assert await source.models.located(asked) == asked
         file.unlink()
 
@@ -387,7 +387,7 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     names = {f"model.layers.0.self_attn.q_proj.{part}": size for part, size in shapes.items()}
     write_peft(adapter, names)
     source = Source(nursery, tmp_path, Lending(None))
-    source.cluster.places["sql"] = with_adapter("demo", str(adapter))
+    source.cluster.local_sources["sql"] = with_adapter("demo", str(adapter))
     made = await source.models.describe("sql", asked=True)
     [_, copy] = source.described
     assert made.fingerprint == describe_checkpoint(copy).fingerprint
@@ -398,6 +398,6 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     assert await source.models.describe("sql") == made
     shutil.rmtree(adapter)
     assert await source.models.describe("sql", asked=True) == made
-    source.cluster.places["own"] = with_adapter("own", str(adapter))
+    source.cluster.local_sources["own"] = with_adapter("own", str(adapter))
     with pytest.raises(ModelError, match="there is no model 'own'"):
         await source.models.describe("own", asked=True)

@@ -47,7 +47,8 @@ class Seen:
 
 
 class House:
-    """A door per node, with gossip that arrives at once: all see each other's digests."""
+    """An `AccessControl` per node, with gossip that arrives at once: all see each other's
+    digests."""
 
     def __init__(self, nursery: trio.Nursery, directory: Path) -> None:
         self.nursery = nursery

@@ -103,7 +103,7 @@ async def test_requests_that_do_not_end_are_moved(clock: MockClock) -> None:
     assert nodes(b.leader.model().all_pipelines) == [["a"]]
 
 
-async def test_it_waits_no_longer_than_it_was_told(clock: MockClock) -> None:
+async def test_it_waits_no_longer_than_its_timeout(clock: MockClock) -> None:
     b = await replaced_by_c()
     assert await b.leave((3, lambda: b.leader.obey("loading"))) == pytest.approx(LIMIT)
 
@@ -169,7 +169,7 @@ async def asked(b: Leaver, *requests: Asking) -> float:
         return await b.leave((3, lambda: b.leader.obey(b=0)))
 
 
-async def test_its_own_clients_have_their_answers(clock: MockClock) -> None:
+async def test_its_own_clients_get_their_responses(clock: MockClock) -> None:
     """New requests are taken until the others serve."""
     b = await serving(a=16, b=16)
     served, early, late = Asking(b, 0, 9), Asking(b, 2, 3), Asking(b, 7, 1)

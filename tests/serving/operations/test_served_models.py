@@ -120,7 +120,7 @@ def test_an_older_release_called_models_by_their_sources() -> None:
     new = with_given_names(old)
     assert new.added == ("ben/tiny", "Qwen3-8B-4bit")
     assert new.quantized == {"Qwen3-8B-4bit": ("Qwen3-8B", 4)}
-    assert new.places["Qwen3-8B-4bit"] == "Qwen/Qwen3-8B-4bit"
+    assert new.local_sources["Qwen3-8B-4bit"] == "Qwen/Qwen3-8B-4bit"
     assert with_given_names(new) == new
 
 
@@ -207,7 +207,7 @@ async def test_the_option_names_a_directory_that_another_machine_has_elsewhere(
     await trio.sleep(1)
     assert node.chosen is not None
     assert node.chosen.names == (name,)
-    assert node.saved.state.places == {name: str(here)}
+    assert node.saved.state.local_sources == {name: str(here)}
 
 
 @pytest.mark.parametrize("asked", ["/home/ann/sql.gguf", "demo with adapter /home/ann/sql"])
@@ -289,7 +289,7 @@ async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
     assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 
 
-async def test_code_is_trusted_by_the_place_where_it_is() -> None:
+async def test_code_is_trusted_by_its_source() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="name the hub id"):
         await node.served_models.use("real", trust_code=True)

@@ -74,7 +74,7 @@ async def test_the_plan_pins_the_revision_of_the_hub(clock: MockClock) -> None:
     assert revisions == {"acme/sums": "c0ffee", "sums": ""}
 
 
-async def test_figures_measured_while_serving_change_no_plan(clock: MockClock) -> None:
+async def test_speeds_measured_while_serving_change_no_plan(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8, b=8, c=8)
     await leader.run_for(60)
     [pipeline] = leader.plans[0].models[0].pipelines
@@ -114,7 +114,7 @@ async def test_a_plan_that_does_not_follow_from_its_basis_is_found_out(clock: Mo
     assert "cannot be computed" in mismatch(twisted, NodeOffer("b", 16 * GIB))
 
 
-async def test_the_audit_tells_what_it_found_and_takes_it_back(clock: MockClock) -> None:
+async def test_the_audit_reports_what_it_found_and_clears_it(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
     await leader.run_for(60)
     [plan] = leader.plans
@@ -142,7 +142,7 @@ async def test_a_shortage_is_a_plan_that_says_what_is_missing(clock: MockClock) 
     assert "GiB" in model.reason
 
 
-async def test_a_new_leader_plans_what_is_served_without_a_look_at_the_model(
+async def test_a_new_leader_plans_what_is_served_without_examining_the_model(
     clock: MockClock,
 ) -> None:
     def nowhere() -> ModelDescription:
@@ -180,7 +180,7 @@ async def test_what_is_served_is_the_model_and_not_what_the_leader_has_by_that_n
     assert len(leader.plans) == 1
 
 
-async def test_a_leader_looks_at_a_model_that_nobody_serves(clock: MockClock) -> None:
+async def test_a_leader_examines_a_model_that_nobody_serves(clock: MockClock) -> None:
     def nowhere() -> ModelDescription:
         raise ModelError("no such directory here")
 

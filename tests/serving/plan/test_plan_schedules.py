@@ -136,5 +136,5 @@ def test_no_node_is_ever_given_more_than_it_offers(schedule: list[Event], gib: l
 
 @settings(max_examples=25, deadline=None)
 @given(events)
-def test_with_room_for_all_nothing_that_is_served_ends_by_a_plan(schedule: list[Event]) -> None:
+def test_with_memory_for_all_nothing_that_is_served_ends_by_a_plan(schedule: list[Event]) -> None:
     play(schedule, [200] * 4, roomy=True)

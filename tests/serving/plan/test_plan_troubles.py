@@ -61,7 +61,7 @@ async def test_where_nobody_else_can_it_goes_on_and_the_plan_says_why(clock: Moc
     assert leader.model().retiring == ()
 
 
-async def test_a_long_look_at_a_model_does_not_hold_up_what_a_death_calls_for(
+async def test_a_long_examination_of_a_model_does_not_hold_up_what_a_death_calls_for(
     clock: MockClock,
 ) -> None:
     models = Models(description)
@@ -127,7 +127,7 @@ async def test_a_node_that_is_needed_stays_however_slow(clock: MockClock) -> Non
     assert [sorted(chain) for chain in nodes(leader.model().pipelines)] == [["a", "b"]]
 
 
-def test_a_slow_node_has_the_figures_that_it_has_now() -> None:
+def test_a_slow_node_has_the_speeds_that_it_has_now() -> None:
     report = StageReport(
         model="m", pipeline="p", start=0, end=2, state="ready", decode_s=0.1, prefill_s=0.01
     )
@@ -141,8 +141,8 @@ def test_a_slow_node_has_the_figures_that_it_has_now() -> None:
     inputs = inputs_of("m", model_of(4), {each.record.id: each for each in members})
     offers = {offer.id: offer for offer in inputs.offers}
     assert [offer.slow for offer in inputs.offers] == [True, True, True, False]
-    figures = [offer.measured and offer.measured.decode_s for offer in inputs.offers]
-    assert figures == [0.4, 0.1, None, 0.1]
+    values = [offer.measured and offer.measured.decode_s for offer in inputs.offers]
+    assert values == [0.4, 0.1, None, 0.1]
     assert offers["a"].measured is not None
     assert offers["a"].measured.prefill_s == 0.04
 

@@ -258,7 +258,7 @@ async def test_what_heads_said_before_a_model_was_stopped_does_not_end_it(clock:
     assert leader.states() == {"other": "planned"}
 
 
-async def test_without_room_for_both_the_old_one_goes_first(clock: MockClock) -> None:
+async def test_without_memory_for_both_the_old_one_goes_first(clock: MockClock) -> None:
     leader = Leader(Models(description, other=description), a=10)
     await serving(leader)
     leader.choose("other", outgoing=("sums",))
@@ -279,7 +279,7 @@ async def test_a_new_model_that_cannot_be_served_ends_nothing(clock: MockClock) 
     leader.choose("other", outgoing=("sums",))
     await leader.run_for(300)
     assert leader.states() == {"sums": "outgoing", "other": "waiting"}
-    # It can be taken back: not even its head notices.
+    # It can be undone: not even its head notices.
     leader.choose("sums")
     await leader.run_for(5)
     assert leader.states() == {"sums": "planned"}
@@ -368,7 +368,7 @@ async def test_no_model_has_two_pipelines_while_another_one_has_none(clock: Mock
     ]
 
 
-async def test_a_model_without_room_says_what_to_do(clock: MockClock) -> None:
+async def test_a_model_without_memory_says_what_to_do(clock: MockClock) -> None:
     leader = Leader(Models(description, other=description), a=10)
     await serving(leader)
     leader.choose("sums", "other")
@@ -395,7 +395,7 @@ async def test_a_model_that_came_later_keeps_its_place(clock: MockClock) -> None
     assert {pipeline.id for pipeline in kept} & {pipeline.id for pipeline in before}
 
 
-async def test_a_model_takes_the_room_that_another_one_has_left(clock: MockClock) -> None:
+async def test_a_model_takes_the_memory_that_another_one_has_left(clock: MockClock) -> None:
     other = description(layers=6, layer_bytes=2 * GIB // 3)
     leader = Leader(Models(description, other=lambda: other), a=8, b=8)
     await serving(leader)

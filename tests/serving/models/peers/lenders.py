@@ -34,7 +34,7 @@ class Lender:
         self.described = Described(name, cluster.members)
         self.described.leader = next(iter(cluster.members))
         seen = view(name, gossip=self.described)
-        self.places = seen.places
+        self.local_sources = seen.local_sources
         self.library = Library(root / f"cache-{name}", seen.sources_of)
         held = _Announcing(lambda: cluster.announce(name))
         self.files = WeightsFetch(self.network, seen, self.library.store, held)  # type: ignore[arg-type]
@@ -76,7 +76,7 @@ class Lenders:
 
     def give(self, name: str, directory: Path) -> None:
         """`directory` is the model at this node, and nowhere else."""
-        self.nodes[name].places[MODEL] = str(directory)
+        self.nodes[name].local_sources[MODEL] = str(directory)
         self.announce(name)
 
     @contextlib.asynccontextmanager

@@ -1,4 +1,4 @@
-"""A lone pipeline: the leader looks for a second one again, for figures of a moment may mislead."""
+"""A lone pipeline: the leader tries for a second one again, as one measurement may mislead."""
 
 import msgspec
 import pytest
@@ -26,7 +26,7 @@ async def alone(*, a: float = 16, b: float = 8, c: float = 8) -> Leader:
     return leader
 
 
-async def test_it_is_found_once_the_figures_are_better(clock: MockClock) -> None:
+async def test_it_is_found_once_the_speeds_are_better(clock: MockClock) -> None:
     leader = await alone()
     count = len(leader.plans)
     leader.record("c", device=USUAL)
@@ -58,7 +58,7 @@ async def test_what_is_being_loaded_comes_first(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize(("gib", "possible"), [((16, 8, 8), True), ((5, 5, 5), False)])
-async def test_looks_become_rarer_and_there_are_none_in_vain(
+async def test_full_replans_become_rarer_and_there_are_none_in_vain(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch, gib: tuple[float, ...], possible: bool
 ) -> None:
     looks = 0

@@ -66,7 +66,7 @@ def test_a_failed_stream_ends_without_done(server: LiveServer) -> None:
     assert "[DONE]" not in response.text
 
 
-def test_a_recovery_is_told_in_a_comment(server: LiveServer) -> None:
+def test_a_recovery_is_reported_in_a_comment(server: LiveServer) -> None:
     """Clients skip it; pxd's page shows it."""
     failure = trio.Event()
     script: list[Step] = [Delta("a", 1), failure, Delta("b", 1), Delta("", 0, "stop")]
