@@ -282,7 +282,7 @@ class MemoryNetwork:
 
     async def _answer(self, peer: str, name: str, payload: bytes, call: _Call) -> None:
         try:
-            call.finish(await self._services.answer(peer, name, payload))
+            call.finish(await self._services.dispatch(peer, name, payload))
         except CallFailed as error:
             call.finish(error)
 

@@ -132,7 +132,7 @@ async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.Mock
     assert trio.current_time() - began == pytest.approx(1, abs=0.1)
 
 
-@pytest.mark.parametrize("cost", ["ANSWER_BYTES", "NUMBER_BYTES"])
+@pytest.mark.parametrize("cost", ["CHOICE_BYTES", "ELEMENT_BYTES"])
 def test_choices_and_embeddings_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
 ) -> None:

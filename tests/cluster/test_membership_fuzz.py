@@ -55,7 +55,7 @@ messages = st.one_of(
         GossipDelta,
         updates=updates,
         wants=st.lists(nodes, max_size=6).map(tuple),
-        answer=st.booleans(),
+        is_reply=st.booleans(),
     ),
     st.builds(
         Digest,

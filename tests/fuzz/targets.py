@@ -57,7 +57,7 @@ def _calls() -> Iterator[Target]:
         services.add(method, serve)
         yield Target(
             f"request {name}",
-            lambda data, name=name, services=services: drive(services.answer(PEER, name, data)),
+            lambda data, name=name, services=services: drive(services.dispatch(PEER, name, data)),
             (CallFailed,),
             encoded(method.request.type),
         )

@@ -23,10 +23,10 @@ class Restated:
         self.layers = model.layers
         self.nodes = sorted(offers, key=lambda offer: (-self.capacity(offer), offer.id))
 
-    def capacity(self, offer: NodeOffer, *, embedding: bool = False, head: bool = False) -> int:
+    def capacity(self, offer: NodeOffer, *, embedding: bool = False, lm_head: bool = False) -> int:
         room = math.floor(offer.memory * self.settings.weight_share)
         room -= self.model.embedding_bytes * embedding
-        room -= self.model.lm_head_bytes * (head and not (embedding and self.model.tied))
+        room -= self.model.lm_head_bytes * (lm_head and not (embedding and self.model.tied))
         return max(0, math.floor(room / self.model.layer_bytes[0]))
 
     def filled(self, nodes: Sequence[NodeOffer]) -> Chain:

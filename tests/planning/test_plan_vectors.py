@@ -8,9 +8,9 @@ from pxd.planning.capacity import layer_capacity
 from tests.planning.vectors import GPUS, KINDS, OTHER_SHARES, SHARES, VECTORS, model
 
 
-def capacity(gpu: str, share: float, *, embedding: bool = False, head: bool = False) -> int:
+def capacity(gpu: str, share: float, *, embedding: bool = False, lm_head: bool = False) -> int:
     room = math.floor(GPUS[gpu]["num_gpus"] * GPUS[gpu]["memory_gb"] * 2**30 * share)
-    return layer_capacity(room, model(8), embedding=embedding, lm_head=head)
+    return layer_capacity(room, model(8), embedding=embedding, lm_head=lm_head)
 
 
 @pytest.mark.parametrize("gpu", KINDS)
@@ -19,7 +19,7 @@ def test_capacity_at_both_ends_of_the_model(gpu: str) -> None:
     found = {
         "plain": capacity(gpu, share),
         "embed": capacity(gpu, share, embedding=True),
-        "lm_head": capacity(gpu, share, head=True),
+        "lm_head": capacity(gpu, share, lm_head=True),
         "embed+lm_head(untied)": capacity(gpu, share, embedding=True, lm_head=True),
     }
     assert found == VECTORS["capacities"][gpu]

@@ -101,7 +101,7 @@ def test_roofline_latency(node: dict[str, Any]) -> None:
 
 def test_compute_bounds_a_slow_chip() -> None:
     stage = ReferenceStage(
-        layers=2, embedding=False, lm_head=False, tflops=1, bandwidth=1e6, requests=8
+        layers=2, embedding=False, head=False, tflops=1, bandwidth=1e6, requests=8
     )
     flops = DERIVED["decoder_layer_flops"]["b8_t1_s4096"]
     # 8-bit weights multiply 1.6 times as fast as 16-bit ones

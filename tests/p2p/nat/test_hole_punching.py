@@ -20,8 +20,8 @@ async def test_hole_punching_cannot_be_asked_for_all_the_time(
     a, b = await star.joined()
     punch = Punch(("127.0.0.1", "nonsense", "224.0.0.1", "::ffff:127.0.0.1"), 1)
     # The other end begins by itself.
-    await eventually(lambda: bool(a._upgrades._answering))
-    await eventually(lambda: not a._upgrades._answering)
+    await eventually(lambda: bool(a._hole_puncher._answering))
+    await eventually(lambda: not a._hole_puncher._answering)
 
     async def refused(one: object, other: object) -> None:
         with pytest.raises(CallFailed, match="not-due"):
@@ -32,7 +32,7 @@ async def test_hole_punching_cannot_be_asked_for_all_the_time(
     # The end that was called does not dial, nor does anybody on a direct connection.
     await refused(a, b)
     await refused(star.middle, a)
-    await eventually(lambda: not a._upgrades._answering)
+    await eventually(lambda: not a._hole_puncher._answering)
     assert (await a.call(b.peer_id, ECHO, Text("still"), timeout=5)).text == "still"
     assert a.relayed() == {b.peer_id}
 
@@ -42,7 +42,7 @@ async def test_an_address_is_reported_as_it_is_seen(star: Star) -> None:
     with trio.fail_after(5):
         assert await a.call(star.middle.peer_id, OBSERVED, None, timeout=5) == "127.0.0.1"
         assert await a.call(b.peer_id, OBSERVED, None, timeout=5) == ""
-    assert await a._upgrades._own_hosts(link(a, b)) == ()
+    assert await a._hole_puncher._own_hosts(link(a, b)) == ()
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1%..", "192.0.2.1%victim.example"])

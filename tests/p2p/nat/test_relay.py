@@ -194,7 +194,7 @@ async def test_a_banned_member_is_passed_on_by_nobody(star: Star) -> None:
     with pytest.raises(PeerUnreachable):
         await c.call(b.peer_id, ECHO, Text("hi"), timeout=10)
     with pytest.raises(DialFailed, match="does not pass this one on"):
-        await c._circuits.dial(link(c, star.middle), b.peer_id)
+        await c._relay_client.dial(link(c, star.middle), b.peer_id)
 
 
 async def test_nothing_is_relayed_over_a_relayed_connection(star: Star) -> None:
