@@ -1,4 +1,4 @@
-"""Stages with a second tier that copy what they hold, as late as they may.
+"""Offloading stages that copy what they hold, as late as they may.
 
 A copy reads and writes only when it is finished, so that a block or a slot that was given to
 somebody else in the meantime shows as wrong content.
@@ -16,7 +16,7 @@ from pxd.wire import BlockCopy, SampledToken
 from .pipeline import Pipeline, SharingPipeline
 
 
-class TierStage(Pipeline):
+class OffloadStage(Pipeline):
     """Slots hold the tokens of a block and all before it, which is what its KV depends on."""
 
     def __init__(self, capacity: int | None = None) -> None:
@@ -139,7 +139,7 @@ class Stages:
     """A pipeline of `count` stages, of which the last one answers."""
 
     def __init__(self, count: int, capacity: int, *, shares: bool = False) -> None:
-        make = SharingTierStage if shares else TierStage
+        make = SharingTierStage if shares else OffloadStage
         self.all = [make(capacity) for _ in range(count)]
 
     @property
@@ -154,7 +154,7 @@ class Stages:
         return sampled
 
 
-class Tiered:
+class Offloading:
     """A scheduler with its stages. Steps are done at once, copies when somebody says so."""
 
     def __init__(
@@ -163,10 +163,10 @@ class Tiered:
         blocks: int = 64,
         slots: int = 64,
         *,
-        tells: bool = True,
+        reports: bool = True,
         **options: object,
     ) -> None:
-        """With `tells`, the stages have told that their slots are empty."""
+        """With `reports`, the stages have reported that their slots are empty."""
         config = SchedulerConfig(
             kv_tokens=blocks * BLOCK_TOKENS,
             stages=stages,
@@ -176,7 +176,7 @@ class Tiered:
         self.scheduler = Scheduler(config)
         self.stages = Stages(stages, blocks)
         self.pool, self.offload = self.scheduler.kv_cache.pool, self.scheduler.kv_cache.offload
-        for stage in range(stages if tells else 0):
+        for stage in range(stages if reports else 0):
             self.scheduler.kv_cache.offload.found(stage, {})
         self.answers: dict[int, list[int]] = {}
         self.steps: list[PlannedStep] = []
@@ -212,7 +212,7 @@ class Tiered:
 
     @property
     def loading(self) -> int:
-        """Requests that wait for blocks from the second tier."""
+        """Requests that wait for offloaded blocks."""
         return sum(sequence.loading for sequence in self.scheduler._running.values())
 
     @property

@@ -58,7 +58,7 @@ def drawn(known: list[int], given: tuple[int, ...], *, ends: bool) -> int:
 
 
 class Oracle:
-    """Guesses right for a while, and then, on purpose, wrong."""
+    """Proposes the right tokens for a while, and then wrong ones."""
 
     def propose(self, tokens: Sequence[int], most: int) -> list[int]:
         dice = random.Random(tokens[-1])

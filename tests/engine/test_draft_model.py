@@ -1,4 +1,4 @@
-"""A draft beside a scheduler: who waits for whom, and what comes of wrong guesses."""
+"""A draft beside a scheduler: who waits for whom, and what comes of rejected draft tokens."""
 
 import random
 from collections.abc import Callable
@@ -20,7 +20,7 @@ PROMPT = [1, 2, 3]
 
 
 class Drafting:
-    """What computes the draft: it holds tokens in place of KV, and draws with `draw`."""
+    """What computes the draft: it holds tokens in place of KV, and samples with `draw`."""
 
     def __init__(self, draft: DraftModel, draw: Callable[[list[int]], int], blocks: int) -> None:
         self.draft, self.draw = draft, draw
@@ -73,10 +73,10 @@ class Run:
             while (step := self.scheduler.schedule()) is None:
                 assert self.drafting.advance(), "nobody waits for nothing"
                 waits += 1
-            drawn = self.pipeline.run(step)
+            sampled = self.pipeline.run(step)
             while self.drafting.advance():
                 pass
-            for result in self.scheduler.step_done(step.number, drawn):
+            for result in self.scheduler.step_done(step.number, sampled):
                 said += result.tokens
             if any(row.num_samples for row in step.rows):
                 self.waits.append(waits)
@@ -162,13 +162,13 @@ def test_who_waits_comes_before_others_with_long_texts() -> None:
 @pytest.mark.parametrize(
     ("rate", "costs", "ready", "count"),
     [
-        (0.9, StepCosts(0.02, 0.0, 0.0), 0, 16),  # guesses cost nothing
+        (0.9, StepCosts(0.02, 0.0, 0.0), 0, 16),  # draft tokens cost nothing
         (0.0, StepCosts(0.02, 0.0, 0.001), 16, 0),  # and gain nothing
         (0.6, StepCosts(0.02, 0.0, 0.02), 0, 0),  # the draft takes as long as the model
         (0.6, StepCosts(0.02, 0.001, 0.02), 3, 3),  # but these are there already
     ],
 )
-def test_how_many_guesses_pay(rate: float, costs: StepCosts, ready: int, count: int) -> None:
+def test_how_many_draft_tokens_pay(rate: float, costs: StepCosts, ready: int, count: int) -> None:
     assert best_count(rate, costs, 16, ready) == count
 
 

@@ -1,4 +1,4 @@
-"""The rules of the second tier, with 1, 2 and 3 stages that copy."""
+"""The rules of KV offloading, with 1, 2 and 3 stages that copy."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ import pytest
 
 import pxd.engine.kv_cache
 from pxd.engine.blocks import BLOCK_TOKENS
-from tests.engine.offload_stages import Tiered
+from tests.engine.offload_stages import Offloading
 from tests.engine.pipeline import answer, request
 
 
@@ -20,11 +20,11 @@ def prompt(family: int, blocks: int, tail: int = 0) -> list[int]:
     return [family * 10_000 + i for i in range(blocks * BLOCK_TOKENS)] + [tail]
 
 
-def ask(system: Tiered, number: int, tokens: list[int], new: int = 1, **more: Any) -> None:
+def ask(system: Offloading, number: int, tokens: list[int], new: int = 1, **more: Any) -> None:
     system.scheduler.add(request(number, tokens, new, **more))
 
 
-def evict_everything(system: Tiered, number: int) -> None:
+def evict_everything(system: Offloading, number: int) -> None:
     """Another request needs every block that there is."""
     tokens = [number + 500_000] * (system.pool.capacity * BLOCK_TOKENS - 1)
     ask(system, number, tokens)
@@ -32,19 +32,19 @@ def evict_everything(system: Tiered, number: int) -> None:
     assert system.answers[number] == answer(tokens, 1)
 
 
-def is_at_rest(system: Tiered) -> bool:
+def is_at_rest(system: Offloading) -> bool:
     """Nobody holds anything, and nothing is missing."""
     assert not system.scheduler.requests
     free = system.offload.slots.free + system.offload.retired
     return system.pool.used == 0 and free == system.offload.slots.capacity
 
 
-def names(system: Tiered, tokens: list[int]) -> list[bytes]:
+def names(system: Offloading, tokens: list[int]) -> list[bytes]:
     return system.scheduler.kv_cache.hashes(b"").of(tokens, len(tokens) // BLOCK_TOKENS)
 
 
 def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None:
-    system = Tiered(stages, blocks=7, slots=32)
+    system = Offloading(stages, blocks=7, slots=32)
     ask(system, 0, prompt(1, 2))
     system.settle()
     evict_everything(system, 1)
@@ -65,7 +65,7 @@ def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None
 
 
 def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
-    system = Tiered(stages, blocks=7, step_tokens=7 * BLOCK_TOKENS)
+    system = Offloading(stages, blocks=7, step_tokens=7 * BLOCK_TOKENS)
     ask(system, 0, prompt(1, 2), new=20)
     while 0 in system.scheduler.requests:
         step = system.step()
@@ -83,21 +83,21 @@ def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
 
 
 def test_a_request_need_not_wait_until_all_new_blocks_are_stored(stages: int) -> None:
-    system = Tiered(stages, blocks=256)
+    system = Offloading(stages, blocks=256)
     ask(system, 0, prompt(1, 40))
     system.settle()
     assert [len(store.blocks) for store in system.stores] == [16, 16, 8]
 
 
 def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
-    old = Tiered(stages, blocks=256)
+    old = Offloading(stages, blocks=256)
     ask(old, 0, prompt(1, 3))
     old.settle()
     [store] = old.stores
-    system = Tiered(stages, tells=False)
+    system = Offloading(stages, reports=False)
     ask(system, 0, prompt(2, 3))
     system.settle()
-    assert not system.stores, "the stages have not told yet what they have"
+    assert not system.stores, "the stages have not reported yet what they have"
     for number, stage in enumerate(system.stages.all):
         stage.slots = old.stages.all[number].slots
         kept = 2 if number == stages - 1 else 3
@@ -110,8 +110,8 @@ def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
     assert is_at_rest(system)
 
 
-def test_what_is_in_the_tier_takes_no_further_slot(stages: int) -> None:
-    system = Tiered(stages, blocks=7, slots=32)
+def test_an_offloaded_block_takes_no_second_slot(stages: int) -> None:
+    system = Offloading(stages, blocks=7, slots=32)
     ask(system, 0, prompt(1, 2))
     system.settle()
     evict_everything(system, 1)
@@ -133,7 +133,7 @@ def test_what_is_in_the_tier_takes_no_further_slot(stages: int) -> None:
 
 @pytest.mark.parametrize("touched", [False, True])
 def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> None:
-    system = Tiered(stages, blocks=16, slots=4, step_tokens=1024)
+    system = Offloading(stages, blocks=16, slots=4, step_tokens=1024)
     ask(system, 0, prompt(1, 2))
     system.settle()
     ask(system, 1, prompt(2, 2))
@@ -151,7 +151,7 @@ def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> N
 
 
 def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int) -> None:
-    system = Tiered(stages)
+    system = Offloading(stages)
     ask(system, 0, prompt(1, 2))
     system.run()
     assert not system.scheduler.requests
@@ -180,9 +180,9 @@ def test_blocks_of_who_leaves_during_a_load_stay_until_it_is_done(stages: int, w
     assert 2 not in system.answers
 
 
-def stored_and_evicted(stages: int, **options: object) -> Tiered:
-    """A tier that holds four blocks of family 1, of which the device knows nothing."""
-    system = Tiered(stages, blocks=7, slots=32, **options)
+def stored_and_evicted(stages: int, **options: object) -> Offloading:
+    """Offload slots that hold four blocks of family 1, of which the device knows nothing."""
+    system = Offloading(stages, blocks=7, slots=32, **options)
     ask(system, 0, prompt(1, 4))
     system.settle()
     evict_everything(system, 1)
@@ -192,13 +192,13 @@ def stored_and_evicted(stages: int, **options: object) -> Tiered:
 
 
 def test_blocks_without_a_hash_are_never_stored(stages: int) -> None:
-    system = Tiered(stages, step_tokens=64 * BLOCK_TOKENS)
+    system = Offloading(stages, step_tokens=64 * BLOCK_TOKENS)
     ask(system, 0, [5] * (BLOCK_TOKENS + 30), new=20)
     ask(system, 1, [6] * 40, new=10)
     system.settle()
     table = next(g.blocks for s in system.steps for g in s.new_blocks if g.request == 0)
     assert [copy.blocks for copy in system.stores] == [(table[0],)]
-    blind = Tiered(stages, prefix_cache=False)
+    blind = Offloading(stages, prefix_cache=False)
     ask(blind, 0, prompt(1, 4))
     blind.settle()
     assert blind.stores == []
@@ -208,8 +208,8 @@ def test_blocks_without_a_hash_are_never_stored(stages: int) -> None:
 def test_a_load_fills_exactly_what_follows_the_local_hit(
     stages: int, known: int, loaded: int
 ) -> None:
-    """Four blocks are in the tier, the device still has two; the request knows `known` of them."""
-    system = Tiered(stages, blocks=6, slots=32, step_tokens=6 * BLOCK_TOKENS)
+    """Four blocks are offloaded, the device still has two; the request knows `known` of them."""
+    system = Offloading(stages, blocks=6, slots=32, step_tokens=6 * BLOCK_TOKENS)
     ask(system, 0, prompt(1, 4))
     system.settle()
     held = system.pool.find(names(system, prompt(1, 4)))
@@ -245,7 +245,7 @@ def test_a_long_hit_is_loaded_in_parts(stages: int, monkeypatch: pytest.MonkeyPa
 
 
 def test_blocks_being_stored_are_given_to_nobody(stages: int) -> None:
-    system = Tiered(stages, blocks=4)
+    system = Offloading(stages, blocks=4)
     ask(system, 0, prompt(1, 2))
     system.run()
     assert system.pool.free == 2
@@ -259,7 +259,7 @@ def test_blocks_being_stored_are_given_to_nobody(stages: int) -> None:
 
 
 def test_slots_being_loaded_from_are_given_to_nobody(stages: int) -> None:
-    system = Tiered(stages, blocks=16, slots=4)
+    system = Offloading(stages, blocks=16, slots=4)
     ask(system, 0, prompt(1, 3))
     system.settle()
     system.pool.drop(system.pool.allocate(16))
@@ -290,7 +290,7 @@ def test_others_run_and_are_let_in_while_a_hit_is_loaded(stages: int) -> None:
 
 @pytest.mark.parametrize("slots", [0, 1])
 def test_what_finds_no_slot_is_computed_again(stages: int, slots: int) -> None:
-    system = Tiered(stages, blocks=7, slots=slots)
+    system = Offloading(stages, blocks=7, slots=slots)
     ask(system, 0, prompt(1, 3))
     system.settle()
     evict_everything(system, 1)
@@ -301,8 +301,8 @@ def test_what_finds_no_slot_is_computed_again(stages: int, slots: int) -> None:
     assert is_at_rest(system)
 
 
-def test_a_store_that_fails_on_one_stage_is_in_the_tier_of_none(stages: int) -> None:
-    system = Tiered(stages, slots=8, step_tokens=8192)
+def test_a_store_that_fails_on_one_stage_is_offloaded_on_none(stages: int) -> None:
+    system = Offloading(stages, slots=8, step_tokens=8192)
     ask(system, 0, prompt(1, 3))
     system.run()
     [copy] = system.stores
@@ -319,7 +319,7 @@ def test_a_store_that_fails_on_one_stage_is_in_the_tier_of_none(stages: int) -> 
 
 def test_when_every_store_fails_it_is_given_up(stages: int) -> None:
     """A full disk must not keep the pipeline busy for ever."""
-    system = Tiered(stages, slots=8, step_tokens=8192)
+    system = Offloading(stages, slots=8, step_tokens=8192)
     for number in range(12):
         ask(system, number, prompt(number, 3))
         system.run()
@@ -394,7 +394,7 @@ def test_a_stage_that_is_lost_in_the_middle_of_a_copy(stages: int, kind: str) ->
     assert given_up == ([2] if kind == "load" else [])
     survivors = system.stages.all[:-1]
     late = [stage.jobs.copy() for stage in survivors]
-    after = Tiered(stages, blocks=7, slots=32, step_tokens=8192)
+    after = Offloading(stages, blocks=7, slots=32, step_tokens=8192)
     for stage, old, jobs in zip(after.stages.all, survivors, late, strict=False):
         stage.slots = old.slots
         for copy, work in jobs:
@@ -412,7 +412,7 @@ def test_a_stage_that_is_lost_in_the_middle_of_a_copy(stages: int, kind: str) ->
 
 
 def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
-    system = Tiered(stages, slots=8)
+    system = Offloading(stages, slots=8)
     ask(system, 0, prompt(1, 2))
     system.run()
     [copy] = system.stores
@@ -427,10 +427,10 @@ def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
     assert is_at_rest(system)
 
 
-def test_with_preemption_a_lone_request_waits_for_a_copy_instead_of_making_room(
+def test_a_lone_request_waits_for_a_copy_instead_of_being_preempted(
     stages: int,
 ) -> None:
-    system = Tiered(stages, blocks=5, step_tokens=8192)
+    system = Offloading(stages, blocks=5, step_tokens=8192)
     ask(system, 0, prompt(1, 2))
     while 0 in system.scheduler.requests:
         system.step()

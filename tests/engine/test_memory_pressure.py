@@ -23,13 +23,13 @@ class Cramped:
         self.failed: list[int] = []
         self.refused: list[PlannedStep] = []
 
-    def has_room(self, step: PlannedStep, scheduler: Scheduler) -> bool:
+    def has_memory(self, step: PlannedStep, scheduler: Scheduler) -> bool:
         return len(step.tokens) <= self.most and scheduler.running <= self.crowd
 
     def run(self, scheduler: Scheduler) -> None:
         while (step := scheduler.schedule()) is not None:
             sampled = self.pipeline.run(step)
-            if not self.has_room(step, scheduler):
+            if not self.has_memory(step, scheduler):
                 self.refused.append(step)
                 self.failed += scheduler.step_failed(step.number, out_of_memory=True)
                 continue
@@ -99,12 +99,12 @@ def test_fewer_run_at_once_where_shorter_prompts_do_not_help() -> None:
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items()}
 
 
-def test_who_has_no_room_at_all_fails_and_the_others_do_not() -> None:
+def test_a_request_that_never_fits_in_memory_fails_and_the_others_do_not() -> None:
     scheduler, cramped = make_scheduler(), Cramped(4096)
     prompts = {number: [number + 1] * 30 for number in range(4)}
     for number, tokens in prompts.items():
         scheduler.add(request(number, tokens, 12))
-    cramped.has_room = lambda step, _: all(row.request != 2 for row in step.rows)  # type: ignore[method-assign]
+    cramped.has_memory = lambda step, _: all(row.request != 2 for row in step.rows)  # type: ignore[method-assign]
     cramped.run(scheduler)
     assert cramped.failed == [2]
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items() if n != 2}
@@ -147,9 +147,9 @@ def test_who_came_back_while_the_release_was_lost_begins_once_more() -> None:
     assert set(again.releases) == {0, 1}
     assert len(behind.new_requests) == 1
     pipeline.run(again)
-    drawn = pipeline.run(behind)
+    sampled = pipeline.run(behind)
     assert scheduler.step_failed(again.number, out_of_memory=True) == []
-    scheduler.step_done(behind.number, drawn)
+    scheduler.step_done(behind.number, sampled)
     while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, pipeline.run(step)):
             answers[result.request] += result.tokens

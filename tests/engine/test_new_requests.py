@@ -1,4 +1,4 @@
-"""What the last stage is told of a request's tokens when it opens."""
+"""What a `NewRequest` carries to the last stage."""
 
 from collections import Counter
 
@@ -36,7 +36,7 @@ def frame(step: PlannedStep) -> wire.Step:
 
 
 def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
-    """Both one that was resubmitted by its ingress and one that had to make room."""
+    """Both one that was resubmitted by its ingress and one that was preempted."""
     config = SchedulerConfig(kv_tokens=3 * BLOCK_TOKENS, prefix_cache=False)
     scheduler = Scheduler(config)
     prompts = {0: [1, 1, 2], 1: [5, 6, 7, 8]}
@@ -57,10 +57,10 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
             new_requests[new_request.request] += 1
             prompt = {0: (1, 1, 2), 1: (5, 6)}[new_request.request]
             assert new_request.history == History(prompt, tuple(answers[new_request.request]))
-        drawn = [
+        sampled = [
             SampledToken(r.request, r.position + 1, r.position) for r in step.rows if r.num_samples
         ]
-        for result in scheduler.step_done(step.number, drawn):
+        for result in scheduler.step_done(step.number, sampled):
             answers[result.request] += result.tokens
     assert new_requests == {0: 1, 1: 2}
     assert {number: len(answer) for number, answer in answers.items()} == {0: 128, 1: 130}
@@ -93,7 +93,7 @@ def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
     assert opened == list(range(80))
 
 
-def test_the_largest_opening_fits_into_a_header_that_is_full_otherwise() -> None:
+def test_the_largest_new_request_fits_into_a_header_that_is_full_otherwise() -> None:
     half = (1 << 30,) * (MAX_CONTEXT // 2)
     sampling = SamplingParams(
         logit_bias=tuple((token, 0.5) for token in range(1 << 30, (1 << 30) + wire.MAX_BIASES)),
@@ -119,8 +119,8 @@ def test_a_request_without_a_next_token_ends_alone() -> None:
     step = scheduler.schedule()
     assert step is not None
     failure = Failure.of("constraint", "why")
-    drawn = [SampledToken(0, 1, 0, failure=failure), SampledToken(1, 1, 7)]
-    failed, other = scheduler.step_done(step.number, drawn)
+    sampled = [SampledToken(0, 1, 0, failure=failure), SampledToken(1, 1, 7)]
+    failed, other = scheduler.step_done(step.number, sampled)
     assert failed == Generated(0, (), None, failure=failure)
     assert other == Generated(1, (7,), None)
     step = scheduler.schedule()
@@ -144,8 +144,8 @@ def test_log_probabilities_go_with_their_token() -> None:
         step = scheduler.schedule()
         assert step is not None
         position = step.rows[0].position + 1
-        drawn = [SampledToken(0, position, token, scores)]
-        assert scheduler.step_done(step.number, drawn) == [expected]
+        sampled = [SampledToken(0, position, token, scores)]
+        assert scheduler.step_done(step.number, sampled) == [expected]
 
 
 def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
@@ -169,13 +169,13 @@ def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
     while (step := scheduler.schedule()) is not None:
         assert not any(new_request.cached for new_request in step.new_requests)
         vector = bytes(wire.MAX_VECTOR_BYTES)
-        drawn = [
+        sampled = [
             SampledToken(row.request, len(tokens), 0, vector=vector)
             for row in step.rows
             if row.num_samples
         ]
-        wire.encode(wire.Sampled(pipeline="p", session=1, step=step.number, tokens=tuple(drawn)))
-        results = scheduler.step_done(step.number, drawn)
+        wire.encode(wire.Sampled(pipeline="p", session=1, step=step.number, tokens=tuple(sampled)))
+        results = scheduler.step_done(step.number, sampled)
         assert all(result.vector == vector for result in results)
         most = max(most, len(results))
     assert most == wire.MAX_VECTORS

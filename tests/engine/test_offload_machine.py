@@ -1,4 +1,4 @@
-"""The second tier under any order of events: everybody gets the right answer, and nothing leaks."""
+"""KV offloading under any order of events: everybody gets the right answer, and nothing leaks."""
 
 from collections.abc import Collection
 
@@ -13,7 +13,7 @@ from .offload_stages import Stages
 from .test_scheduler_machine import SchedulerMachine
 
 
-class TierMachine(SchedulerMachine):
+class OffloadMachine(SchedulerMachine):
     """Stages finish their copies in order, each in its own time, and now and then fail one."""
 
     @initialize(
@@ -105,5 +105,5 @@ class TierMachine(SchedulerMachine):
         return False
 
 
-TierMachine.TestCase.settings = settings(stateful_step_count=40)
-TestTierMachine = TierMachine.TestCase
+OffloadMachine.TestCase.settings = settings(stateful_step_count=40)
+TestTierMachine = OffloadMachine.TestCase

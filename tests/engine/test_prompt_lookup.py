@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 from pxd.engine.prompt_lookup import LOOKBACK, MAX_NGRAM, MIN_NGRAM, PAUSE, PromptLookup
 
 
-def test_what_followed_before_is_guessed_again() -> None:
+def test_what_followed_before_is_proposed_again() -> None:
     assert PromptLookup().propose([1, 2, 3, 4, 5, 9, 1, 2], 3) == [3, 4, 5]
     assert PromptLookup().propose([1, 2, 3, 4, 5], 4) == []
     assert PromptLookup().propose([], 4) == []
@@ -26,7 +26,7 @@ def test_a_longer_match_wins_over_a_later_one() -> None:
 
 
 @given(st.lists(st.integers(0, 3), max_size=60), st.integers(1, 4), st.data())
-def test_guesses_go_on_as_after_the_same_words_before(tokens: list[int], most: int, data) -> None:
+def test_draft_tokens_continue_an_earlier_match(tokens: list[int], most: int, data) -> None:
     lookup = PromptLookup()
     lookup.propose(tokens[: data.draw(st.integers(0, len(tokens)))], most)
     propose = lookup.propose(tokens, most)
@@ -44,7 +44,7 @@ def test_guesses_go_on_as_after_the_same_words_before(tokens: list[int], most: i
         assert any(whole_text[place : place + most] == propose for place in starts)
 
 
-def test_more_is_guessed_while_it_comes_true() -> None:
+def test_more_is_proposed_while_all_is_accepted() -> None:
     lookup, tokens = PromptLookup(), [1, 2] * 3
 
     def learnt(right: int) -> int:

@@ -130,13 +130,13 @@ def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
     assert list(drain(scheduler, pipeline)) == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("starved", [False, True])
-def test_prompts_go_on_however_many_requests_decode(starved: bool) -> None:
+@pytest.mark.parametrize("out_of_memory", [False, True])
+def test_prompts_go_on_however_many_requests_decode(out_of_memory: bool) -> None:
     scheduler, pipeline = make(100_000), Pipeline()
     scheduler.limit(work_budget=64)
     for number in range(1, 100):
         scheduler.add(request(number, [number], 50))
-    if starved:
+    if out_of_memory:
         # Stages had no memory for larger steps.
         scheduler.pressure.shrink(MIN_STEP_TOKENS * 4, 1)
     scheduler.add(request(0, range(130), 1))
@@ -170,7 +170,7 @@ def test_only_a_prompt_that_fills_the_cache_is_refused() -> None:
     assert len(drain(scheduler, Pipeline())[0]) == 28
 
 
-def test_a_request_without_tokens_or_room_is_a_mistake() -> None:
+def test_a_request_without_tokens_or_max_new_is_refused() -> None:
     for bad in (request(0, [], 1), request(0, [1], 0)):
         with pytest.raises(ValueError, match="at least one token"):
             make().add(bad)
@@ -441,7 +441,7 @@ def test_shared_blocks_are_held_by_all_who_use_them() -> None:
     assert pool(scheduler).ref_count(new_request.hits[0]) == 1
 
 
-def test_when_blocks_run_out_the_latest_comer_makes_room_and_is_done_all_the_same() -> None:
+def test_when_blocks_run_out_the_newest_request_is_preempted_and_still_finishes() -> None:
     scheduler = make(6 * BLOCK_TOKENS)
     pipeline = Pipeline(capacity=6)
     prompts = {number: [number] * BLOCK_TOKENS for number in range(3)}

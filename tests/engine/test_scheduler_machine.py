@@ -62,11 +62,11 @@ class SchedulerMachine(RuleBasedStateMachine):
         eos=st.none() | st.integers(0, 40),
         priority=st.integers(0, 2),
         source=st.sampled_from(["a", "b"]),
-        patience=st.none() | st.integers(1, 30),
+        timeout=st.none() | st.integers(1, 30),
         scored=st.booleans(),
     )
     def somebody_asks(
-        self, family, shared, own, new, eos, priority, source, patience, scored
+        self, family, shared, own, new, eos, priority, source, timeout, scored
     ) -> None:
         number = len(self.prompts)
         tokens = [family * 1000 + i for i in range(shared)] + [number + 5000] * own
@@ -80,7 +80,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             eos=frozenset({EOS}),
             priority=priority,
             source=source,
-            deadline=float("inf") if patience is None else self.now + patience,
+            deadline=float("inf") if timeout is None else self.now + timeout,
         )
         full = self.scheduler.waiting >= MAX_WAITING
         new = min(new, self.scheduler.kv_cache.pool.capacity * BLOCK_TOKENS - len(tokens))
@@ -109,7 +109,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.scheduler.limit(shared=shared, work_budget=8 if shared else float("inf"))
 
     @rule(most=st.sampled_from([0, 1, 4, MAX_DRAFT_TOKENS]))
-    def guesses_are_made(self, most: int) -> None:
+    def speculation_changes(self, most: int) -> None:
         self.scheduler.limit(max_lookup_tokens=most)
 
     @precondition(lambda self: self.flying)

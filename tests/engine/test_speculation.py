@@ -1,4 +1,4 @@
-"""Guessed tokens in the scheduler: what is sent, what is taken, and what is sent again."""
+"""Speculative decoding in the scheduler: what is proposed, accepted and rolled back."""
 
 from collections.abc import Sequence
 
@@ -14,7 +14,7 @@ PROMPT = [1, 2, 3]
 
 
 class Fixed:
-    """Guesses the right tokens, except for those at the positions `wrong`."""
+    """Proposes the right tokens, except for those at the positions `wrong`."""
 
     def __init__(self, wrong: Sequence[int] = ()) -> None:
         self.wrong = wrong
@@ -56,15 +56,15 @@ class Run:
         return step, self.pipeline.run(step)
 
     def step(self) -> tuple[PlannedStep, list[Generated]]:
-        step, drawn = self.send()
-        return step, self.scheduler.step_done(step.number, drawn)
+        step, sampled = self.send()
+        return step, self.scheduler.step_done(step.number, sampled)
 
     def prefill(self) -> None:
         step, _ = self.step()
         assert all(row.num_samples == 0 for row in step.rows)
 
 
-def test_right_guesses_are_taken_with_one_token_more() -> None:
+def test_accepted_draft_tokens_come_with_a_bonus_token() -> None:
     run = Run()
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
@@ -76,7 +76,7 @@ def test_right_guesses_are_taken_with_one_token_more() -> None:
     assert run.proposer.learnt == [(4, 4), (4, 4)]
 
 
-def test_behind_the_first_wrong_guess_all_is_sent_again() -> None:
+def test_everything_from_the_first_rejected_token_is_rolled_back() -> None:
     run = Run(wrong=[5])
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
@@ -89,7 +89,7 @@ def test_behind_the_first_wrong_guess_all_is_sent_again() -> None:
     assert run.proposer.learnt == [(4, 2), (4, 4)]
 
 
-def test_nothing_is_guessed_beyond_the_last_token_nor_behind_the_end() -> None:
+def test_nothing_is_proposed_beyond_the_last_token_nor_behind_the_end() -> None:
     run = Run(draft_tokens=16)
     run.scheduler.add(request(0, PROMPT, 4))
     run.prefill()
@@ -107,7 +107,7 @@ def test_nothing_is_guessed_beyond_the_last_token_nor_behind_the_end() -> None:
     assert run.scheduler.kv_cache.pool.used == 0
 
 
-def test_an_end_among_guesses_ends_the_request() -> None:
+def test_eos_among_draft_tokens_ends_the_request() -> None:
     run = Run()
     run.pipeline.ends[0] = len(PROMPT) + 2
     run.scheduler.add(request(0, PROMPT, 20, eos=frozenset({EOS})))
@@ -121,14 +121,14 @@ def test_each_token_that_is_taken_has_its_log_probabilities() -> None:
     run = Run(wrong=[4])
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
-    step, drawn = run.send()
-    scored = [SampledToken(d.request, d.position, d.token, Logprobs(-d.position)) for d in drawn]
+    step, sampled = run.send()
+    scored = [SampledToken(d.request, d.position, d.token, Logprobs(-d.position)) for d in sampled]
     (result,) = run.scheduler.step_done(step.number, scored)
     assert [scores.token for scores in result.logprobs] == [-3, -4]
     assert len(result.tokens) == 2
 
 
-def test_with_penalties_nothing_is_guessed() -> None:
+def test_with_penalties_nothing_is_proposed() -> None:
     run = Run()
     run.scheduler.add(
         request(0, PROMPT, 20, sampling=SamplingParams(temperature=0, presence_penalty=0.5))
@@ -138,7 +138,7 @@ def test_with_penalties_nothing_is_guessed() -> None:
     assert step.rows[0].num_samples == 1
 
 
-def test_only_who_has_a_step_to_itself_guesses() -> None:
+def test_only_the_single_decode_of_a_step_speculates() -> None:
     run = Run(in_flight=2)
     for number in range(3):
         run.scheduler.add(request(number, [number, 2, 3], 20))
@@ -151,7 +151,7 @@ def test_only_who_has_a_step_to_itself_guesses() -> None:
     assert [row.num_samples for row in step.rows] == [5]
 
 
-def test_guesses_stay_within_the_step_and_the_blocks_at_hand() -> None:
+def test_draft_tokens_stay_within_the_step_and_the_blocks_at_hand() -> None:
     run = Run(draft_tokens=16, step_tokens=4)
     run.scheduler.add(request(0, PROMPT, 60))
     run.prefill()
@@ -168,8 +168,8 @@ def test_guesses_stay_within_the_step_and_the_blocks_at_hand() -> None:
     assert (step.rows[0].position, step.rows[0].count) == (BLOCK_TOKENS, 17)
 
 
-def test_blocks_are_found_again_only_as_far_as_guesses_came_true() -> None:
-    """The guesses fill a block, but one of them is wrong."""
+def test_blocks_are_cached_only_as_far_as_draft_tokens_were_accepted() -> None:
+    """The draft tokens fill a block, but one of them is wrong."""
     prompt = list(range(BLOCK_TOKENS - 2))
     known = [*prompt, *answer(prompt, 2), 5]
     run = Run(wrong=[BLOCK_TOKENS - 1])
@@ -193,8 +193,14 @@ def test_tokens_that_are_not_due_are_ignored() -> None:
     run = Run()
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
-    step, drawn = run.send()
-    strange = [SampledToken(0, 99, 5), SampledToken(9, 3, 5), *drawn[:2], *drawn[:2], drawn[3]]
+    step, sampled = run.send()
+    strange = [
+        SampledToken(0, 99, 5),
+        SampledToken(9, 3, 5),
+        *sampled[:2],
+        *sampled[:2],
+        sampled[3],
+    ]
     (result,) = run.scheduler.step_done(step.number, strange)
     assert list(result.tokens) == answer(PROMPT, 2)
     step, (result,) = run.step()

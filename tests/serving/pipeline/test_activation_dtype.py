@@ -53,7 +53,7 @@ async def test_a_node_chooses_for_what_it_sends_itself(
         assert set(cluster.nodes["c"].executors[-1].sent_as) == {setting}
 
 
-async def test_a_new_executor_is_told_as_well(clock: MockClock) -> None:
+async def test_a_new_executor_gets_the_same_quantisation(clock: MockClock) -> None:
     async with sending_as("fp8", "a").running() as cluster:
         plan = cluster.publish("a", "b")
         await cluster.ready(plan)

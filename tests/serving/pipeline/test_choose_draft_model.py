@@ -1,4 +1,4 @@
-"""Which model guesses for which, and whether there is memory for it."""
+"""Which draft model is chosen, and whether there is memory for it."""
 
 from typing import Any
 

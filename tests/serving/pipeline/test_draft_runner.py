@@ -1,4 +1,4 @@
-"""A small model that guesses for a whole pipeline: the same answers in fewer passes."""
+"""A draft model for a whole pipeline: the same outputs in fewer steps."""
 
 import random
 
@@ -25,7 +25,7 @@ DRAFT = ModelPlan(name="draft", layers=LAYERS, resumes=True)
 LENGTH = 100
 
 
-class Guessing(ArithmeticExecutor):
+class DraftExecutor(ArithmeticExecutor):
     """As a draft, knows what the model says in `right` of all cases."""
 
     stages = 1
@@ -44,7 +44,7 @@ class Guessing(ArithmeticExecutor):
 
 async def serve(cluster: ServingCluster, names: str, right: float, delay: float) -> Plan:
     """Serve over these nodes, with a draft at the first one that is right that often."""
-    kind = type("Kind", (Guessing,), {"stages": len(names), "right": right})
+    kind = type("Kind", (DraftExecutor,), {"stages": len(names), "right": right})
     for node in cluster.nodes.values():
         node.executor_type, node.delay, node.pace = kind, delay, 0.001
 
@@ -93,7 +93,7 @@ async def test_a_draft_saves_passes_if_it_is_right(
         assert least * tokens <= await passes(cluster, "there") <= most * tokens + 3
 
 
-async def test_a_draft_that_dies_or_hangs_costs_only_its_guesses(clock: MockClock) -> None:
+async def test_a_draft_that_dies_or_hangs_costs_only_its_draft_tokens(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         plan = await serve(cluster, "ab", 1.0, delay=0.05)
         await passes(cluster, "hello")

@@ -63,7 +63,7 @@ class Cramped(Frail):
         return "out-of-memory" if sum(row.count for row in step.rows) > self.most else None
 
 
-class Starved(Cramped):
+class OutOfMemory(Cramped):
     most = 0
 
 
@@ -134,7 +134,7 @@ async def test_who_has_no_memory_for_the_smallest_step_fails_and_says_why(
     clock: MockClock,
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
-        cluster.nodes["b"].executor_type = Starved
+        cluster.nodes["b"].executor_type = OutOfMemory
         await cluster.ready(cluster.publish(*NAMES))
         with pytest.raises(GenerationFailed, match=r"out-of-memory: b: layers \[2, 4\): why"):
             await ask(cluster.nodes["a"], "hello")
@@ -173,7 +173,7 @@ class DiesAtOnce(ArithmeticExecutor):
         raise ExecutorDied("killed by signal 9")
 
 
-async def test_an_executor_that_keeps_dying_makes_its_node_unfit_for_a_while(
+async def test_an_executor_that_keeps_dying_is_quarantined_for_a_while(
     clock: MockClock,
 ) -> None:
     async with ServingCluster("a").running() as cluster:
@@ -191,7 +191,7 @@ async def test_an_executor_that_keeps_dying_makes_its_node_unfit_for_a_while(
         assert trio.current_time() - began == pytest.approx(PAUSES_S[0], abs=1)
 
 
-async def test_loads_that_keep_failing_make_it_unfit_until_somebody_has_seen_to_it(
+async def test_loads_that_keep_failing_are_quarantined_until_reset(
     clock: MockClock,
 ) -> None:
     async with ServingCluster("a").running() as cluster:
@@ -208,7 +208,7 @@ async def test_loads_that_keep_failing_make_it_unfit_until_somebody_has_seen_to_
         await cluster.ready(plan)
 
 
-async def test_a_stage_that_falls_behind_is_slow_and_its_figures_stay(clock: MockClock) -> None:
+async def test_a_stage_that_falls_behind_is_slow_and_its_metrics_stay(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         node = cluster.nodes["b"]

@@ -1,4 +1,4 @@
-"""The second tier through heads and stages: hits, and a stage lost in the middle of a copy."""
+"""KV offloading through heads and stages: hits, and a stage lost in the middle of a copy."""
 
 from collections import deque
 from collections.abc import Callable
@@ -21,7 +21,7 @@ LONG = "a prompt of three blocks" * 8 + "?"
 OTHER = "another one that needs them all" * 13
 
 
-class TierExecutor(ArithmeticExecutor):
+class OffloadExecutor(ArithmeticExecutor):
     """Begins requests with what others have left, and copies when `finish_copies` says so."""
 
     def __init__(self, node: ServingNode) -> None:
@@ -94,13 +94,13 @@ class TierExecutor(ArithmeticExecutor):
             )
 
 
-def tier_of(cluster: ServingCluster):
+def kv_cache_of(cluster: ServingCluster):
     [head] = cluster.nodes["a"].heads._heads.values()
     assert head._scheduler is not None
     return head._scheduler.kv_cache
 
 
-def executors(cluster: ServingCluster, size: int) -> list[TierExecutor]:
+def executors(cluster: ServingCluster, size: int) -> list[OffloadExecutor]:
     return [cluster.nodes[name].executors[-1] for name in NAMES[:size]]  # type: ignore[misc]
 
 
@@ -113,7 +113,7 @@ async def copy_all_the_time(cluster: ServingCluster, size: int) -> None:
 
 @pytest.fixture(autouse=True)
 def tier_executors(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.serving.harness.ArithmeticExecutor", TierExecutor)
+    monkeypatch.setattr("tests.serving.harness.ArithmeticExecutor", OffloadExecutor)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -124,7 +124,7 @@ async def test_a_hit_is_loaded_on_all_stages(size: int, clock: MockClock) -> Non
         for text in (LONG, OTHER, LONG):
             assert (await ask(cluster.nodes["c"], text, 5))[0] == expected(text, 5, size)
         assert [executor.loaded for executor in executors(cluster, size)] == [3] * size
-        kv_cache = tier_of(cluster)
+        kv_cache = kv_cache_of(cluster)
         await cluster.until(lambda: not kv_cache.offload.copying)
         assert kv_cache.pool.used == kv_cache.offload.slots.used == 0
         nursery.cancel_scope.cancel()
@@ -149,14 +149,14 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
                     background.start_soon(copy_all_the_time, cluster, size)
                     await one(LONG)
                     await one(OTHER)
-                    await cluster.until(lambda: not tier_of(cluster).offload.copying)
+                    await cluster.until(lambda: not kv_cache_of(cluster).offload.copying)
                     copying.cancel()
             nursery.start_soon(one, LONG)
         else:
             await one(LONG)
         stages = executors(cluster, size)
         await cluster.until(lambda: all(stage.jobs for stage in stages))
-        before = tier_of(cluster)
+        before = kv_cache_of(cluster)
         assert before.offload.copying
         assert before.pool.used >= 3
         victim = cluster.nodes[NAMES[size - 1]]
@@ -169,7 +169,7 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         await cluster.until(lambda: len(answers) == (6 if kind == "load" else 4))
         wanted = {expected(text, 5, size) for text in (LONG, OTHER)}
         assert set(answers) == wanted
-        after = tier_of(cluster)
+        after = kv_cache_of(cluster)
         assert after is not before
         await cluster.until(lambda: not after.offload.copying)
         assert after.pool.used == after.offload.slots.used == 0
@@ -180,9 +180,9 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
 async def test_a_restart_finds_caches_made_with_the_same_wire_dtype(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disks: dict[str, TierExecutor] = {}
+    disks: dict[str, OffloadExecutor] = {}
 
-    class Restarted(TierExecutor):
+    class Restarted(OffloadExecutor):
         def __init__(self, node: ServingNode) -> None:
             super().__init__(node)
             before = disks.get(node.peer_id, self)
@@ -198,7 +198,7 @@ async def test_a_restart_finds_caches_made_with_the_same_wire_dtype(
             await cluster.ready(cluster.publish("a", "b"))
             nursery.start_soon(copy_all_the_time, cluster, 2)
             assert (await ask(cluster.nodes["c"], LONG, 5))[0] == expected(LONG, 5, 2)
-            offload = tier_of(cluster).offload
+            offload = kv_cache_of(cluster).offload
             await cluster.until(
                 lambda offload=offload: offload.slots.idle >= 3 and not offload.copying
             )  # type: ignore[misc]
@@ -211,11 +211,11 @@ async def test_a_copy_that_never_ends_is_not_waited_for(clock: MockClock) -> Non
     async with ServingCluster(*NAMES).running() as cluster, trio.open_nursery() as nursery:
         await cluster.ready(cluster.publish("a", "b"))
         await ask(cluster.nodes["c"], LONG, 5)
-        before = tier_of(cluster)
+        before = kv_cache_of(cluster)
         await cluster.until(lambda: before.offload.copying)
         await cluster.until(lambda: not is_ready(cluster, 2))
         cluster.on_change()
-        assert tier_of(cluster) is not before
+        assert kv_cache_of(cluster) is not before
         nursery.start_soon(copy_all_the_time, cluster, 2)
         assert (await ask(cluster.nodes["c"], LONG, 5))[0] == expected(LONG, 5, 2)
         nursery.cancel_scope.cancel()

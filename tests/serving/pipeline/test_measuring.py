@@ -20,7 +20,7 @@ def measuring(*names: str) -> ServingCluster:
     return cluster
 
 
-async def told(cluster: ServingCluster, name: str) -> StageReport:
+async def reported(cluster: ServingCluster, name: str) -> StageReport:
     """What `name` says of its stage once it has had the occasion to say it."""
     await trio.sleep(MEASURED_EVERY_S + 1)
     [report] = cluster.members[name].record.stages
@@ -46,12 +46,12 @@ async def long_prompts(cluster: ServingCluster) -> None:
 async def test_a_stage_tells_how_long_it_takes_itself(clock: MockClock) -> None:
     async with measuring(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
-        assert (await told(cluster, "b")).decode_s == 0
+        assert (await reported(cluster, "b")).decode_s == 0
         await one_answer(cluster, stages=3)
         await long_prompts(cluster)
         for name in NAMES:
-            assert (await told(cluster, name)).decode_s == pytest.approx(PACE[name])
-            assert (await told(cluster, name)).prefill_s == pytest.approx(PACE[name])
+            assert (await reported(cluster, name)).decode_s == pytest.approx(PACE[name])
+            assert (await reported(cluster, name)).prefill_s == pytest.approx(PACE[name])
 
 
 async def test_the_head_tells_how_fast_the_pipeline_is(
@@ -64,13 +64,13 @@ async def test_the_head_tells_how_fast_the_pipeline_is(
         whole = sum(PACE.values())
         await long_prompts(cluster)
         await one_answer(cluster, stages=3)
-        report = await told(cluster, "a")
+        report = await reported(cluster, "a")
         assert report.token_s == pytest.approx(whole)
         assert report.ttft_tokens == 201
         # A prompt's last token is a step of its own, which need not wait for the others' way home.
         assert 200 * whole < report.ttft_s <= 201 * whole * 1.001
         assert 0 < report.tokens_per_s < 1 / whole
-        assert (await told(cluster, "b")).token_s == (await told(cluster, "c")).token_s == 0
+        assert (await reported(cluster, "b")).token_s == (await reported(cluster, "c")).token_s == 0
 
 
 async def test_waiting_behind_other_steps_is_not_counted(clock: MockClock) -> None:
@@ -79,8 +79,8 @@ async def test_waiting_behind_other_steps_is_not_counted(clock: MockClock) -> No
         async with trio.open_nursery() as nursery:
             for text in ("one", "two"):
                 nursery.start_soon(ask, cluster.nodes["a"], text, 60)
-        assert (await told(cluster, "a")).decode_s == pytest.approx(PACE["a"])
-        assert (await told(cluster, "b")).decode_s == pytest.approx(PACE["b"])
+        assert (await reported(cluster, "a")).decode_s == pytest.approx(PACE["a"])
+        assert (await reported(cluster, "b")).decode_s == pytest.approx(PACE["b"])
 
 
 async def test_with_company_only_the_throughput_counts(clock: MockClock) -> None:
@@ -90,7 +90,7 @@ async def test_with_company_only_the_throughput_counts(clock: MockClock) -> None
             async with trio.open_nursery() as nursery:
                 for _ in range(2):
                     nursery.start_soon(one_answer, cluster, 2)
-        report = await told(cluster, "a")
+        report = await reported(cluster, "a")
         assert (report.token_s, report.ttft_s) == (0, 0)
         # The slower stage is the bottleneck, and two steps in flight keep it busy.
         assert 0.7 / PACE["b"] < report.tokens_per_s < 1 / PACE["b"]
@@ -103,8 +103,8 @@ async def test_a_token_that_waited_behind_a_prompt_tells_nothing(clock: MockCloc
             nursery.start_soon(one_answer, cluster, 2)
             for _ in range(20):
                 await long_prompts(cluster)
-        assert (await told(cluster, "a")).token_s in (0, pytest.approx(PACE["a"] + PACE["b"]))
-        assert (await told(cluster, "a")).prefill_s == pytest.approx(PACE["a"])
+        assert (await reported(cluster, "a")).token_s in (0, pytest.approx(PACE["a"] + PACE["b"]))
+        assert (await reported(cluster, "a")).prefill_s == pytest.approx(PACE["a"])
 
 
 async def test_what_a_stage_measured_outlives_its_executor(clock: MockClock) -> None:
@@ -112,21 +112,21 @@ async def test_what_a_stage_measured_outlives_its_executor(clock: MockClock) -> 
         plan = cluster.publish("a")
         await cluster.ready(plan)
         await one_answer(cluster, stages=1)
-        before = await told(cluster, "a")
+        before = await reported(cluster, "a")
         cluster.nodes["a"].executors[0].die("killed by signal 9")
         await cluster.until(lambda: len(cluster.nodes["a"].executors) == 2)
         await cluster.ready(plan)
-        assert (await told(cluster, "a")).decode_s == before.decode_s > 0
+        assert (await reported(cluster, "a")).decode_s == before.decode_s > 0
 
 
-async def test_a_stage_in_another_pipeline_keeps_only_its_own_figures(clock: MockClock) -> None:
+async def test_a_stage_in_another_pipeline_keeps_only_its_own_metrics(clock: MockClock) -> None:
     async with measuring(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         await one_answer(cluster, stages=2)
-        before = await told(cluster, "a")
+        before = await reported(cluster, "a")
         assert before.token_s > 0
         await cluster.ready(cluster.publish("a", "c"))
-        after = await told(cluster, "a")
+        after = await reported(cluster, "a")
         assert after.pipeline != before.pipeline
         assert after.decode_s == before.decode_s
         assert (after.token_s, after.tokens_per_s) == (0, 0)

@@ -1,4 +1,4 @@
-"""Guessing: when a head lets requests do it, and what comes of it in a whole pipeline."""
+"""Prompt lookup: when a head uses it, and what comes of it in a whole pipeline."""
 
 from collections.abc import Sequence
 
@@ -62,13 +62,13 @@ async def test_slow_links_are_passed_less_often(clock: MockClock) -> None:
     assert passes < LENGTH / 4
 
 
-async def test_over_fast_links_nothing_is_guessed(clock: MockClock) -> None:
+async def test_over_fast_links_nothing_is_proposed(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         passes = await passes_of_an_answer(cluster, "ab", speculate="auto", delay=0.0001)
     assert passes >= LENGTH
 
 
-async def test_without_leave_nothing_is_guessed(clock: MockClock) -> None:
+async def test_with_speculation_off_nothing_is_proposed(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         passes = await passes_of_an_answer(cluster, "ab", speculate="off", delay=0.05)
     assert passes >= LENGTH
@@ -89,7 +89,7 @@ class Stumbling(ArithmeticExecutor):
         return total if total % 7 == 0 else CYCLE[len(values) % len(CYCLE)]
 
 
-async def test_wrong_guesses_change_no_answer(clock: MockClock) -> None:
+async def test_rejected_draft_tokens_change_no_output(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         for node in cluster.nodes.values():
             node.executor_type = Stumbling
@@ -112,7 +112,7 @@ class Ending(ArithmeticExecutor):
         return 50 if len(values) == 75 else CYCLE[len(values) % len(CYCLE)]
 
 
-async def test_a_stop_string_that_begins_among_right_guesses(clock: MockClock) -> None:
+async def test_a_stop_string_that_begins_among_accepted_draft_tokens(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         for node in cluster.nodes.values():
             node.executor_type = Ending

@@ -137,5 +137,5 @@ async def test_every_stage_tells_the_head_of_frames_lost_on_the_way_to_it(
         for name in ("b", "c"):
             await cluster.nodes[name].stages.frames_lost("a")
         await trio.sleep(1)
-        told = [peer for peer, _, frame in cluster.frames if isinstance(frame, Nack)]
-        assert sorted(told) == ["b", "c"]
+        reported = [peer for peer, _, frame in cluster.frames if isinstance(frame, Nack)]
+        assert sorted(reported) == ["b", "c"]

@@ -1,4 +1,4 @@
-"""Running figures: what counts as a sample, what they make of it, and when it is news."""
+"""Running statistics: what counts as a sample, and when a stage counts as slow."""
 
 import math
 from collections.abc import Sequence
@@ -39,13 +39,13 @@ def median(
     return running.value
 
 
-def test_a_figure_is_the_median() -> None:
+def test_a_running_value_is_the_median() -> None:
     assert median([3, 1, 2]) == 2
     assert median([1, 1, 1, 900, 900]) == 1
     assert median([4, 2]) == 2
 
 
-def test_guesses_are_counted_until_a_pass_without_and_have_their_price() -> None:
+def test_speculative_steps_are_counted_until_a_plain_one_and_have_a_cost() -> None:
     timings = PipelineTimings()
     step = iter(range(100))
 
@@ -67,11 +67,11 @@ def test_guesses_are_counted_until_a_pass_without_and_have_their_price() -> None
     assert timings.speculative_steps == 0
 
 
-def test_a_figure_forgets() -> None:
+def test_a_running_value_forgets() -> None:
     assert median([1] * 5 + [8] * 3) == 8
 
 
-def test_a_figure_leaves_out_the_warm_up_and_waits_for_enough() -> None:
+def test_a_running_value_leaves_out_the_warm_up_and_waits_for_enough() -> None:
     assert median([9, 9, 1, 1], warm_up=2, needed=3) == 0
     assert median([9, 9, 1, 1, 1], warm_up=2, needed=3) == 1
 
@@ -154,7 +154,7 @@ def test_time_per_token_of_one_request_alone() -> None:
     assert session.timings.token.value == 0.5
 
 
-def test_a_pass_with_guesses_or_with_company_is_no_sample() -> None:
+def test_a_speculative_or_batched_step_is_no_sample() -> None:
     timings = PipelineTimings()
     for step in range(0, 90, 3):
         timings.sent(step, (Row(1, 8, 5, 5),), step)

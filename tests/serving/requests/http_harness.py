@@ -55,7 +55,7 @@ class DemoModels(FakeModels):
 
 @dataclass
 class Script:
-    """What the model draws, what it heard, and how many positions it computed; its process dies
+    """What the model samples, what it heard, and how many positions it computed; its process dies
     once, before token `dies_at`.
 
     From token `hangs_at` on it draws nothing while the gate of its node is closed.
@@ -70,7 +70,7 @@ class Script:
 
 
 class ScriptedExecutor(ArithmeticExecutor):
-    """Draws the tokens of a script, and then the end. Log probabilities tell the place."""
+    """Samples the tokens of a script, and then the end. Log probabilities encode the position."""
 
     def __init__(self, script: Script, node: ServingNode) -> None:
         super().__init__(node)
@@ -81,7 +81,7 @@ class ScriptedExecutor(ArithmeticExecutor):
 
     def open(self, step: Step) -> None:
         super().open(step)
-        # What the model draws does not depend on it.
+        # What the model samples does not depend on it.
         self.caches.update(
             (new_request.request, [0.0] * new_request.cached) for new_request in step.new_requests
         )
@@ -126,7 +126,7 @@ def demo_masks() -> Future[ForkServer]:
 
 
 class Babbler(ScriptedExecutor):
-    """Draws at random what its requests' grammars allow."""
+    """Samples at random what its requests' grammars allow."""
 
     def __init__(self, script: Script, node: ServingNode) -> None:
         super().__init__(script, node)

@@ -109,7 +109,7 @@ def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
     assert choose(router, pool(q=HASHED_SLACK + 1), prefix=short) != "q"
 
 
-def test_ingresses_that_know_nothing_guess_the_same() -> None:
+def test_ingresses_that_know_nothing_choose_the_same() -> None:
     draft_tokens = Counter()
     for number in range(60):
         names = prefix([number] * 9, 9)
@@ -311,10 +311,10 @@ def test_a_session_is_sticky_while_its_pipeline_is_well(
 
 
 @pytest.mark.parametrize(
-    ("used", "total", "tier"),
+    ("used", "total", "kv_pressure"),
     [(0, 9, 0), (699, 1000, 0), (700, 1000, 1), (850, 1000, 2), (950, 1000, 3), (2100, 3001, 0)],
 )
-def test_pressure_tiers(used: int, total: int, kv_pressure: int) -> None:
+def test_pressure_levels(used: int, total: int, kv_pressure: int) -> None:
     assert pressure_level(used, total) == kv_pressure
 
 

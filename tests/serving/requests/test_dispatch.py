@@ -136,7 +136,7 @@ async def test_short_requests_are_shared_out_evenly(clock: MockClock) -> None:
         assert len(set(steps(cluster, "abc"))) == 1
 
 
-async def test_where_one_has_no_room_another_is_tried_before_anybody_waits(
+async def test_where_one_is_full_another_is_tried_before_anybody_waits(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.MIN_TOKENS)

@@ -186,7 +186,7 @@ async def test_every_parameter_reaches_the_last_stage() -> None:
 
 
 @pytest.mark.parametrize(("wish", "expected"), [(None, 0.7), (0.6, 0.6)])
-async def test_a_default_temperature_is_for_models_without_a_wish(
+async def test_a_default_temperature_is_for_models_without_their_own(
     wish: float | None, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     vocabulary = msgspec.structs.replace(demo().vocabulary, temperature=wish)
@@ -256,7 +256,7 @@ async def test_the_template_itself_is_not_for_a_client_to_choose(name: str) -> N
 
 
 async def test_a_text_is_continued_without_a_template() -> None:
-    """Also one of token ids. No space is lost, and thoughts are text like any other."""
+    """Also one of token ids. No space is lost, and reasoning is text like any other."""
     text, wanted = "The capital", " <think>is</think> Paris"
     for prompt in (text, encode(text)):
         async with serving(wanted) as client:

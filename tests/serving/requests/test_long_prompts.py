@@ -158,7 +158,7 @@ async def test_beyond_the_context_it_is_refused(
 async def test_beyond_the_cache_it_is_refused(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The model could, but this pipeline has no room for it, however long one waits."""
+    """The model could, but this pipeline cannot hold it, however long one waits."""
     monkeypatch.setattr(harness, "CONTEXT", CONTEXT)
     cluster = ServingCluster("a")
     node = cluster.nodes["a"]

@@ -1,4 +1,4 @@
-"""More requests than there is room for: none is lost, none hangs, and what is held is bounded."""
+"""More requests than fit: none is lost, none hangs, and what is held is bounded."""
 
 import json
 from collections import Counter
@@ -135,7 +135,7 @@ async def test_prompts_are_bounded_together(
         assert (await ask(node, "y" * 400))[0] == expected("y" * 400, 20, 1)
 
 
-async def test_another_pipeline_takes_what_one_has_no_room_for(
+async def test_another_pipeline_takes_what_one_cannot_hold(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.MIN_TOKENS)
@@ -200,7 +200,7 @@ async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
         assert node.ingress.dispatch.unread._held == {}
 
 
-async def test_who_reads_late_gets_all_as_long_as_there_is_room(clock: MockClock) -> None:
+async def test_who_reads_late_gets_all_as_long_as_the_buffer_holds_it(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]

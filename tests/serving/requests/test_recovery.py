@@ -93,11 +93,11 @@ async def test_a_prompt_has_the_same_log_probabilities_though_a_stage_dies(
 
 
 @pytest.mark.parametrize(
-    ("stuck", "error"),
+    ("cause", "error"),
     [(ConstraintError("why"), GenerationFailed), (GrammarFailed("why"), InvalidRequest)],
 )
-async def test_an_answer_that_is_stuck_is_not_tried_again(
-    clock: MockClock, stuck: ConstraintError, error: type[Exception]
+async def test_a_constraint_error_is_not_tried_again(
+    clock: MockClock, cause: ConstraintError, error: type[Exception]
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
@@ -108,7 +108,7 @@ async def test_an_answer_that_is_stuck_is_not_tried_again(
             nonlocal tries
             sampled = await run(step, body)
             tries += bool(sampled.tokens)
-            tokens = tuple(replace(token, failure=stuck.failure) for token in sampled.tokens)
+            tokens = tuple(replace(token, failure=cause.failure) for token in sampled.tokens)
             return replace(sampled, tokens=tokens)
 
         executor.step = stick
@@ -226,7 +226,7 @@ async def test_another_model_ends_an_answer_in_words(clock: MockClock) -> None:
                 [delta async for delta in deltas]
 
 
-async def test_without_max_tokens_an_answer_takes_what_room_there_is(
+async def test_without_max_tokens_the_output_fills_the_context(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", 8192)
