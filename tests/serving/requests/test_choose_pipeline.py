@@ -283,7 +283,7 @@ class RouterMachine(RuleBasedStateMachine):
     @invariant()
     def nothing_is_kept_of_what_is_gone(self) -> None:
         router = self.router
-        router._follow(list(self.listed.values()))
+        router._sync(list(self.listed.values()))
         flying = Counter(name for name, _ in self.flying)
         assert {name: each.held for name, each in router._pipelines.items() if each.held} == flying
         assert set(router._pipelines) == set(self.listed) | set(flying)
