@@ -21,12 +21,19 @@ LISTED_NAMES = 5
 DEFAULT_CONTEXT = 4096
 
 
-def open_checkpoint(path: Path) -> Checkpoint:
-    """Describe the files in `path`. Raises `ExecutorError`."""
+@contextmanager
+def as_executor_error() -> Iterator[None]:
+    """Turn a `ModelError` into an `ExecutorError`; also works as a decorator."""
     try:
-        return describe_checkpoint(path)
+        yield
     except ModelError as error:
         raise ExecutorError(str(error)) from error
+
+
+@as_executor_error()
+def open_checkpoint(path: Path) -> Checkpoint:
+    """Describe the files in `path`. Raises `ExecutorError`."""
+    return describe_checkpoint(path)
 
 
 def read_checkpoint(spec: LoadSpec) -> Checkpoint:
@@ -85,17 +92,6 @@ def context_of(*settings: object) -> int:
     """The longest sequence by the code's defaults, for a config.json that names none."""
     found = (getattr(one, name, None) for one in settings for name in CONTEXT_NAMES)
     return next((value for value in found if isinstance(value, int) and value > 0), DEFAULT_CONTEXT)
-
-
-def block_sides(said: object) -> tuple[int, int] | None:
-    """Rows and columns of a quantised weight's blocks, each of which has one scale, from
-    config.json; None if it names none. Raises `ExecutorError`."""
-    if said is None:
-        return None
-    sides = said if isinstance(said, list) else []
-    if len(sides) != 2 or not all(isinstance(side, int) and side > 0 for side in sides):
-        raise ExecutorError("config.json gives an invalid block size for quantised weights")
-    return sides[0], sides[1]
 
 
 def check_cuts(checkpoint: Checkpoint, splits: tuple[int, ...], start: int, end: int) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from pxd.models.describe import Checkpoint
+from pxd.weights.dtypes import NUMPY_DTYPES, to_float32
 from pxd.weights.safetensors import TensorInfo, read_header
 
 TIMES = 3.5
@@ -37,7 +38,6 @@ SIDE = 512
 """How many rows and columns of a matrix to compare."""
 LISTED = 3
 
-_TYPES = {"F32": np.dtype("<f4"), "F16": np.dtype("<f2"), "BF16": np.dtype("<u2")}
 _NORM = re.compile(r"(norm|\bln)\w*\.weight$")
 _EXPERT = re.compile(r"\.experts\.")
 
@@ -49,19 +49,19 @@ class _Tensor:
 
     def __init__(self, name: str, info: TensorInfo, data: Any) -> None:
         self.name, self.shape = name, info.shape
-        self._stored = data.view(_TYPES[info.dtype])
+        self._stored = data.view(NUMPY_DTYPES[info.dtype])
 
     def size(self) -> float:
         """The root of the mean square."""
         step = max(LENGTH, len(self._stored) // STRETCHES)
         starts = range(0, len(self._stored), step)
-        parts = [_plain(self._stored[start : start + LENGTH]) for start in starts]
+        parts = [to_float32(self._stored[start : start + LENGTH]) for start in starts]
         return float(np.sqrt(np.mean(np.square(np.concatenate(parts), dtype=np.float64))))
 
     @cached_property
     def profiles(self) -> tuple[Numbers, Numbers]:
         some = [np.linspace(0, side - 1, min(side, SIDE)).astype(int) for side in self.shape]
-        squares = np.square(_plain(self._stored.reshape(self.shape)[np.ix_(*some)]))
+        squares = np.square(to_float32(self._stored.reshape(self.shape)[np.ix_(*some)]))
         rows, columns = (_normal(np.log(squares.mean(axis) + 1e-30)) for axis in (1, 0))
         return rows, columns
 
@@ -105,19 +105,13 @@ def _by_kind(
             norm = _NORM.search(name) and f"{name.removesuffix('weight')}bias" not in header
             # A single scale for a weight depends on its greatest number alone.
             matrix = len(info.shape) > 1 and math.prod(info.shape) >= LENGTH
-            known = info.dtype in _TYPES and (matrix or norm)
+            known = info.dtype in NUMPY_DTYPES and (matrix or norm)
             there = info.nbytes > 0 and name not in checkpoint.absent
             if layer is not None and layer in wanted and known and there:
                 begin, end = (first + offset for offset in info.data_offsets)
                 kind = name.removeprefix(checkpoint.layer_prefix or "").partition(".")[2]
                 kinds[kind][layer] = _Tensor(name, info, data[begin:end])
     return kinds
-
-
-def _plain(stored: Any) -> Numbers:
-    if stored.dtype == _TYPES["BF16"]:
-        stored = (stored.astype(np.uint32) << 16).view(np.float32)
-    return np.asarray(stored, np.float32)
 
 
 def _times(sizes: dict[int, float], layer: int) -> float:

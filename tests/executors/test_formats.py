@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 README = Path(__file__).resolve().parents[2] / "pxd" / "executors" / "README.md"
 KINDS = ("mlx", "torch")
 LAYERS = 2
-ROOM = {"yes": 1e-3, "spread out": 1e-3, "as 8 bits": 0.5}
+ROOM = {"yes": 1e-3, "dequantised": 1e-3, "as 8 bits": 0.5}
 """How far log probabilities may be off. Rounding to 8 bits changes them a little."""
 
 MXFP4 = "MXFP4 of gpt-oss"
@@ -29,7 +29,7 @@ MXFP4 = "MXFP4 of gpt-oss"
 def table() -> dict[str, list[str]]:
     """What each row says of MLX and of PyTorch."""
     found = re.findall(
-        r"^\| (.*) \| (yes|as 8 bits|refused) \| (yes|spread out|refused) \|$",
+        r"^\| (.*) \| (yes|as 8 bits|refused) \| (yes|dequantised|refused) \|$",
         README.read_text(),
         re.M,
     )

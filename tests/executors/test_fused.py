@@ -12,7 +12,10 @@ from pxd.executors.torch.cpu.fused import Attention, fuse
 from pxd.executors.torch.cpu.packed_layer import SHORT, PackedLayer
 from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
 from pxd.executors.torch.packed import OnCpu
-from pxd.executors.torch.weights.unread_tensors import Grouped
+from pxd.executors.torch.repack import QuantizedTensor
+from pxd.weights.quantized_weight import QuantizedWeight
+from pxd.weights.quantized_weight import pack as pack_codes
+from pxd.weights.stored_weight import StoredWeight
 
 CPU = torch.device("cpu")
 WINDOWS = {"use_sliding_window": True, "max_window_layers": 1, "sliding_window": 4}
@@ -26,10 +29,10 @@ def pack(layer: torch.nn.Linear, bits: int) -> None:
     """Give a layer random quantised weights."""
     codes = torch.randint(16, layer.weight.shape)
     scales = 0.04 * torch.rand(len(codes), codes.shape[1] // 32)
-    stored = Grouped(
-        (), [*codes.shape], torch.float32, torch.clone,
-        bits=bits, group=32, divide=lambda: (codes, scales, -7.5 * scales),
-    )  # fmt: skip
+    packed = pack_codes(codes.byte().numpy(), bits)
+    weight = QuantizedWeight(packed, scales.numpy(), bits, 32, -7.5 * scales.numpy())
+    in_memory = StoredWeight("gptq", weight.shape, bits, 32, (), lambda: weight)
+    stored = QuantizedTensor(in_memory, [], torch.float32)
     OnCpu(stored, torch.float32, CPU).put_into(layer)
 
 

@@ -24,12 +24,16 @@ def three_threads():
     torch.set_num_threads(before)
 
 
+def packed(codes: torch.Tensor, bits: int) -> torch.Tensor:
+    return (codes if bits == 8 else codes[:, ::2] | codes[:, 1::2] << 4).byte()
+
+
 def matrix(rows: int, bits: int = 4, dtype: torch.dtype = torch.float16, group: int = 32):
     """A matrix and its weights. The scales of its last rows are subnormal in float16."""
     codes = torch.randint(1 << bits, (rows, 192))
     both = (torch.randn(2, rows, 192 // group) * torch.logspace(1, -6, rows)[:, None]).to(dtype)
     scales, biases = both.double().repeat_interleave(group, dim=2)
-    return Matrix(codes, *both, bits), (codes * scales + biases).numpy()
+    return Matrix(packed(codes, bits), *both, bits), (codes * scales + biases).numpy()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
@@ -47,7 +51,7 @@ def test_products_are_exact_and_the_same_in_any_batch(bits, group, dtype) -> Non
 def test_codes_may_stand_for_any_sixteen_numbers() -> None:
     codes, scales, table = torch.randint(16, (70, 96)), torch.randn(70, 6), torch.randn(16)
     inputs, weights = torch.randn(7, 96), table[codes] * scales.repeat_interleave(16, dim=1)
-    found = Matrix(codes, scales, table, 4).times(inputs.numpy())
+    found = Matrix(packed(codes, 4), scales, table, 4).times(inputs.numpy())
     np.testing.assert_allclose(found, inputs @ weights.T, atol=1e-4)
 
 
@@ -66,7 +70,7 @@ def test_wrong_shapes_never_reach_compiled_code() -> None:
         matrix(32)[0].times(np.zeros((1, 64), np.float32))
     for scales in (torch.ones(7, 2), torch.ones(8, 3)):
         with pytest.raises(ValueError, match="scales"):
-            Matrix(torch.zeros(8, 64), scales, scales, 4)
+            Matrix(torch.zeros(8, 32, dtype=torch.uint8), scales, scales, 4)
 
 
 def test_swiglu_holds_for_any_gate() -> None:

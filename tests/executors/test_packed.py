@@ -1,4 +1,4 @@
-"""Quantised weights that stay small: the numbers of MLX's."""
+"""Quantised weights that stay small: they compute what MLX's do."""
 
 import os
 from pathlib import Path
@@ -13,8 +13,9 @@ from torch import nn
 
 from pxd.executors.protocol import LoadSpec, StepRejected
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
-from pxd.executors.torch.weights import compressed, mlx
-from pxd.executors.torch.weights.unread_tensors import Grouped
+from pxd.executors.torch.repack import QuantizedTensor, with_quantized
+from pxd.weights.quant_config import QuantConfig, mlx_config
+from pxd.weights.stored_weight import StoredWeight
 from tests.executors.pipeline import Pipeline, new_engine
 from tests.executors.rewritten import LAYERS, scores
 from tests.tiny_models import make_tiny_model
@@ -47,7 +48,7 @@ def test_products_and_rows_are_those_of_the_stored_weights(bits: int, group: int
     exact = torch.from_numpy(np.array(mx.dequantize(*parts, group, bits)))
     names = ("weight", "scales", "biases")
     stored = {f"0.{name}": InMemory(part) for name, part in zip(names, parts, strict=True)}
-    tensors = mlx.dense(stored, mlx.Packings({"bits": bits, "group_size": group}))
+    tensors = with_quantized(stored, mlx_config({"bits": bits, "group_size": group}), torch.float32)
     model = nn.Sequential(nn.Linear(256, 100).bfloat16())
     layer, table = model[0], nn.Embedding(100, 256)
     [weight] = packable(model, tensors, torch.bfloat16, CPU).values()
@@ -68,25 +69,23 @@ def test_products_and_rows_are_those_of_the_stored_weights(bits: int, group: int
     assert packed_in(nn.ModuleList([layer, table])) == {weight}
 
 
-def test_an_embedding_whose_scales_need_all_rows_is_spread_out() -> None:
+def test_an_embedding_whose_scales_need_all_rows_is_dequantised() -> None:
     scales = mx.random.uniform(shape=(100, 1))
     stored = {"0.weight": InMemory(mx.ones((100, 64), mx.int8)), "0.weight_scale": InMemory(scales)}
-    tensors = compressed.dense(stored, torch.bfloat16, block=None)
+    tensors = with_quantized(stored, QuantConfig("compressed-tensors"), torch.bfloat16)
     for module, kept in ((nn.Embedding(100, 64), []), (nn.Linear(64, 100), ["0.weight"])):
         assert [*packable(nn.Sequential(module), tensors, torch.bfloat16, CPU)] == kept
 
 
-def test_weights_too_large_for_the_kernel_of_gpus_are_spread_out(monkeypatch) -> None:
+def test_weights_too_large_for_the_kernel_of_gpus_are_dequantised(monkeypatch) -> None:
     """Those of embeddings stay in their file, unless they are tied."""
     monkeypatch.setattr("pxd.executors.torch.packed.packs", lambda _: True)
     with torch.device("meta"):
         model = nn.ModuleList([nn.Linear(1 << 16, 1 << 15), nn.Embedding(1 << 15, 1 << 16)])
 
     def kept(bits: int, *tied: str) -> list[str]:
-        weight = Grouped(
-            (), [1 << 15, 1 << 16], torch.bfloat16, torch.clone,
-            bits=bits, group=64, divide=torch.split,
-        )  # fmt: skip
+        stored = StoredWeight("mlx", (1 << 15, 1 << 16), bits, 64, (), pytest.fail)
+        weight = QuantizedTensor(stored, [InMemory(mx.zeros((1 << 15, 1)))] * 3, torch.bfloat16)
         tensors = {"0.weight": weight, "1.weight": weight}
         return [*packable(model, tensors, torch.bfloat16, torch.device("cuda"), tied)]
 

@@ -1,4 +1,4 @@
-"""Quantised weights on PyTorch: spread out to what their makers mean, or refused."""
+"""Quantised weights on PyTorch: dequantised to what their makers mean, or refused."""
 
 import contextlib
 import json
@@ -12,17 +12,17 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.stage_memory import RESERVE
 from pxd.models.describe import describe_checkpoint
 from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.weights.quant_config import hub_config, mlx_config
 
 torch = pytest.importorskip("torch")
 
 import mlx.core as mx  # noqa: E402
 import numpy as np  # noqa: E402
 
-from pxd.executors.torch import loader  # noqa: E402
+from pxd.executors.torch import loader, repack  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
 from pxd.executors.torch.engine import TorchEngine  # noqa: E402
-from pxd.executors.torch.weights import bnb, fp8, gptq_awq, mlx  # noqa: E402
-from pxd.executors.torch.weights.stage_tensors import StageTensors  # noqa: E402
+from pxd.executors.torch.stage_tensors import StageTensors, split_experts  # noqa: E402
 from tests.executors.rewritten import (  # noqa: E402
     LAYERS,
     Tensors,
@@ -47,15 +47,17 @@ class InMemory:
         return {
             torch.float32: "F32", torch.uint32: "U32", torch.int32: "I32",
             torch.int8: "I8", torch.uint8: "U8",
-            torch.float8_e4m3fn: "F8_E4M3",
+            torch.float8_e4m3fn: "F8_E4M3", torch.bfloat16: "BF16",
         }[self.tensor.dtype]  # fmt: skip
 
     def __getitem__(self, index: Any) -> Any:
         return self.tensor[index]
 
 
-def stored(tensors: Tensors) -> dict[str, InMemory]:
-    return {name: InMemory(tensor) for name, tensor in tensors.items()}
+def read(tensors: Tensors, said: dict[str, Any]) -> dict[str, Any]:
+    config = hub_config(said) if "quant_method" in said else mlx_config(said)
+    lazy = {name: InMemory(tensor) for name, tensor in tensors.items()}
+    return repack.with_quantized(lazy, config, torch.float32)
 
 
 def small_numbers(*shape: int, below: int) -> Any:
@@ -68,17 +70,20 @@ def small_numbers(*shape: int, below: int) -> Any:
 def test_mlx_weights_are_those_of_mlx(
     bits: int, group: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mlx, "PIECE", 700)  # a few rows at a time
+    monkeypatch.setattr(repack, "CHUNK", 700)  # a few rows at a time
     numbers = mx.random.normal((3, 7, 256), key=mx.random.key(bits))
     parts = mx.quantize(numbers, group_size=group, bits=bits)
     wanted = np.array(mx.dequantize(*parts, group_size=group, bits=bits))
-    tensors = [torch.from_numpy(np.array(part)) for part in parts]
-    got = mlx.dequantize(*tensors, mlx.Packing(bits, group))
-    assert np.array_equal(got.numpy(), wanted)
+    codes, scales, biases = (torch.from_numpy(np.array(part)) for part in parts)
+
+    def dequantized(scales: Any, biases: Any) -> Any:
+        tensors = {"m.weight": codes, "m.scales": scales, "m.biases": biases}
+        return read(tensors, {"bits": bits, "group_size": group})["m.weight"][...]
+
+    assert np.array_equal(dequantized(scales, biases).numpy(), wanted)
     # Rounded once, where the stored scales are of a smaller type.
-    halves = [tensors[0], tensors[1].bfloat16(), tensors[2].bfloat16()]
-    exact = mlx.dequantize(halves[0], *(t.float() for t in halves[1:]), mlx.Packing(bits, group))
-    assert torch.equal(mlx.dequantize(*halves, mlx.Packing(bits, group)), exact.bfloat16())
+    halves = scales.bfloat16(), biases.bfloat16()
+    assert torch.equal(dequantized(*halves), dequantized(*(t.float() for t in halves)).bfloat16())
 
 
 def test_stages_of_either_kind_compute_the_same_of_mlx_weights(tmp_path: Path) -> None:
@@ -91,17 +96,15 @@ def test_experts_of_mlx_lm_are_given_one_by_one_under_the_names_of_makers() -> N
     numbers = mx.random.normal((2, 3, 64))
     parts = [torch.from_numpy(np.array(p)) for p in mx.quantize(numbers, group_size=32, bits=8)]
     names = ("weight", "scales", "biases")
-    wanted = mlx.dequantize(*parts, mlx.Packing(8, 32))
+    wanted = torch.tensor(np.array(mx.dequantize(*(mx.array(p.numpy()) for p in parts), 32, 8)))
     for module, first in [
         ("l.0.mlp.switch_mlp.up_proj", "l.0.mlp.experts.0.up_proj.weight"),
         ("l.0.mlp.experts.up_proj", "l.0.mlp.experts.0.up_proj.weight"),
         ("l.0.block_sparse_moe.switch_mlp.up_proj", "l.0.block_sparse_moe.experts.0.w3.weight"),
     ]:
-        tensors = stored({f"{module}.{name}": p for name, p in zip(names, parts, strict=True)})
-        packings = mlx.Packings(
-            {"bits": 4, "group_size": 64, module: {"bits": 8, "group_size": 32}}
-        )
-        made = mlx.one_by_one(mlx.dense(tensors, packings))
+        tensors = {f"{module}.{name}": p for name, p in zip(names, parts, strict=True)}
+        said = {"bits": 4, "group_size": 64, module: {"bits": 8, "group_size": 32}}
+        made = split_experts(read(tensors, said))
         assert list(made) == [first, first.replace("0.up", "1.up").replace("0.w3", "1.w3")]
         for expert, weight in zip(wanted, made.values(), strict=True):
             assert weight.get_shape() == [3, 64]
@@ -141,12 +144,7 @@ def test_a_quantised_model_is_that_of_its_plain_weights(
     quantised = save_changed(base, change, said, tmp_path / "quantised")
 
     def plain(module: str, weight: Any) -> Tensors:
-        tensors = stored(change(module, weight))
-        if said is FP8:
-            made = fp8.dense(tensors, torch.float32, block=BLOCK)
-        else:
-            made = gptq_awq.dense(tensors, torch.float32, form=gptq_awq.format_of(GPTQ))
-        return {name: tensor[...] for name, tensor in made.items()}
+        return {name: tensor[...] for name, tensor in read(change(module, weight), said).items()}
 
     dense = save_changed(base, plain, None, tmp_path / "dense")
     assert scores(quantised, ["torch"], [3]) == pytest.approx(
@@ -156,11 +154,11 @@ def test_a_quantised_model_is_that_of_its_plain_weights(
 
 def test_fp8_blocks_at_the_ends_may_be_smaller() -> None:
     weight, scales = random(100, 70).to(torch.float8_e4m3fn), random(3, 3, seed=1)
-    got = fp8.dequantize(weight, scales, BLOCK)
+    got = read({"w": weight, "w_scale_inv": scales}, FP8)["w"][...]
     for row, column in [(0, 0), (47, 31), (48, 32), (99, 69)]:
         assert got[row, column] == weight[row, column].float() * scales[row // 48, column // 32]
     with pytest.raises(ExecutorError, match="w_scale_inv is not quantised as"):
-        fp8.dense(stored({"w": weight, "w_scale_inv": random(2, 3)}), torch.float32, block=BLOCK)
+        read({"w": weight, "w_scale_inv": random(2, 3)}, FP8)
 
 
 def test_awq_weights_are_those_of_mlx_lm() -> None:
@@ -172,7 +170,7 @@ def test_awq_weights_are_those_of_mlx_lm() -> None:
         "m.scales": random(2, 32),
     }
     said = {"quant_method": "awq", "bits": 4, "group_size": 32, "version": "gemm"}
-    got = gptq_awq.dense(stored(tensors), torch.float32, form=gptq_awq.format_of(said))
+    got = read(tensors, said)
     of_mlx = {name: mx.array(tensor.numpy()) for name, tensor in tensors.items()}
     of_mlx["m.qweight"], of_mlx["m.qzeros"] = (
         of_mlx[name].view(mx.uint32) for name in ("m.qweight", "m.qzeros")
@@ -206,7 +204,7 @@ def test_gptq_weights_follow_their_groups_and_zero_points(bits: int, form: str) 
         "m.g_idx": groups,
     }
     said = {"quant_method": "gptq", "bits": bits, "group_size": 32, "checkpoint_format": form}
-    made = gptq_awq.dense(stored(tensors), torch.float32, form=gptq_awq.format_of(said))
+    made = read(tensors, said)
     chosen = groups.long()
     assert torch.equal(made["m.weight"][...], ((numbers - zeros[chosen]) * scales[chosen]).t())
 
@@ -226,7 +224,7 @@ def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
             list(json.dumps(state).encode()), dtype=torch.uint8
         ),
     }
-    made = bnb.dense(stored(tensors), torch.float32)
+    made = read(tensors, {"quant_method": "bitsandbytes"})
     assert list(made) == ["m.weight"]
     got = made["m.weight"][...].flatten()
     for place in (0, 1, 63, 64, 383):
@@ -234,7 +232,7 @@ def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
         scale = own[scales[block]] * nested[block // 4] + 0.5
         assert got[place] == numbers[halves[place]] * scale
     eight = {"m.weight": small_numbers(4, 8, below=127).to(torch.int8), "m.SCB": random(4)}
-    [weight] = bnb.dense(stored(eight), torch.float32).values()
+    [weight] = read(eight, {"quant_method": "bitsandbytes"}).values()
     wanted = eight["m.weight"].float() * eight["m.SCB"][:, None] / 127
     assert torch.allclose(weight[...], wanted)
 
@@ -278,7 +276,7 @@ def test_what_belongs_to_quantised_weights_is_not_left_out(tmp_path: Path) -> No
         load(save_changed(base, also, FP8, tmp_path / "unknown"))
 
 
-def test_what_weights_take_spread_out_is_what_has_to_fit(
+def test_what_weights_take_dequantised_is_what_has_to_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base = make_torch_model("llama", tmp_path / "base")
@@ -295,8 +293,8 @@ def test_weights_that_are_loaded_do_not_follow_the_file(tmp_path: Path) -> None:
     directory = shutil.copytree(DEMO_DIRECTORY, tmp_path / "model")
     checkpoint, name = describe_checkpoint(directory), "model.layers.3.mlp.up_proj.weight"
     with contextlib.ExitStack() as files:
-        read = StageTensors(directory, checkpoint, 0, 8, None, files, lambda _: None)
-        tensor = read.named[name][:]
+        tensors = StageTensors(directory, checkpoint, 0, 8, None, files, lambda _: None)
+        tensor = tensors.named[name][:]
         before = tensor.clone()
         path = directory / "model.safetensors"
         with path.open("r+b") as file:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from pxd.models.convert.gguf_file import bfloat16
+from pxd.weights.dtypes import to_bfloat16
 
 RANK = 4
 
@@ -59,7 +59,7 @@ def write_peft(
     """An adapter with tensors of these shapes, in bfloat16. Returns them in float32; `changes` are
     made to the usual configuration."""
     numbers = np.random.default_rng(1)
-    stored = {name: bfloat16(0.2 * numbers.normal(size=shape)) for name, shape in shapes.items()}
+    stored = {name: to_bfloat16(0.2 * numbers.normal(size=shape)) for name, shape in shapes.items()}
     header, end = {}, 0
     for name, words in stored.items():
         offsets = (end, end + words.nbytes)

@@ -12,7 +12,7 @@ from mlx_lm.utils import load_config
 from transformers import CONFIG_MAPPING
 
 from pxd.executors.checkpoints import UNREADABLE
-from pxd.executors.mlx.other_formats import format_of, is_mxfp8
+from pxd.executors.mlx.repack import format_of, is_mxfp8
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 

@@ -23,7 +23,7 @@ from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_matmul import make_lanes, widen
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.layers import CannotSplit
-from pxd.executors.mlx.other_formats import convert, format_of
+from pxd.executors.mlx.repack import convert, format_of
 from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import plan_split
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
@@ -31,7 +31,7 @@ from pxd.executors.protocol import ExecutorError, Progress
 from pxd.executors.stage_memory import stage_bytes
 from pxd.models.describe import Checkpoint
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
-from pxd.weights.safetensors import read_header
+from pxd.weights.safetensors import TensorInfo, read_header
 
 Weights = dict[str, mx.array]
 ARRAYS_AT_A_TIME = 16
@@ -198,11 +198,11 @@ class _Loading:
         object.__setattr__(model, "sanitize", sanitize_own)
         object.__setattr__(model, "load_weights", load_own_weights)
 
-    def _stored(self) -> dict[str, str]:
-        """The type of each tensor in the files; MLX cannot tell one-byte types apart."""
+    def _stored(self) -> dict[str, TensorInfo]:
+        """The tensors in the files; MLX cannot tell one-byte types apart."""
         names = {*self.checkpoint.shards.values()} - {*self.checkpoint.missing}
         headers = [read_header(self.directory / name) for name in names]
-        return {name: info.dtype for header in headers for name, info in header.items()}
+        return {name: info for header in headers for name, info in header.items()}
 
     def _is_partial(self, name: str) -> bool:
         """Whether to leave out a tensor: one whose data is missing, or any of another stage's layer

@@ -7,9 +7,9 @@ import torch
 from pxd.executors.checkpoints import context_of, describe_with, open_checkpoint
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.torch.kv_cache import elements_per_token
+from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
-from pxd.executors.torch.weights.formats import quantization_of
 
 
 def describe(path: Path) -> ModelDescription:

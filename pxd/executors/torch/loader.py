@@ -21,12 +21,11 @@ from pxd.executors.torch.cpu.linear import use_linear
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
+from pxd.executors.torch.repack import QuantizedTensor, quantization_of
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import TorchStage, stage_class
-from pxd.executors.torch.weights.formats import quantization_of
-from pxd.executors.torch.weights.stage_tensors import StageTensors
-from pxd.executors.torch.weights.unread_tensors import Computed
+from pxd.executors.torch.stage_tensors import StageTensors
 from pxd.models.describe import Checkpoint
 
 log = logging.getLogger("pxd.executors.torch")
@@ -54,8 +53,8 @@ def load_stage(
         experts = packable_experts(skeleton, tensors.named, tensors.dtype, device)
         small = {*packed, *(name for some in experts.values() for name in some.names)}
         plain = {name: tensor for name, tensor in tensors.named.items() if name not in small}
-        if spread := sum(isinstance(tensor, Computed) for tensor in plain.values()):
-            log.info("%d quantised weights are spread out to %s", spread, tensors.dtype)
+        if count := sum(isinstance(tensor, QuantizedTensor) for tensor in plain.values()):
+            log.info("%d quantised weights are dequantised to %s", count, tensors.dtype)
         shared = {
             name: packed[source]
             for name, source in tied.items()

@@ -7,11 +7,15 @@ from collections.abc import Collection
 from functools import cache, cached_property
 from typing import Any, TypeGuard
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.torch.weights.unread_tensors import Grouped, Stored, Tensors
+from pxd.executors.torch.repack import LazyTensor, LazyTensors, QuantizedTensor
+from pxd.weights.quantized_weight import QuantizedWeight
+from pxd.weights.quantized_weight import pack as pack_codes
+from pxd.weights.stored_weight import StoredWeight
 
 MIN_GROUP, MAX_GROUP = 32, 256
 """How many weights may share a scale on a GPU."""
@@ -28,7 +32,7 @@ class PackedWeight(ABC):
 
     _is_hf_initialized = True  # else transformers would fill it with random numbers
 
-    def __init__(self, stored: Grouped, dtype: torch.dtype, device: torch.device) -> None:
+    def __init__(self, stored: QuantizedTensor, dtype: torch.dtype, device: torch.device) -> None:
         """Takes no memory before it is used."""
         self.shape, self.dtype, self.device = torch.Size(stored.get_shape()), dtype, device
         self.stored = stored
@@ -94,14 +98,14 @@ class OnCpu(PackedWeight):
         return 4 if self.stored.bits <= 4 else 8
 
     def bits_each(self) -> float:
-        return self._bits + (1 if self.stored.has_table else 64 / self.stored.group)
+        return self._bits + (1 if self.stored.has_table else 64 / self.stored.group_size)
 
     @cached_property
     def matrix(self) -> Any:
         """The `Matrix`, which is read when it is first used."""
         from pxd.executors.torch.cpu.kernels.matmul import Matrix
 
-        return Matrix(*self.stored.apart(), self._bits, self.stored.order)
+        return Matrix(*self.stored.for_kernel(self._bits), self._bits, self.stored.order)
 
     def in_memory(self) -> list[torch.Tensor]:
         return list(map(torch.from_numpy, self.matrix.arrays)) if self.multiplies else []
@@ -119,7 +123,7 @@ class OnGpu(PackedWeight):
 
     @property
     def group(self) -> int:
-        return math.gcd(self.stored.group, MAX_GROUP)
+        return math.gcd(self.stored.group_size, MAX_GROUP)
 
     @property
     def _times(self) -> int:
@@ -144,9 +148,11 @@ class OnGpu(PackedWeight):
 
     def _made(self) -> tuple[torch.Tensor, torch.Tensor]:
         missing = -self.shape[0] % ROWS
-        numbers, scale, bias = (F.pad(part, (0, 0, 0, missing)) for part in self.stored.apart())
+        numbers, scale, bias = (
+            F.pad(part, (0, 0, 0, missing)) for part in self.stored.for_kernel(8)
+        )
         scale, bias = (
-            part.float().repeat_interleave(self.stored.group // self.group, dim=1)
+            part.float().repeat_interleave(self.stored.group_size // self.group, dim=1)
             for part in (scale, bias)
         )
         # The kernel takes 8 from each number. With the middle at 8, what is left of the bias is
@@ -159,7 +165,7 @@ class OnGpu(PackedWeight):
         else:
             numbers = numbers + (8 - middle)
         scales = torch.stack([scale.t(), bias.t()], dim=-1).bfloat16().to(self.device)
-        numbers = numbers.byte().to(self.device)
+        numbers = numbers.to(self.device)
         pairs = numbers[:, ::2] << 4 | numbers[:, 1::2]
         # GPTQ stores columns one after the other, which the kernel refuses.
         return torch.ops.aten._convert_weight_to_int4pack(pairs.contiguous(), TILES), scales
@@ -167,7 +173,7 @@ class OnGpu(PackedWeight):
 
 def packable(
     model: nn.Module,
-    tensors: Tensors,
+    tensors: LazyTensors,
     dtype: torch.dtype,
     device: torch.device,
     tied: Collection[str] = (),
@@ -181,29 +187,29 @@ def packable(
         if isinstance(module := parts.get(name.removesuffix(".weight")), nn.Linear | nn.Embedding)
         and can_pack(stored, dtype, device, isinstance(module, nn.Linear) or name in tied)
         and stored.get_shape() == [*module.weight.shape]
-        and (isinstance(module, nn.Linear) or stored.in_rows)
+        and (isinstance(module, nn.Linear) or stored.by_rows)
     }
 
 
 def can_pack(
-    stored: Stored, dtype: torch.dtype, device: torch.device, multiplies: bool = True
-) -> TypeGuard[Grouped]:
+    stored: LazyTensor, dtype: torch.dtype, device: torch.device, multiplies: bool = True
+) -> TypeGuard[QuantizedTensor]:
     """Whether the device's kernel takes this weight, in a model of `dtype`."""
-    if not isinstance(stored, Grouped) or not packs(device):
+    if not isinstance(stored, QuantizedTensor) or not stored.group_size or not packs(device):
         return False
     if device.type == "cpu":
-        return stored.group % 16 == 0
+        return stored.group_size % 16 == 0
     size = math.prod(stored.get_shape()) * (1 if stored.bits > 4 else 0.5)
     return (
         dtype != torch.float32
         and not stored.has_table
-        and stored.group % MIN_GROUP == 0
+        and stored.group_size % MIN_GROUP == 0
         and stored.get_shape()[-1] % (16 * TILES) == 0
         and (size <= MAX_BYTES or not multiplies)
     )
 
 
-def pack(stored: Grouped, dtype: torch.dtype, device: torch.device) -> PackedWeight:
+def pack(stored: QuantizedTensor, dtype: torch.dtype, device: torch.device) -> PackedWeight:
     """Make the packed form of a weight that `can_pack` allows."""
     return (OnCpu if device.type == "cpu" else OnGpu)(stored, dtype, device)
 
@@ -225,14 +231,13 @@ def packs(device: torch.device) -> bool:
     """Whether packed weights work on the device. A GPU is tried with a small one."""
     if device.type == "cpu":
         return hasattr(ctypes.CDLL(torch._C.__file__), "GOMP_parallel")  # the kernels' threads
-    numbers = torch.arange(ROWS * ROWS).view(ROWS, ROWS) * 7 // 4 % 16
-    scales = torch.full((ROWS, ROWS // 32), 0.125)
-    stored = Grouped(
-        (), [ROWS, ROWS], torch.bfloat16, torch.clone,
-        bits=4, group=32, divide=lambda: (numbers, scales, -scales),
-    )  # fmt: skip
+    codes = (np.arange(ROWS * ROWS).reshape(ROWS, ROWS) * 7 // 4 % 16).astype(np.uint8)
+    scales = np.full((ROWS, ROWS // 32), 0.125, np.float32)
+    weight = QuantizedWeight(pack_codes(codes, 4), scales, 4, 32, -scales)
+    in_memory = StoredWeight("gptq", weight.shape, 4, 32, (), lambda: weight)
+    stored = QuantizedTensor(in_memory, [], torch.bfloat16)
     try:
         found = OnGpu(stored, torch.bfloat16, device).linear(torch.eye(ROWS, device=device))
     except (AttributeError, RuntimeError):  # no such kernel in this release or for this device
         return False
-    return torch.allclose(found.t().cpu(), (numbers - 1) * 0.125, atol=0.01)
+    return torch.allclose(found.t().cpu(), torch.from_numpy(weight.dequantize()), atol=0.01)

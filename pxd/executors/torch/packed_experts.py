@@ -13,8 +13,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from pxd.executors.torch.packed import PackedWeight, can_pack, pack
-from pxd.executors.torch.weights.floats import Transposed
-from pxd.executors.torch.weights.unread_tensors import Tensors, expert_of
+from pxd.executors.torch.repack import LazyTensors, QuantizedTensor
 
 _PARTS = {"gate_up_proj": ("gate_proj", "up_proj"), "down_proj": ("down_proj",)}
 _OLDER_PARTS = {"gate_up_proj": ("w1", "w3"), "down_proj": ("w2",)}
@@ -57,7 +56,7 @@ class PackedExperts:
 
 
 def packable_experts(
-    model: nn.Module, tensors: Tensors, dtype: torch.dtype, device: torch.device
+    model: nn.Module, tensors: LazyTensors, dtype: torch.dtype, device: torch.device
 ) -> dict[str, PackedExperts]:
     """The experts that can stay small, by the names of their tensors in `model`."""
     found = {}
@@ -71,14 +70,14 @@ def packable_experts(
 
 
 def _stored(
-    module: Any, place: str, kind: str, tensors: Tensors
+    module: Any, place: str, kind: str, tensors: LazyTensors
 ) -> Iterator[tuple[list[list[Any]], list[str]]]:
     """Yield each expert's weights and their names, if the checkpoint has all in a known layout."""
     count, rows, columns = shape = [*getattr(module, kind).shape]
     whole = tensors.get(f"{place}.{kind}")
     if module.is_transposed:
-        if isinstance(whole, Transposed) and whole.get_shape() == shape:
-            yield [[expert_of(whole.stored, n)] for n in range(count)], [f"{place}.{kind}"]
+        if isinstance(whole, QuantizedTensor) and whole.transposed and whole.get_shape() == shape:
+            yield [[whole.expert(n)] for n in range(count)], [f"{place}.{kind}"]
         return
     older = place.replace(".mlp.", ".block_sparse_moe.")
     for prefix, parts in ((place, _PARTS[kind]), (older, _OLDER_PARTS[kind])):

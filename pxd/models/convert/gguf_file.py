@@ -1,10 +1,8 @@
 """Converts a GGUF file to a directory in Hugging Face's layout: the process
 `python -m pxd.models.convert.gguf_file FILE DIRECTORY`. FILE may be Ollama's manifest of one.
 
-Quantised weights become MLX's affine ones, which all executors read. Most of llama.cpp's formats
-have groups of 32 weights with a scale and a bias, too, so they keep their numbers and bits. Those
-with smaller groups or tables are quantised anew with 8 bits. Scales stay in float16. Plain weights
-become bfloat16, which models then compute in: some overflow in float16.
+Quantised weights become MLX's affine ones, which all executors read, with scales in float16. Plain
+weights become bfloat16, which models then compute in: some overflow in float16.
 
 Only architectures are converted of which every setting and every tensor is understood; anything
 else in a file is an error.
@@ -19,9 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
-from gguf import GGMLQuantizationType as Type
 from gguf import GGUFReader, ReaderTensor, dequantize
-from gguf.quants import Q4_K
 
 from pxd.models.convert.copy_process import make_copy
 from pxd.models.convert.modelfile import generation_config
@@ -29,16 +25,13 @@ from pxd.models.errors import ModelError
 from pxd.models.local_models import gguf_of, layers_of, parts_of
 from pxd.models.model_store import check_room, make_empty
 from pxd.models.template_files import DEFAULT, write_templates
+from pxd.weights.dtypes import to_bfloat16
+from pxd.weights.gguf_blocks import GROUP_SIZE, bits_of, read_blocks
 
-GROUP = 32
 PIECE = 1 << 22
 """Weights that are converted at a time."""
 MEMORY = 6 << 30
 """The address space that converting may take beside the file."""
-
-_EXACT = {Type.Q4_0: 4, Type.Q4_1: 4, Type.Q4_K: 4, Type.Q5_0: 5, Type.Q5_1: 5, Type.Q5_K: 5}
-"""The formats that keep their numbers, with their bits. Q8_0 does, too."""
-_PLAIN = {Type.F32, Type.F16, Type.BF16}
 
 _ENDS = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
 _ATTENTION = {
@@ -163,8 +156,8 @@ def convert(file: Path, target: Path) -> Iterator[float]:
     bits = Counter(each.bits for each in layout if each.bits)
     if bits:
         usual = bits.most_common(1)[0][0]
-        config["quantization"] = {"group_size": GROUP, "bits": usual, "mode": "affine"} | {
-            each.module: {"group_size": GROUP, "bits": each.bits}
+        config["quantization"] = {"group_size": GROUP_SIZE, "bits": usual, "mode": "affine"} | {
+            each.module: {"group_size": GROUP_SIZE, "bits": each.bits}
             for each in layout
             if each.bits not in (0, usual)
         }
@@ -317,7 +310,7 @@ class _Planned(NamedTuple):
         *rows, size = self.shape
         if not self.bits:
             return [(self.name, "BF16", self.shape)]
-        groups = (*rows, size // GROUP)
+        groups = (*rows, size // GROUP_SIZE)
         return [
             (self.name, "U32", (*rows, size * self.bits // 32)),
             (f"{self.module}.scales", "F16", groups),
@@ -331,7 +324,7 @@ def _plan(
     shape = tuple(int(size) for size in reversed(tensor.shape))
     if heads and shape != (heads * config["head_dim"], config["hidden_size"]):
         raise ModelError(f"{tensor.name} has the shape {shape}, which does not fit the settings")
-    bits = 0 if tensor.tensor_type in _PLAIN else _EXACT.get(tensor.tensor_type, 8)
+    bits = bits_of(tensor.tensor_type)
     return _Planned(name, tensor, heads, bits, shape, offset if "norm" in name else 0.0)
 
 
@@ -368,51 +361,15 @@ def _write(planned: _Planned, file: BinaryIO, places: list[int]) -> Iterator[int
         numbers = dequantize(piece, kind).reshape(len(piece), size) - planned.offset
         if not np.isfinite(numbers).all():
             raise ModelError(f"{planned.tensor.name} has weights that are no numbers")
-        made = (
-            _quantized(piece, numbers, kind, planned.bits) if planned.bits else [bfloat16(numbers)]
-        )
+        if planned.bits:
+            weight = read_blocks(piece, numbers, kind)
+            made = [weight.codes, *(a.astype(np.float16) for a in (weight.scales, weight.biases))]
+        else:
+            made = [to_bfloat16(numbers)]
         for index, part in enumerate(made):
             file.seek(places[index])
             places[index] += file.write(part.tobytes())
         yield numbers.size
-
-
-def bfloat16(numbers: np.ndarray) -> np.ndarray:
-    """Round float32 to bfloat16, given as 16-bit words."""
-    words = np.ascontiguousarray(numbers, np.float32).view(np.uint32)
-    return ((words + 0x7FFF + (words >> 16 & 1)) >> 16).astype(np.uint16)
-
-
-def _quantized(piece: np.ndarray, numbers: np.ndarray, kind: Type, bits: int) -> list[np.ndarray]:
-    """Return the packed weights, the scales and the biases of some rows."""
-    groups = numbers.reshape(-1, GROUP)
-    if kind in _EXACT or kind == Type.Q8_0:
-        scales, biases = _grid(piece, kind)
-    else:
-        # The bias must be an exact multiple of the stored scale, or zero would not stay zero.
-        scales = (np.abs(groups).max(-1) / 127).astype(np.float16).astype(np.float32)
-        biases = -128 * scales
-    steps = np.where(scales == 0, 1, scales)
-    codes = np.rint((groups - biases[:, None]) / steps[:, None]).clip(0, (1 << bits) - 1)
-    stored = codes.astype(np.uint8)
-    if bits != 8:
-        each = np.unpackbits(stored[..., None], axis=-1, count=bits, bitorder="little")
-        stored = np.packbits(each.reshape(len(numbers), -1), axis=-1, bitorder="little")
-    return [stored, scales.astype(np.float16), biases.astype(np.float16)]
-
-
-def _grid(piece: np.ndarray, kind: Type) -> tuple[np.ndarray, np.ndarray]:
-    """The scale and bias of each group of 32 weights, as llama.cpp stores them."""
-    if kind in (Type.Q4_K, Type.Q5_K):
-        blocks = piece.reshape(-1, 144 if kind == Type.Q4_K else 176)
-        halves = blocks[:, :4].copy().view(np.float16).astype(np.float32)
-        steps, least = Q4_K.get_scale_min(blocks[:, 4:16])
-        return (halves[:, :1] * steps).reshape(-1), (-halves[:, 1:] * least).reshape(-1)
-    sizes = {Type.Q4_0: 18, Type.Q4_1: 20, Type.Q5_0: 22, Type.Q5_1: 24, Type.Q8_0: 34}
-    halves = piece.reshape(-1, sizes[kind])[:, :4].copy().view(np.float16).astype(np.float32)
-    if kind in (Type.Q4_1, Type.Q5_1):
-        return halves[:, 0], halves[:, 1]
-    return halves[:, 0], -halves[:, 0] * {Type.Q4_0: 8, Type.Q5_0: 16, Type.Q8_0: 128}[kind]
 
 
 def _templates(values: dict[str, Any]) -> dict[str, str]:

@@ -19,13 +19,13 @@ import numpy as np
 from pxd.models.adapter_files import BESIDE, CONFIG, MLX, PEFT, files_of
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.containment import check_directory
-from pxd.models.convert.gguf_file import bfloat16
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.manifest import TOKENIZERS, metadata_files
 from pxd.models.model_store import check_room, make_empty
 from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
+from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
 from pxd.weights.safetensors import TensorInfo, read_header
 
 PIECE = 1 << 24
@@ -35,11 +35,6 @@ LISTED = 4
 MIN_KEPT = 0.98
 """The share of a change that rounding to the nearest number must keep."""
 
-_TYPES: dict[str, "np.dtype[Any]"] = {
-    "F32": np.dtype("<f4"),
-    "F16": np.dtype("<f2"),
-    "BF16": np.dtype("<u2"),
-}
 _OUTER = {"base_layer", "base_model", "language_model", "model", "modules_to_save"}
 """Parts of tensors' names that differ between libraries, files and releases."""
 
@@ -145,9 +140,9 @@ def _open(path: Path, mode: Literal["r", "r+"] = "r") -> dict[str, Numbers]:
     header, data = read_header(path), np.memmap(path, np.uint8, mode)
     tensors = data[data.size - sum(info.nbytes for info in header.values()) :]
     return {
-        name: tensors[slice(*info.data_offsets)].view(_TYPES[info.dtype]).reshape(info.shape)
+        name: tensors[slice(*info.data_offsets)].view(NUMPY_DTYPES[info.dtype]).reshape(info.shape)
         for name, info in header.items()
-        if info.dtype in _TYPES
+        if info.dtype in NUMPY_DTYPES
     }
 
 
@@ -266,7 +261,9 @@ def _fitted(
     for name, change in changes.items():
         for short, part in _apart(_short(name), change, places):
             match places.get(short, []):
-                case [place] if stored[place].dtype in _TYPES and part.fits(stored[place].shape):
+                case [place] if stored[place].dtype in NUMPY_DTYPES and part.fits(
+                    stored[place].shape
+                ):
                     fitted[place] = _joined(place, fitted.get(place, Change()), part)
                 case [place]:
                     odd.append(f"{place}, which has the shape {stored[place].shape}")
@@ -321,7 +318,7 @@ def _check_loaded(
         short, numbers = _short(name), loaded[name]
         place = places.get(short) or places[short.replace(".switch_mlp.", ".experts.0.")]
         tensor = _open(model / checkpoint.shards[place])[place]
-        found = _widened(tensor.reshape(-1)[:SAMPLE])
+        found = to_float32(tensor.reshape(-1)[:SAMPLE])
         if not np.array_equal(found, numbers[: found.size]):
             raise ModelError(f"mlx-lm changes {place} when it loads the model")
 
@@ -343,22 +340,22 @@ def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
 def _apply(name: str, tensor: Numbers, change: Change, *, rounds: bool) -> None:
     """Change a tensor in its file. With `rounds`, round what is added first, as mlx-lm does."""
     _, left, right, scale, lengths = change
-    right = None if right is None else _widened(right)
+    right = None if right is None else to_float32(right)
     before = tensor if change.whole is None else change.whole
     step = max(1, PIECE * len(tensor) // tensor.size)
     # Seeded, so that every node makes the same copy.
     random = np.random.default_rng(zlib.crc32(name.encode()))
     for start in range(0, len(tensor), step):
         rows = slice(start, start + step)
-        numbers = _widened(before[rows])
+        numbers = to_float32(before[rows])
         if left is not None and right is not None:
             factor = right[rows] if right.ndim == 3 else right
-            added = (np.float32(scale) * _widened(left[rows])) @ factor
-            numbers += _widened(_rounded(added, tensor.dtype)) if rounds else added
+            added = (np.float32(scale) * to_float32(left[rows])) @ factor
+            numbers += to_float32(_rounded(added, tensor.dtype)) if rounds else added
         if lengths is not None:
-            numbers *= (_widened(lengths[rows]) / np.linalg.norm(numbers, axis=-1))[..., None]
+            numbers *= (to_float32(lengths[rows]) / np.linalg.norm(numbers, axis=-1))[..., None]
         tensor[rows] = _merged(tensor[rows], numbers, random)
-        if not np.isfinite(_widened(tensor[rows])).all():
+        if not np.isfinite(to_float32(tensor[rows])).all():
             raise ModelError(f"{name} would get weights that are no numbers")
 
 
@@ -368,8 +365,8 @@ def _merged(old: Numbers, exact: Numbers, random: np.random.Generator) -> Number
     Adapters from DPO or GRPO move most weights by less than half a step of 16 bits, so the nearest
     number is the old one. Stochastic rounding keeps such changes on average.
     """
-    nearest, before = _rounded(exact, old.dtype), _widened(old)
-    wanted, near = exact - before, _widened(nearest)
+    nearest, before = _rounded(exact, old.dtype), to_float32(old)
+    wanted, near = exact - before, to_float32(nearest)
     loses = np.vdot(near - before, wanted) < MIN_KEPT * np.vdot(wanted, wanted)
     if old.itemsize != 2 or not loses:
         return nearest
@@ -378,19 +375,12 @@ def _merged(old: Numbers, exact: Numbers, random: np.random.Generator) -> Number
     other = (words + (np.abs(exact) > np.abs(near)) - (np.abs(exact) < np.abs(near))).view(
         old.dtype
     )
-    distance = np.abs(_widened(other) - near) * random.random(exact.shape, np.float32)
+    distance = np.abs(to_float32(other) - near) * random.random(exact.shape, np.float32)
     return np.where(distance < np.abs(exact - near), other, nearest)
 
 
-def _widened(stored: Numbers) -> Numbers:
-    """Numbers as float32; a copy."""
-    if stored.dtype == _TYPES["BF16"]:
-        return (stored.astype(np.uint32) << 16).view(np.float32)
-    return stored.astype(np.float32)
-
-
 def _rounded(numbers: Numbers, kind: Any) -> Numbers:
-    return bfloat16(numbers) if kind == _TYPES["BF16"] else numbers.astype(kind)
+    return to_bfloat16(numbers) if kind == NUMPY_DTYPES["BF16"] else numbers.astype(kind)
 
 
 def _short(name: str) -> str:

@@ -60,19 +60,16 @@ class Matrix:
         bits: int,
         order: torch.Tensor | None = None,
     ) -> None:
-        """Takes codes ``(outputs, inputs)`` of 4 or 8 bits, scales ``(outputs, groups)``, and
-        `more`: as many biases, or a table ``(16,)``. `order` is the input that each column takes.
-        Raises `ValueError` if they do not fit."""
-        self._outputs, self._inputs = codes.shape
+        """Takes packed codes of 4 or 8 bits, uint8 ``(outputs, inputs * bits / 8)``, float scales
+        ``(outputs, groups)``, and `more`: as many biases, or a table ``(16,)``. `order`
+        ``(inputs,)`` is the input that each column takes. Raises `ValueError` on a mismatch."""
+        self._outputs, self._inputs = len(codes), codes.shape[1] * 8 // bits
         self._order = None if order is None else order.numpy()
         self._groups = scales.shape[1]
         has_table = more.shape == (16,) and bits == 4
         both = torch.stack([scales] if has_table else [scales, more], dim=-1)
         if len(both) != len(codes) or self._inputs % (self._groups * LANES):
             raise ValueError("the scales of a weight do not fit its shape")
-        codes = codes.byte()
-        if bits == 4:
-            codes = codes[:, ::2] | codes[:, 1::2] << 4
         words = codes.contiguous().view(torch.int32).view(len(codes), self._groups, -1)
         shifts = np.arange(LANES) * bits % 32 % (32 - bits)
         # The factors of inputs, and then the table if there is one.

@@ -1,6 +1,7 @@
 """Lists the tensors of a stage that the files on disk hold, without reading them."""
 
 import contextlib
+import re
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -11,15 +12,24 @@ import torch
 from safetensors import safe_open
 
 from pxd.executors.protocol import ExecutorError, Progress
-from pxd.executors.torch.weights.formats import Quantization
-from pxd.executors.torch.weights.mlx import one_by_one
-from pxd.executors.torch.weights.unread_tensors import DTYPES, Stored
+from pxd.executors.torch.repack import (
+    DTYPES,
+    Expert,
+    LazyTensor,
+    LazyTensors,
+    QuantizedTensor,
+    with_quantized,
+)
 from pxd.models.chunks import journal_path
 from pxd.models.describe import Checkpoint
+from pxd.weights.quant_config import QuantConfig
+
+_STACKED = re.compile(r"(.*\.)(?:switch_mlp|experts)\.(gate_proj|up_proj|down_proj)\.weight")
+_MIXTRAL_NAMES = {"gate_proj": "w1", "down_proj": "w2", "up_proj": "w3"}
 
 
 class StageTensors:
-    """A stage's tensors by name, and the number type of its layers.
+    """A stage's tensors by name, and the dtype of its layers.
 
     Reports progress up to 0.99, because a trial run still follows.
     """
@@ -30,14 +40,14 @@ class StageTensors:
         checkpoint: Checkpoint,
         start: int,
         end: int,
-        quantization: Quantization | None,
+        quantization: QuantConfig | None,
         files: contextlib.ExitStack,
         progress: Progress,
     ) -> None:
         """Raises `ExecutorError` if quantised weights do not match the configuration."""
         self._progress, self._lock = progress, threading.Lock()
         self._done, self._total = 0, sum(checkpoint.layer_bytes[start:end]) or 1
-        stored: dict[str, Stored] = {}
+        stored: dict[str, LazyTensor] = {}
         kinds: Counter[str] = Counter()
         for name in sorted({*checkpoint.shards.values()} - {*checkpoint.missing}):
             file = _File(directory / name)
@@ -45,21 +55,38 @@ class StageTensors:
             for tensor in file.mapped.keys():  # noqa: SIM118 - not a mapping
                 layer = checkpoint.layer_of(tensor)
                 if layer is None or start <= layer < end:
-                    stored[tensor] = unread = _Unread(file, tensor, self._read)
-                    kinds[unread.get_dtype()] += layer is not None
+                    stored[tensor] = lazy = _FileTensor(file, tensor, self._read)
+                    kinds[lazy.get_dtype()] += layer is not None
         common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
         mixed = kinds["F16"] and kinds["BF16"]  # as in copies of GGUF files
-        if common is None or (quantization and (mixed or not quantization.typed)):
+        if common is None or (quantization and (mixed or quantization.method != "mlx")):
             self.dtype: torch.dtype = getattr(torch, checkpoint.dtype)
         else:
             self.dtype = DTYPES[common]
-        self.named = one_by_one(quantization.spread(stored, self.dtype) if quantization else stored)
+        if quantization is not None:
+            stored = with_quantized(stored, quantization, self.dtype)
+        self.named = split_experts(stored)
 
     def _read(self, nbytes: int) -> None:
         # transformers reads from several threads.
         with self._lock:
             self._done += nbytes
             self._progress(min(0.99, self._done / self._total))
+
+
+def split_experts(tensors: LazyTensors) -> dict[str, LazyTensor]:
+    """Split mlx-lm's ``(experts, out, in)`` into tensors ``(out, in)`` with their original
+    names."""
+    made = dict(tensors)
+    for name, tensor in tensors.items():
+        if (match := _STACKED.fullmatch(name)) and len(tensor.get_shape()) == 3:
+            del made[name]
+            prefix, kind = match.groups()
+            kind = _MIXTRAL_NAMES[kind] if prefix.endswith(".block_sparse_moe.") else kind
+            for n in range(tensor.get_shape()[0]):
+                one = tensor.expert(n) if isinstance(tensor, QuantizedTensor) else Expert(tensor, n)
+                made[f"{prefix}experts.{n}.{kind}.weight"] = one
+    return made
 
 
 class _File:
@@ -70,23 +97,23 @@ class _File:
         self._needed = False
         self.mapped: Any = safe_open(path, framework="pt")
 
-    def rows(self, name: str, numbers: torch.Tensor) -> torch.Tensor:
-        """Read rows of a tensor, as often as needed. Raises `ExecutorError` if somebody has written
-        into the file. One that was deleted or replaced stays in memory as it was."""
+    def rows(self, name: str, rows: torch.Tensor) -> torch.Tensor:
+        """Read the int64 `rows` of a tensor, any time. Raises `ExecutorError` if somebody has
+        written into the file. One that was deleted or replaced stays in memory as it was."""
         self._needed = True
-        self._is_there()
-        found: torch.Tensor = self.mapped.get_slice(name)[...][numbers]
+        self._is_in_place()
+        found: torch.Tensor = self.mapped.get_slice(name)[...][rows]
         return found
 
     def loaded(self) -> None:
         """Free the memory that reading everything has filled, and keep what `rows` needs."""
         if not self._needed:
             self.mapped = None
-        elif self._is_there():
+        elif self._is_in_place():
             self.mapped = safe_open(self._path, framework="pt")
 
-    def _is_there(self) -> bool:
-        """Whether the file has its place still. Raises `ExecutorError` if it has changed."""
+    def _is_in_place(self) -> bool:
+        """Whether the path still leads to this file. Raises `ExecutorError` if it has changed."""
         with contextlib.suppress(FileNotFoundError):
             now = self._path.stat()
             if now.st_ino == self._before.st_ino:
@@ -98,7 +125,7 @@ class _File:
         return False
 
 
-class _Unread:
+class _FileTensor:
     """A tensor in a file, read when it is indexed."""
 
     def __init__(self, file: _File, name: str, read: Callable[[int], None]) -> None:

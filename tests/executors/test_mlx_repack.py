@@ -25,7 +25,10 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("said", "message"),
     [
-        ({"quant_method": "fp8", "weight_block_size": [32, 32]}, r"the scales of .* are not as"),
+        (
+            {"quant_method": "fp8", "weight_block_size": [32, 32]},
+            "weight_scale_inv is not quantised as",
+        ),
         ({"quant_method": "fp8", "weight_block_size": [0, 1]}, "invalid block size"),
         ({"quant_method": "awq", "bits": 4, "version": "gemv"}, "in the format gemv"),
         ({"quant_method": "compressed-tensors", "transform_config": {"a": 1}}, "are rotated"),

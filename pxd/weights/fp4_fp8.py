@@ -1,0 +1,92 @@
+"""Reads floats of 4 and 8 bits: FP8 with scales for blocks, and MXFP4, MXFP8 and NVFP4."""
+
+import math
+from typing import Any
+
+import numpy as np
+
+from pxd.weights.quant_config import FLOAT_MODES
+from pxd.weights.quantized_weight import (
+    Array,
+    QuantizedWeight,
+    as_bytes,
+    float32,
+    gather,
+    namespace,
+)
+from pxd.weights.stored_weight import FLOATS, StoredWeight, UnclaimedTensors, check
+
+SCALES = ("_scale_inv", "_scale")
+"""What the name of an FP8 weight's scales adds to the weight's."""
+EXPONENTS = ("U8", "F8_E8M0")
+"""The dtypes of scales that are powers of two."""
+
+_E2M1 = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6, 0, -0.5, -1, -1.5, -2, -3, -4, -6], np.float32)
+_POSITIVE = [(m + 8 * (e > 0)) * 2.0 ** (max(e, 1) - 10) for e in range(16) for m in range(8)]
+_E4M3 = np.array([s * value for s in (1, -1) for value in (*_POSITIVE[:-1], math.nan)], np.float32)
+_E8M0 = np.array([*(2.0 ** (e - 127) for e in range(255)), math.inf], np.float32)
+
+
+def _look_up(table: np.ndarray, codes: Array) -> Array:
+    return gather(namespace(codes).array(table), codes)
+
+
+def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None) -> StoredWeight:
+    """`name` is E4M3 ``(..., rows, columns)``. It has one scale in all, or one for each matrix, row
+    or `block`. Blocks at the edges may be smaller."""
+    *stack, rows, columns = shape = tensors.claim(name, ("F8_E4M3",))
+    scale_name = next((name + end for end in SCALES if name + end in tensors), "")
+    check(bool(scale_name), name)
+    exponents = tensors[scale_name][0] in EXPONENTS
+    found = tensors.claim(scale_name, (*FLOATS, *EXPONENTS))
+    single = math.prod(found) == 1
+    if single or found == (*stack, 1, 1):
+        block = rows, columns
+    elif found in ((*stack, rows), (*stack, rows, 1)):
+        block = 1, columns
+    else:
+        block = block or (1, columns // found[-1])
+        check(found == (*stack, -(-rows // block[0]), -(-columns // block[1])), scale_name)
+    height, width = min(block[0], rows), min(block[1], columns)
+    grid = -(-rows // height), -(-columns // width)
+
+    def decode(codes: Array, scales: Array) -> QuantizedWeight:
+        xp, stack = namespace(codes), codes.shape[:-2]
+        scales = _look_up(_E8M0, scales) if exponents else float32(scales)
+        scales = xp.repeat(scales.reshape(*(() if single else stack), *grid), height, axis=-2)
+        scales = xp.broadcast_to(scales[..., :rows, :], (*stack, rows, grid[1]))
+        return QuantizedWeight(codes, scales, 8, width, table=xp.array(_E4M3))
+
+    return StoredWeight(
+        "fp8", shape, 8, 0 if columns % width else width, (name, scale_name), decode
+    )
+
+
+def read_microscaled(mode: Any, parts: tuple[str, ...], tensors: UnclaimedTensors) -> StoredWeight:
+    """Read one of `FLOAT_MODES`. `parts` are the packed rows in uint8 or uint32, and one byte of
+    scale for each group, ``(..., rows, groups)``."""
+    bits, group_size = FLOAT_MODES[mode]
+    *rows, groups = tensors.claim(parts[1], ("U8", "F8_E4M3") if mode == "nvfp4" else EXPONENTS)
+    check(bool(rows), parts[1])
+    size = groups * group_size * bits // (32 if tensors[parts[0]][0] == "U32" else 8)
+    tensors.claim(parts[0], ("U8", "U32"), (*rows, size))
+
+    def decode(codes: Array, scales: Array) -> QuantizedWeight:
+        table = namespace(codes).array(_E2M1 if bits == 4 else _E4M3)
+        scales = _look_up(_E4M3 if mode == "nvfp4" else _E8M0, scales)
+        return QuantizedWeight(as_bytes(codes), scales, bits, group_size, table=table)
+
+    return StoredWeight(mode, (*rows, groups * group_size), bits, group_size, parts, decode)
+
+
+def read_gpt_oss(name: str, tensors: UnclaimedTensors) -> StoredWeight:
+    """Read gpt-oss's experts in MXFP4. `name` is uint8 ``(experts, out, groups, 16)``."""
+    dtype, (experts, rows, groups, size) = tensors[name]
+    check(dtype == "U8" and size == 16, name)
+    tensors[name] = dtype, (experts, rows, groups * size)
+    stored = read_microscaled("mxfp4", (name, f"{name.removesuffix('_blocks')}_scales"), tensors)
+
+    def decode(blocks: Array, scales: Array) -> QuantizedWeight:
+        return stored.decode(blocks.reshape(*blocks.shape[:-2], groups * size), scales)
+
+    return stored._replace(decode=decode, transposed=True)

@@ -1,0 +1,80 @@
+"""Reads from config.json what a quantised model's tensors do not show."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from pxd.weights.errors import ModelError
+from pxd.weights.quantized_weight import MLX_BITS, MLX_GROUP_SIZES
+
+METHODS = ("awq", "bitsandbytes", "compressed-tensors", "fbgemm_fp8", "fp8", "gptq", "modelopt")
+"""Those for which the tensors of a weight show its format."""
+GPTQ_BITS = (2, 3, 4, 8)
+FLOAT_MODES = {"mxfp4": (4, 32), "mxfp8": (8, 32), "nvfp4": (4, 16)}
+"""The bits and the group size of each."""
+
+
+class QuantConfig(NamedTuple):
+    method: str
+    """One of `METHODS`, "mlx", or gpt-oss's "mxfp4"."""
+    group_size: int = 0
+    zero_offset: int = 0
+    """Added to stored zero points: those of the original GPTQ format are one too small."""
+    block: tuple[int, int] | None = None
+    """The rows and columns of an FP8 weight that share a scale."""
+    packings: Mapping[str, tuple[str, int, int]] = {}
+    """MLX's mode, bits and group size by module; "" has the default."""
+
+
+def mlx_config(settings: Mapping[str, Any]) -> QuantConfig:
+    """Read mlx-lm's `quantization`. Raises `ModelError`."""
+    modules = {name: value for name, value in settings.items() if isinstance(value, Mapping)}
+    packings = {name: _packing(value) for name, value in (modules | {"": settings}).items()}
+    return QuantConfig("mlx", packings=packings)
+
+
+def _packing(settings: Mapping[str, Any]) -> tuple[str, int, int]:
+    mode = str(settings.get("mode", "affine"))
+    bits, group = FLOAT_MODES.get(mode, (settings.get("bits", 0), settings.get("group_size", 0)))
+    affine = mode == "affine" and bits in MLX_BITS and group in MLX_GROUP_SIZES
+    if not affine and mode not in FLOAT_MODES:
+        raise ModelError(f"MLX has no {mode} quantisation of {bits} bits in groups of {group}")
+    return mode, int(bits), int(group)
+
+
+def method_of(settings: Mapping[str, Any]) -> str:
+    """The method of a `quantization_config`. ModelOpt's own file does not name it."""
+    return str(settings.get("quant_method", "modelopt" if "quantization" in settings else None))
+
+
+def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
+    """Read transformers' `quantization_config`. Raises `ModelError` for what pxd cannot read."""
+    method = method_of(settings)
+    if method not in (*METHODS, "mxfp4"):
+        raise ModelError(f"it is quantised with {method}, which pxd cannot read")
+    if settings.get("transform_config"):
+        raise ModelError("its weights are rotated, which needs code that pxd lacks")
+    if method not in ("gptq", "awq"):
+        return QuantConfig(method, block=_block(settings))
+    awq = method == "awq"
+    layout = settings.get("version", "gemm") if awq else settings.get("checkpoint_format", "gptq")
+    layout = str(layout).lower()
+    if layout not in (("gemm",) if awq else ("gptq", "gptq_v2")):
+        raise ModelError(f"it is quantised with {method} in the format {layout}, which pxd lacks")
+    bits, group = settings.get("bits", settings.get("w_bit")), settings.get("group_size", 128)
+    valid_group = isinstance(group, int) and (group > 0 or group == -1)
+    if bits not in ((4,) if awq else GPTQ_BITS) or not valid_group:
+        raise ModelError(f"it is quantised to {bits} bits in groups of {group}, which pxd lacks")
+    return QuantConfig(method, group, zero_offset=int(layout == "gptq"))
+
+
+def _block(settings: Mapping[str, Any]) -> tuple[int, int] | None:
+    block = settings.get("weight_block_size")
+    for group in (settings.get("config_groups") or {}).values():
+        weights = group.get("weights") if isinstance(group, Mapping) else None
+        block = block or (weights or {}).get("block_structure")
+    match block:
+        case None:
+            return None
+        case [int(rows), int(columns)] if rows > 0 and columns > 0:
+            return rows, columns
+    raise ModelError("config.json gives an invalid block size for quantised weights")

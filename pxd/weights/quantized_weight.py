@@ -1,0 +1,139 @@
+"""Defines `QuantizedWeight`, to which every quantised format is decoded.
+
+Decoding is written for NumPy, but takes its functions from the arrays that it gets. So MLX runs
+the same code on its own arrays: lazily, and on the GPU.
+"""
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+Array = Any
+"""An array of NumPy or of MLX."""
+
+MLX_BITS = (2, 3, 4, 5, 6, 8)
+MLX_GROUP_SIZES = (128, 64, 32)
+
+
+class QuantizedWeight(NamedTuple):
+    """A weight ``(..., rows, columns)``. Each element has a code of `bits` bits, and `group_size`
+    neighbours in a row share a scale; the last group may be smaller. An element is one of
+
+        code * scale + bias
+        (code - zero_point) * scale
+        table[code] * scale * global_scale
+    """
+
+    codes: Array
+    """uint8 ``(..., rows, columns * bits / 8)``: a row is one stream of bits, the lowest first."""
+    scales: Array
+    """float32 ``(..., rows, groups)``, like `biases` and `zero_points`."""
+    bits: int
+    group_size: int
+    biases: Array = None
+    zero_points: Array = None
+    table: Array = None
+    """float32 ``(2 ** bits,)``."""
+    global_scale: Array = None
+    """float32 ``(1,)``."""
+    g_idx: np.ndarray | None = None
+    """int32 ``(columns,)``: the group of each column, if groups are not contiguous."""
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return *self.codes.shape[:-1], self.codes.shape[-1] * 8 // self.bits
+
+    def affine_biases(self) -> Array:
+        """float32 ``(..., rows, groups)``: the biases, also of a weight that has zero points."""
+        return -self.zero_points * self.scales if self.biases is None else self.biases
+
+    def take(self, index: Any) -> "QuantizedWeight":
+        """Index the first axis."""
+        parts = {name: getattr(self, name) for name in ("codes", "scales", "biases", "zero_points")}
+        return self._replace(**{name: a[index] for name, a in parts.items() if a is not None})
+
+    def dequantize(self) -> Array:
+        """Return the elements, float32 ``(..., rows, columns)``."""
+        xp, (*rows, columns) = namespace(self.codes), self.shape
+        codes, g_idx = unpack(self.codes, self.bits), self.g_idx
+        if g_idx is None and columns % self.group_size:
+            g_idx = np.arange(columns) // self.group_size
+        if g_idx is None:
+            codes = codes.reshape(*rows, columns // self.group_size, self.group_size)
+
+        def expand(part: Array) -> Array:
+            return part[..., None] if g_idx is None else gather(part, xp.array(g_idx))
+
+        values = float32(codes) if self.table is None else gather(self.table, codes)
+        if self.zero_points is not None:
+            values -= expand(self.zero_points)
+        values *= expand(self.scales)
+        if self.biases is not None:
+            values += expand(self.biases)
+        if self.global_scale is not None:
+            values *= self.global_scale
+        return values.reshape(self.shape)
+
+
+def mlx_group_size(group_size: int) -> int | None:
+    """The largest of MLX's group sizes that divides `group_size`, if any."""
+    return next((size for size in MLX_GROUP_SIZES if group_size % size == 0), None)
+
+
+def namespace(array: Array) -> Any:
+    """The library of an array: `numpy` or `mlx.core`."""
+    return np if isinstance(array, np.ndarray) else array.__array_namespace__()
+
+
+def float32(array: Array) -> Array:
+    """The same shape in float32."""
+    return array.astype(namespace(array).float32)
+
+
+def gather(values: Array, indices: Array) -> Array:
+    """Index the last axis of `values` ``(..., n)`` with integers. One of the two is a vector."""
+    xp = namespace(indices)
+    if xp is np:
+        return values.take(indices, axis=-1)
+    # On a CPU, MLX's `take` is five times slower than this.
+    ndim = max(values.ndim, indices.ndim)
+    values, indices = (a.reshape(*[1] * (ndim - a.ndim), *a.shape) for a in (values, indices))
+    return xp.take_along_axis(values, indices, axis=-1)
+
+
+def as_bytes(words: Array) -> Array:
+    """View integers ``(..., n)`` as uint8 ``(..., n * itemsize)``; copies them if transposed."""
+    flat = words.reshape(-1).view(namespace(words).uint8)
+    return flat.reshape(*words.shape[:-1], words.shape[-1] * words.itemsize)
+
+
+def unpack(stream: Array, bits: int) -> Array:
+    """Turn uint8 ``(..., n * bits / 8)`` into uint8 ``(..., n)``, one code for each byte."""
+    if bits == 8:
+        return stream
+    width = math.lcm(8, bits) // 8  # bytes that hold a whole number of codes
+    codes = []
+    for byte, shift in (divmod(start, 8) for start in range(0, 8 * width, bits)):
+        code = stream[..., byte::width] >> shift
+        if shift + bits > 8:
+            code |= stream[..., byte + 1 :: width] << 8 - shift
+        codes.append(code & (1 << bits) - 1)
+    return _interleave(codes)
+
+
+def pack(codes: Array, bits: int) -> Array:
+    """Turn uint8 ``(..., n)`` into uint8 ``(..., n * bits / 8)``; the inverse of `unpack`."""
+    count = math.lcm(8, bits) // bits
+    stream: list[Array] = [0] * (count * bits // 8)
+    for index in range(count):
+        code, (byte, shift) = codes[..., index::count], divmod(index * bits, 8)
+        stream[byte] |= code << shift
+        if shift + bits > 8:
+            stream[byte + 1] |= code >> 8 - shift
+    return _interleave(stream)
+
+
+def _interleave(parts: list[Array]) -> Array:
+    *rows, size = parts[0].shape
+    return namespace(parts[0]).stack(parts, axis=-1).reshape(*rows, size * len(parts))

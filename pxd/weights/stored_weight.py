@@ -1,0 +1,65 @@
+"""Describes a quantised weight as its files hold it, before its data is read."""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Literal, NamedTuple
+
+import numpy as np
+
+from pxd.weights.errors import ModelError
+from pxd.weights.quantized_weight import Array, QuantizedWeight
+
+FLOATS = ("F32", "F16", "BF16")
+
+Header = tuple[str, tuple[int, ...]]
+"""A tensor's dtype, as safetensors names it, and its shape."""
+
+
+class StoredWeight(NamedTuple):
+    """`decode` takes the tensors named in `parts`, with floats of 8 bits as uint8, and computes
+    nothing on the host. `group_size` is 0 unless all rows consist of equal groups."""
+
+    format: Literal["mlx", "gptq", "int", "fp8", "mxfp4", "mxfp8", "nvfp4", "bnb4", "bnb8"]
+    shape: tuple[int, ...]
+    bits: int
+    group_size: int
+    parts: tuple[str, ...]
+    decode: Callable[..., QuantizedWeight]
+    g_idx: np.ndarray | None = None
+    transposed: bool = False
+    """Whether the model's code holds it with its last two axes swapped."""
+
+
+class UnclaimedTensors(dict[str, Header]):
+    """The tensors that no reader has claimed yet. `load` reads one; only metadata is read."""
+
+    def __init__(self, headers: Mapping[str, Header], load: Callable[[str], Array]) -> None:
+        super().__init__(headers)
+        self.load = load
+
+    def claim(
+        self, name: str, dtypes: Collection[str], shape: tuple[int, ...] | None = None
+    ) -> tuple[int, ...]:
+        """Return a tensor's shape. Raises `ModelError` if it is missing or not as expected."""
+        if name not in self:
+            raise ModelError(f"the checkpoint lacks {name}")
+        dtype, found = self.pop(name)
+        check(dtype in dtypes and shape in (None, found), name)
+        return found
+
+    def claim_g_idx(
+        self, name: str, columns: int, groups: int, group_size: int
+    ) -> np.ndarray | None:
+        """Return the group of each column, int32 ``(columns,)``; None if groups are contiguous."""
+        if name not in self:
+            return None
+        self.claim(name, ("I32", "I64"), (columns,))
+        g_idx = np.array(self.load(name))
+        check(bool(((g_idx >= 0) & (g_idx < groups)).all()), name)
+        contiguous = np.array_equal(g_idx, np.arange(columns) // group_size)
+        return None if contiguous else g_idx.astype(np.int32)
+
+
+def check(matches: bool, name: str) -> None:
+    """Raises `ModelError` unless a tensor `matches` its format."""
+    if not matches:
+        raise ModelError(f"{name} is not quantised as config.json says")
