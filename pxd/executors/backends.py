@@ -2,25 +2,27 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from pxd.cluster.records import Device
 from pxd.executors.kv_offload_storage import Report
-from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, ModelDescription, Progress
+from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, Progress
 from pxd.executors.sglang.required_release import check_version
 from pxd.lean_imports import import_quickly
+
+if TYPE_CHECKING:
+    from pxd.executors.engine import Engine  # which the daemon does not need
 
 
 class Kind(msgspec.Struct, frozen=True, kw_only=True):
     """Describes one kind of executor to the rest of pxd.
 
-    The kind NAME has its code in `pxd.executors.NAME`, with the functions `describe` and `measure`
-    in modules of the same names.
+    Its `package` has the functions `loader.load_runner`, `describe.describe` and `measure.measure`.
     """
 
-    engine: str  # MODULE:NAME of what makes its `Engine`
+    package: str
     automatic: bool = True  # whether it may be chosen without being asked for
     needs_gpu: bool = False
     spreads_stages: bool = False
@@ -36,10 +38,10 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
 
 
 KINDS = {
-    "mlx": Kind(engine="engine:MlxEngine", needs_torch=False),
-    "torch": Kind(engine="engine:TorchEngine", expands_quantized=True, expands_float8=True),
+    "mlx": Kind(package="pxd.executors.mlx", needs_torch=False),
+    "torch": Kind(package="pxd.executors.torch", expands_quantized=True, expands_float8=True),
     "sglang": Kind(
-        engine="loader:make_engine",
+        package="pxd.executors.sglang",
         automatic=False,  # never tried on a GPU
         needs_gpu=True,
         spreads_stages=True,
@@ -62,9 +64,11 @@ class Backend:
         check_kind(kind)
         self._kind = kind
 
-    def engine(self, report: Report) -> Engine:
+    def engine(self, report: Report = lambda _: None) -> "Engine":
         """Make an engine. It may call `report` from any thread, once for every finished copy."""
-        return cast(Engine, self._load(KINDS[self._kind].engine)(report))
+        from pxd.executors.engine import Engine
+
+        return Engine(self._load("loader:load_runner"), report)
 
     def describe(self, path: Path) -> ModelDescription:
         """Describe a model. Raises `ExecutorError` if no part of it could ever be loaded."""
@@ -92,7 +96,7 @@ class Backend:
         try:
             if self._kind == "torch":
                 import_quickly("pxd.executors.torch.without_compiler").without_compiler()
-            return getattr(import_quickly(f"pxd.executors.{self._kind}.{module}"), name)
+            return getattr(import_quickly(f"{KINDS[self._kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
             raise ExecutorError(
                 f"the {self._kind} executor cannot be used here: {error}"

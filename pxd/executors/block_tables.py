@@ -1,8 +1,8 @@
 """Tracks which request uses each KV block, on stages that store KV by block number.
 
-The head names blocks, and a block's number is its place in the stage's storage. This module tracks
+The head names blocks, and a block's number is its index in the stage's storage. This module tracks
 which request's table each block is in, and how many positions it holds. See
-`pxd.executors.mlx.block_mirror` for stages that keep each request's KV in one piece.
+`pxd.executors.mlx.block_mirror` for stages that keep each request's KV contiguous.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -46,11 +46,11 @@ class BlockTables:
         return self._tables[request]
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
-        """The request in whose table each block is, and its place there."""
+        """The request in whose table each block is, and its index there."""
         owners: dict[int, tuple[int | None, int]] = {
-            block: (request, place)
+            block: (request, index)
             for request, table in self._tables.items()
-            for place, block in enumerate(table)
+            for index, block in enumerate(table)
         }
         return [owners.get(block, (None, 0)) for block in blocks]
 
@@ -72,9 +72,9 @@ class BlockTables:
                 raise TableError(
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
-            for place, block in enumerate(new_request.hits):
-                if self._held.get(block) != (place, BLOCK_TOKENS):
-                    raise TableError(f"block {block} does not hold block {place} of a prefix")
+            for index, block in enumerate(new_request.hits):
+                if self._held.get(block) != (index, BLOCK_TOKENS):
+                    raise TableError(f"block {block} does not hold block {index} of a prefix")
         blocks = {number: len(table) for number, table in self._tables.items()}
         blocks.update((new_request.request, 0) for new_request in new_requests)
         for allocation in new_blocks:
@@ -99,27 +99,34 @@ class BlockTables:
             table = self._tables.get(allocation.request)
             if table is None:
                 continue
-            wanted = hits.get(allocation.request, ())
+            prefix = hits.get(allocation.request, ())
             for block in allocation.blocks:
-                place = len(table)
-                if place < len(wanted) and wanted[place] != block:
-                    copies.append((wanted[place], block))
+                index = len(table)
+                if index < len(prefix) and prefix[index] != block:
+                    copies.append((prefix[index], block))
                 table.append(block)
-                self._held[block] = place, BLOCK_TOKENS if place < len(wanted) else 0
+                self._held[block] = index, BLOCK_TOKENS if index < len(prefix) else 0
         return copies
 
-    def written(self, request: int, begin: int, end: int) -> None:
-        """Record that the request holds its positions [begin, end), and none after them."""
+    def written(self, request: int, start: int, end: int) -> None:
+        """Record that the request holds its positions [start, end), and none after them."""
         table = self._tables[request]
-        for place in range(begin // BLOCK_TOKENS, -(-end // BLOCK_TOKENS)):
-            self._held[table[place]] = place, min(end - place * BLOCK_TOKENS, BLOCK_TOKENS)
+        for index in range(start // BLOCK_TOKENS, -(-end // BLOCK_TOKENS)):
+            self._held[table[index]] = index, min(end - index * BLOCK_TOKENS, BLOCK_TOKENS)
+
+    def truncate(self, request: int, length: int) -> None:
+        """Record that the request holds no positions from `length` on."""
+        table = self._tables[request]
+        for index in range(length // BLOCK_TOKENS, len(table)):
+            _, held = self._held[table[index]]
+            self._held[table[index]] = index, min(held, max(0, length - index * BLOCK_TOKENS))
 
     def release(self, requests: Iterable[int]) -> None:
         """End requests; their blocks keep their content. Unknown requests are ignored."""
         for request in requests:
             self._tables.pop(request, None)
 
-    def lose(self, request: int) -> None:
+    def discard(self, request: int) -> None:
         """Forget a request and the content of its blocks, which can no longer be relied on.
 
         Blocks shared with other requests keep theirs: they are full, so nothing writes to them.

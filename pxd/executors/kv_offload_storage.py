@@ -1,4 +1,4 @@
-"""Stores KV blocks of the second tier in a file, in a separate thread.
+"""Stores offloaded KV blocks in a file, in a separate thread.
 
 The thread never touches tensors, which are bound to the engine's thread: it exchanges only bytes.
 Any error with the file becomes a failed copy.
@@ -43,7 +43,7 @@ class _Entry(NamedTuple):
     """What the file says of a slot: its block, the digest of its bytes, and which write filled it,
     counted from 1."""
 
-    name: BlockHash
+    block_hash: BlockHash
     digest: bytes
     write: int
 
@@ -98,7 +98,7 @@ class SlotFile:
     def in_memory(cls, slots: int, slot_bytes: int) -> "SlotFile":
         """Keep the slots in the host's memory. Raises `OSError` if that is not possible."""
         if sys.platform == "linux":
-            return cls(io.FileIO(os.memfd_create("pxd-kv-tier"), "r+"), slots, slot_bytes)
+            return cls(io.FileIO(os.memfd_create("pxd-kv-offload"), "r+"), slots, slot_bytes)
         raise OSError("files in memory need Linux")
 
     def __del__(self) -> None:
@@ -107,9 +107,9 @@ class SlotFile:
     @property
     def blocks(self) -> dict[int, BlockHash]:
         """The blocks in the slots, the least recently written first."""
-        return {slot: entry.name for slot, entry in self._written.items()}
+        return {slot: entry.block_hash for slot, entry in self._written.items()}
 
-    def write(self, slot: int, name: BlockHash, data: Buffer) -> None:
+    def write(self, slot: int, block_hash: BlockHash, data: Buffer) -> None:
         """Write a slot. Raises `OSError`, after which the slot is empty."""
         self._written.pop(slot, None)
         view = memoryview(data).cast("B")
@@ -118,7 +118,7 @@ class SlotFile:
         self._put(_EMPTY, slot * _ENTRY.size)
         self._put(view, self._begin + slot * self._slot_bytes)
         self._writes += 1
-        self._written[slot] = _Entry(name, _digest(view), self._writes)
+        self._written[slot] = _Entry(block_hash, _digest(view), self._writes)
 
     def prepare_commit(self) -> None:
         self._prepared = self._writes
@@ -150,10 +150,10 @@ class SlotFile:
             raise OSError(f"slot {slot} does not hold what was written")
         return data
 
-    def _put(self, data: Buffer, place: int) -> None:
+    def _put(self, data: Buffer, offset: int) -> None:
         done = 0
         while done < len(data):
-            done += os.pwrite(self._file.fileno(), memoryview(data)[done:], place + done)
+            done += os.pwrite(self._file.fileno(), memoryview(data)[done:], offset + done)
 
 
 def _digest(data: Buffer) -> bytes:
@@ -169,55 +169,53 @@ def _lock(file: IO[bytes]) -> bool:
     return True
 
 
-def _delete_unused(directory: Path, most: int) -> None:
-    """Delete the oldest files that nobody has locked, until the others take `most` bytes."""
+def _delete_unused(directory: Path, max_bytes: int) -> None:
+    """Delete the oldest files that nobody has locked, until the others take `max_bytes` bytes."""
     with os.scandir(directory) as found:
         files = sorted(found, key=lambda file: file.stat().st_mtime, reverse=True)
     for each in files:
         with open(each.path, "rb") as file:
             if _lock(file):
-                most -= each.stat().st_blocks * 512
-                if most < 0:
+                max_bytes -= each.stat().st_blocks * 512
+                if max_bytes < 0:
                     os.unlink(each.path)
 
 
-class Wanted(msgspec.Struct, frozen=True):
-    """Slots to load for one request, into its blocks from `place` on. `owner` is the request."""
+class SlotLoad(msgspec.Struct, frozen=True):
+    """Slots to load into a request's blocks, from `index` in its table on. `state` identifies the
+    request even if its id is used again."""
 
-    owner: object
-    place: int
+    request: int
+    state: object
+    index: int
     slots: tuple[int, ...]
 
 
-class Loaded(msgspec.Struct, frozen=True):
-    """The contents of the slots of a `Wanted`, in order."""
-
-    wanted: Wanted
-    data: Sequence[Buffer]
+LoadedSlots = tuple[SlotLoad, Sequence[Buffer]]
 
 
-class Copier:
+class CopyThread:
     """Carries out copies in order in its own thread, and reports each when it is done."""
 
     def __init__(self, file: SlotFile, report: Report) -> None:
         self._file = file
         self._report = report
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._loaded: queue.SimpleQueue[Loaded] = queue.SimpleQueue()
-        self._damage_told = 0
-        threading.Thread(target=self._run, name="kv-tier", daemon=True).start()
+        self._loaded: queue.SimpleQueue[LoadedSlots] = queue.SimpleQueue()
+        self._damage_reported = 0
+        threading.Thread(target=self._run, name="kv-offload", daemon=True).start()
 
-    def tell(self, pipeline: str, session: int) -> None:
-        """Report which blocks are stored."""
-        self._jobs.put(lambda: self._tell(pipeline, session))
+    def report_contents(self, pipeline: str, session: int) -> None:
+        """Report which blocks are offloaded."""
+        self._jobs.put(lambda: self._report_contents(pipeline, session))
 
     def store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
-        """Write named bytes to slots, then report `done`, which already lists earlier failures."""
+        """Write blocks to slots, then report `done`, which already lists earlier failures."""
         self._jobs.put(lambda: self._store(done, blocks))
 
-    def load(self, done: CopyDone, wanted: Sequence[Wanted]) -> None:
+    def load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
         """Read slots, then report `done`; by then `loaded` returns them."""
-        self._jobs.put(lambda: self._load(done, wanted))
+        self._jobs.put(lambda: self._load(done, loads))
 
     def prepare_commit(self) -> Callable[[], int]:
         """Return a function that commits what was stored before this call, and returns how much
@@ -227,10 +225,10 @@ class Copier:
 
     def _begin_commit(self) -> int:
         self._jobs.put(self._commit)
-        told, self._damage_told = self._damage_told, self._file.damaged
-        return self._damage_told - told
+        reported, self._damage_reported = self._damage_reported, self._file.damaged
+        return self._damage_reported - reported
 
-    def loaded(self) -> list[Loaded]:
+    def loaded(self) -> list[LoadedSlots]:
         """Return what was read since the last call: all of a request's slots, or none."""
         found = []
         while True:
@@ -245,45 +243,45 @@ class Copier:
                 self._jobs.get()()
         except Exception:
             # Requests would wait for reports that never come. The daemon starts another process.
-            log.exception("the KV tier cannot report its copies")
+            log.exception("KV offloading cannot report its copies")
             os._exit(1)
 
     def _commit(self) -> None:
         try:
             self._file.commit()
         except OSError as error:
-            log.warning("cannot write to the KV tier: %r", error)
+            log.warning("cannot write offloaded KV: %r", error)
 
-    def _tell(self, pipeline: str, session: int) -> None:
+    def _report_contents(self, pipeline: str, session: int) -> None:
         newest = dict(list(self._file.blocks.items())[-MAX_OFFLOADED_BLOCKS:])
         self._report(OffloadedBlocks(pipeline=pipeline, session=session, blocks=newest))
 
     def _store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
         failed = list(done.failed)
-        for slot, name, data in blocks:
+        for slot, block_hash, data in blocks:
             try:
-                self._file.write(slot, name, data)
+                self._file.write(slot, block_hash, data)
             except Exception as error:  # noqa: BLE001 - any error is a failed copy
-                log.warning("cannot write to the KV tier: %r", error)
+                log.warning("cannot write offloaded KV: %r", error)
                 failed.append(slot)
         self._report(msgspec.structs.replace(done, failed=tuple(failed)))
 
-    def _load(self, done: CopyDone, wanted: Sequence[Wanted]) -> None:
+    def _load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
         failed = list(done.failed)
-        for item in wanted:
+        for load in loads:
             try:
-                data = [self._read(slot) for slot in item.slots]
+                data = [self._read(slot) for slot in load.slots]
             except _Unreadable as error:
                 failed.append(error.slot)
             else:
-                self._loaded.put(Loaded(item, data))
+                self._loaded.put((load, data))
         self._report(msgspec.structs.replace(done, failed=tuple(failed)))
 
     def _read(self, slot: int) -> bytearray:
         try:
             return self._file.read(slot)
         except Exception as error:
-            log.warning("cannot read from the KV tier: %r", error)
+            log.warning("cannot read offloaded KV: %r", error)
             raise _Unreadable(slot) from error
 
 

@@ -1,16 +1,15 @@
-"""Defines the interface that every executor implements inside its worker process.
+"""The types and errors that the daemon and an executor's worker process share.
 
-The daemon's side of that process is `worker_process.py`.
+The daemon's side of that process is `worker_process.py`; `engine.py` runs inside it.
 """
 
-from collections.abc import Callable, Iterator
-from typing import Annotated, NamedTuple, Protocol
+from collections.abc import Callable
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from pxd.engine.sampling import ConstraintError
 from pxd.wire import (
-    ActivationQuant,
     Buffer,
     Count,
     Logprobs,
@@ -122,40 +121,3 @@ class StepRejected(Exception):
     def __init__(self, code: NackCode, reason: str, requests: tuple[int, ...] = ()) -> None:
         super().__init__(reason)
         self.code, self.reason, self.requests = code, reason, requests
-
-
-class Engine(Protocol):
-    """Runs one stage inside the worker process. Not thread-safe; one thread calls everything."""
-
-    def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
-        """Load layers [start, end). Raises `ExecutorError` with a reason a person can act on."""
-
-    def step(self, step: Step, body: Buffer) -> StepOutput:
-        """Run a batch. Raises `StepRejected` for an unknown request or a position gap.
-
-        The first step of a new session frees all requests of the previous one.
-        """
-
-    def send_as(self, quant: ActivationQuant | None) -> None:
-        """Encode the hidden states of later steps; None leaves them unchanged."""
-
-    def skip_to(self, layer: int) -> None:
-        """Run only layers [layer, end) in later steps, and forget all requests.
-
-        The skipped layers stay loaded; `layer` = start runs them again. Blocks in the second KV
-        tier are valid only for the `layer` that stored them; their names depend on the pipeline.
-        Raises `ExecutorError` if the stage cannot begin there. A stage that embeds never skips.
-        """
-
-    def memory(self) -> MemoryReport: ...
-
-    def probe(self) -> StepOutput:
-        """Run `self_check.probe_step` as any other step, but apart from all requests and their KV.
-        Raises `StepRejected`."""
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        """Compute the name and checksum of one weight in memory after the other."""
-
-    def prepare_commit(self) -> Callable[[], int]:
-        """Return a function that lets the KV blocks offloaded up to now outlive this process. It
-        returns how many damaged blocks were found since the last commit."""

@@ -1,10 +1,11 @@
-"""Spreads a stage over several GPUs of one machine, each with its own process.
+"""Tensor parallelism: a `ModelRunner` made of several, each in its own process.
 
-The worker is rank 0. It starts the others and sends them every order that it carries out itself;
-their results meet in SGLang's collective operations. If a rank fails or dies, the others would wait
-for it there, so all of them end: the daemon sees that its executor has died.
+The worker is rank 0. It starts the others and repeats to them every call that it makes itself;
+their results meet in the backend's collective operations. If a rank fails or dies, the others would
+wait for it there, so all of them exit: the daemon sees that its executor has died.
 """
 
+import importlib
 import logging
 import os
 import signal
@@ -12,63 +13,136 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
+from contextlib import AbstractContextManager
+from typing import Protocol, TypeVar
 
 import msgspec
-import torch
 
+from pxd.executors.array_ops import Array
+from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.sglang.passes import Pass, passes_of
-from pxd.executors.sglang.runner import RankStage
-from pxd.executors.sglang.runtime import RankSpec
+from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, when_gone
-from pxd.wire import Buffer, Row, Tensor
+from pxd.wire import ActivationQuant, Buffer, DType, Row, Tensor
 
-log = logging.getLogger("pxd.executors.sglang")
+log = logging.getLogger("pxd.executors")
 
 ResultT = TypeVar("ResultT")
 
 
-class Begin(msgspec.Struct, frozen=True, tag="begin"):
-    spec: RankSpec
+class RankRunner(ModelRunner, Protocol):
+    """One rank's shard of a stage."""
+
+    @property
+    def kv_cache(self) -> PagedKVCache: ...
 
 
-class RunPasses(msgspec.Struct, frozen=True, tag="run"):
-    """Tells a rank to run passes. The body is the input of the stage, as `tensor` describes it."""
-
-    passes: tuple[Pass, ...]
-    tensor: Tensor
+LoadRank = Callable[[bytes], RankRunner]
+"""Loads a rank from its encoded options. Other processes import it by its module and name."""
 
 
-class CopyBlocks(msgspec.Struct, frozen=True, tag="copy"):
+class _Load(msgspec.Struct, frozen=True, tag="load"):
+    module: str
+    function: str
+    options: bytes
+
+
+class _Forward(msgspec.Struct, frozen=True, tag="forward"):
+    """The arguments of `ForwardBatch.build`; the frame's body holds the inputs."""
+
+    rows: tuple[Row, ...]
+    block_tables: list[list[int]]
+    inputs: Tensor
+
+
+class _CopyBlocks(msgspec.Struct, frozen=True, tag="copy"):
     pairs: tuple[tuple[int, int], ...]
 
 
-class Begun(msgspec.Struct, frozen=True, tag="begun"):
-    """Reports that all layers are loaded, with room for `blocks` blocks of KV."""
-
-    blocks: int
+class _Ready(msgspec.Struct, frozen=True, tag="ready"):
+    num_blocks: int
 
 
-Order = Begin | RunPasses | CopyBlocks
-
-order_decoder: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
-begun_decoder: msgspec.msgpack.Decoder[Begun] = msgspec.msgpack.Decoder(Begun)
+_Call = _Load | _Forward | _CopyBlocks
 
 
-def _start_rank(spec: RankSpec, rank: int) -> FrameSocket[Begun]:
-    command = [sys.executable, "-P", "-m", "pxd.executors.ranks"]
+class RankGroup:
+    """Implements `pxd.executors.runner.ModelRunner` on all ranks. Results are those of rank 0."""
+
+    def __init__(
+        self, load_rank: LoadRank, options: Sequence[bytes], shared_fds: Sequence[int] = ()
+    ) -> None:
+        """Load one rank for each of `options`; all inherit `shared_fds`. Raises whatever
+        `load_rank` raises; with several ranks, an error may end this process."""
+        self._others = [
+            _start_rank(rank, _Load(load_rank.__module__, load_rank.__name__, own), shared_fds)
+            for rank, own in enumerate(options[1:], 1)
+        ]
+        self._local = local = load_rank(options[0])
+        self.config, self.ops = local.config, local.ops
+        sizes = [frames.receive()[0].num_blocks for frames in self._others]
+        self.kv_cache = _ShardedKVCache(min([local.kv_cache.num_blocks, *sizes]), self._copy_blocks)
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Run a batch on all ranks; the shapes are those of `ForwardOutput`."""
+        call = _Forward(batch.rows, batch.block_tables.tolist(), batch.inputs)
+        return self._on_all(call, batch.body, lambda: self._local.forward(batch))
+
+    def input_width(self, dtype: DType) -> int:
+        return self._local.input_width(dtype)
+
+    def to_wire(self, hidden_states: Array, quant: ActivationQuant | None) -> tuple[Tensor, Buffer]:
+        """Encode float ``(tokens, hidden)``."""
+        return self._local.to_wire(hidden_states, quant)
+
+    def skip_to(self, _layer: int) -> None:
+        raise ExecutorError("this executor cannot skip layers")
+
+    def deterministic(self) -> AbstractContextManager[None]:
+        return self._local.deterministic()
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return self._local.checksums()
+
+    def _copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
+        call = _CopyBlocks(tuple(pairs))
+        self._on_all(call, b"", lambda: self._local.kv_cache.copy_blocks(pairs))
+
+    def _on_all(self, call: _Call, body: Buffer, run_local: Callable[[], ResultT]) -> ResultT:
+        """Run a call on all ranks. If only rank 0 failed, the others would wait for ever."""
+        for frames in self._others:
+            frames.send(call, body)
+        try:
+            return run_local()
+        except Exception as error:
+            if self._others:
+                log.exception("a step failed on rank 0")
+                raise SystemExit(1) from error
+            raise
+
+
+class _ShardedKVCache(PagedKVCache):
+    """The block tables of a group, each of whose ranks holds a shard of every block."""
+
+    def __init__(self, num_blocks: int, copy: Callable[[Sequence[tuple[int, int]]], None]) -> None:
+        super().__init__(num_blocks)
+        self._copy = copy
+
+    def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
+        self._copy(pairs)
+
+
+def _start_rank(rank: int, load: _Load, shared_fds: Sequence[int]) -> FrameSocket[_Ready]:
     ours, theirs = socket.socketpair()
     with theirs:
         subprocess.Popen(
-            [*command, str(theirs.fileno())],
-            pass_fds=[theirs.fileno(), spec.meeting],
+            [sys.executable, "-P", "-m", "pxd.executors.ranks", str(theirs.fileno())],
+            pass_fds=[theirs.fileno(), *shared_fds],
             stdin=subprocess.DEVNULL,
         )
     when_gone(ours, lambda: _die(f"rank {rank} is gone"))
-    frames = FrameSocket(ours, begun_decoder)
-    frames.send(Begin(msgspec.structs.replace(spec, rank=rank)))
+    frames = FrameSocket(ours, msgspec.msgpack.Decoder(_Ready))
+    frames.send(load)
     return frames
 
 
@@ -77,79 +151,30 @@ def _die(reason: str) -> None:
     os._exit(1)
 
 
-class NodeStage:
-    """A stage on one or more GPUs, seen from rank 0. Implements `paged_engine.PagedStage`."""
-
-    def __init__(self, spec: RankSpec) -> None:
-        """Load the stage on all ranks. Raises `ExecutorError`, and whatever SGLang raises; with
-        several ranks, an error may end this process."""
-        # Never closed: ranks may meet again when they first need another kind of connection.
-        if sys.platform == "linux":  # as it must be for SGLang
-            spec = msgspec.structs.replace(spec, meeting=os.memfd_create("pxd-ranks"))
-        self._others = [_start_rank(spec, rank) for rank in range(1, spec.size)]
-        self._rank = rank = RankStage(spec)
-        self.first, self.last = rank.first, rank.last
-        self.hidden_size, self.vocabulary = rank.hidden_size, rank.vocabulary
-        self.context, self.dtype = rank.context, rank.dtype
-        begun = [frames.receive()[0] for frames in self._others]
-        self.blocks = min([rank.blocks, *(other.blocks for other in begun)])
-
-    def forward(
-        self, rows: Sequence[Row], tables: Sequence[Sequence[int]], tensor: Tensor, body: Buffer
-    ) -> torch.Tensor:
-        passes = passes_of(rows, tables, self._rank.most_entries)
-        order = RunPasses(tuple(passes), tensor)
-        return self._together(order, body, lambda: self._rank.forward(passes, tensor, body))
-
-    def normed(self) -> None:
-        """SGLang keeps them to itself, so that embeddings are refused."""
-
-    def repeatable(self) -> AbstractContextManager[None]:
-        return nullcontext()
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        """None: SGLang's kernels may keep their workspaces among the parameters."""
-        return iter(())
-
-    def copy(self, blocks: Sequence[tuple[int, int]]) -> None:
-        self._together(CopyBlocks(tuple(blocks)), b"", lambda: self._rank.copy(blocks))
-
-    def _together(self, order: Order, body: Buffer, act: Callable[[], ResultT]) -> ResultT:
-        """Carry out an order on all ranks. If only rank 0 fails, the others would wait for ever."""
-        for frames in self._others:
-            frames.send(order, body)
-        try:
-            return act()
-        except Exception as error:
-            if self._others:
-                log.exception("a step failed on rank 0")
-                raise SystemExit(1) from error
-            raise
-
-
 def serve(descriptor: int) -> int:
     """Serve as a rank on the socket `descriptor` until rank 0 is gone; returns the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
     connection = socket.socket(fileno=descriptor)
     exit_with_parent(connection)
-    frames = FrameSocket(connection, order_decoder)
-    stage: RankStage | None = None
+    frames: FrameSocket[_Call] = FrameSocket(connection, msgspec.msgpack.Decoder(_Call))
+    runner: RankRunner | None = None
     while True:
         try:
-            order, body = frames.receive()
+            call, body = frames.receive()
         except EOFError:
             return 0
-        match order:
-            case Begin(spec):
-                stage = RankStage(spec)
-                frames.send(Begun(stage.blocks))
-            case RunPasses(passes, tensor) if stage is not None:
-                stage.forward(passes, tensor, body)
-            case CopyBlocks(pairs) if stage is not None:
-                stage.copy(pairs)
+        match call:
+            case _Load(module, function, options):
+                load_rank: LoadRank = getattr(importlib.import_module(module), function)
+                runner = load_rank(options)
+                frames.send(_Ready(runner.kv_cache.num_blocks))
+            case _Forward(rows, block_tables, inputs) if runner is not None:
+                runner.forward(ForwardBatch.build(rows, block_tables, inputs, body))
+            case _CopyBlocks(pairs) if runner is not None:
+                runner.kv_cache.copy_blocks(pairs)
             case _:
-                raise ExecutorError(f"a rank without a stage cannot carry out {order}")
+                raise ExecutorError(f"a rank without a stage cannot run {call}")
 
 
 if __name__ == "__main__":

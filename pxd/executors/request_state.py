@@ -1,19 +1,28 @@
-"""Defines what every engine knows about an open request."""
+"""What the engine knows about an open request."""
 
 from dataclasses import dataclass
 
 from pxd.engine.sampling import SamplingState
+from pxd.wire import NewRequest, scored_tokens
 
 
-@dataclass(eq=False)
-class Request:
-    """One request on a stage, whose KV holds `length` positions, of which the last
-    `num_draft_tokens` may be taken back, or any if it `drafts`. Only the last stage has a
-    `sampler`. `given` is how many tokens the request's `SamplingParams` gives."""
+@dataclass(eq=False, kw_only=True)
+class RequestState:
+    """One request on one stage."""
 
-    number: int
-    sampler: SamplingState | None
-    length: int = 0
-    num_draft_tokens: int = 0
-    given: int = 0
-    drafts: bool = False
+    seq_len: int  # tokens in the KV cache
+    num_draft_tokens: int = 0  # the last tokens, which the next row may roll back
+    num_scored: int  # prompt tokens that get logprobs; they are no draft tokens
+    drafts: bool  # it runs on a draft model, and may roll back any token
+    needs_history: bool  # it has penalties or a grammar, which rule out draft tokens
+    sampling: SamplingState | None  # only on the last stage
+
+    @classmethod
+    def of(cls, new_request: NewRequest, sampling: SamplingState | None = None) -> "RequestState":
+        return cls(
+            seq_len=new_request.cached,
+            num_scored=len(scored_tokens(new_request.task)),
+            drafts=new_request.drafts,
+            needs_history=new_request.sampling.needs_history,
+            sampling=sampling,
+        )

@@ -9,13 +9,14 @@ import logging
 import time
 import zlib
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
 
+from pxd.executors.probe import PROBE_TOKENS
 from pxd.executors.protocol import (
     Baseline,
-    Engine,
     ExecutorError,
     ProbeResult,
     Scored,
@@ -23,14 +24,16 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.step_errors import code_of
 from pxd.executors.worker_messages import Checked
-from pxd.wire import MAX_LOGPROBS, DType, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.wire import Tensor
+
+if TYPE_CHECKING:
+    from pxd.executors.engine import Engine  # which the daemon does not need
 
 log = logging.getLogger("pxd.executors")
 
 SLICE_S = 0.2
 """After so long, a check lets waiting steps run."""
 MAX_FAULT = 1000
-PROBE_TOKENS = (5, 17)
 WORDS_PER_SUM = 1024
 """Weights are summed in pieces of at most so many words, so that errors seldom cancel out."""
 # The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
@@ -39,32 +42,10 @@ HIDDEN_TOLERANCE = 0.02
 LOGPROB_TOLERANCE = 0.2
 
 
-def probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:
-    """The known step, with its KV in `block`. It has token ids if `dtype` is i32, else hidden
-    states of `width` numbers."""
-    count = len(PROBE_TOKENS)
-    if dtype == "i32":
-        tensor, body = Tensor(dtype, (count,)), np.array(PROBE_TOKENS, "<i4").tobytes()
-    else:
-        numbers = np.random.default_rng(0).standard_normal((count, width), np.float32)
-        typed = {"f32": numbers, "f16": numbers.astype("<f2"), "bf16": numbers.view("<u2")[:, 1::2]}
-        tensor, body = Tensor(dtype, (count, width)), typed[dtype].tobytes()
-    step = Step(
-        pipeline="self-check",
-        session=0,
-        step=0,
-        rows=(Row(0, 0, count, 1),),
-        tensor=tensor,
-        new_requests=(NewRequest(0, SamplingParams(temperature=0, logprobs=MAX_LOGPROBS)),),
-        new_blocks=(NewBlocks(0, (block,)),),
-    )
-    return step, body
-
-
 class SelfCheck:
     """Keeps an engine's results at load, and compares later ones with them."""
 
-    def __init__(self, engine: Engine, first_layer: int) -> None:
+    def __init__(self, engine: "Engine", first_layer: int) -> None:
         """Raises `ExecutorError` if the engine cannot run the probe."""
         self._engine = engine
         self._checksums = dict(engine.checksums())
@@ -152,7 +133,7 @@ def _is_close(found: ProbeResult, expected: ProbeResult) -> bool:
     return bool((errors <= HIDDEN_TOLERANCE * norms).all())
 
 
-def _probe(engine: Engine) -> ProbeResult:
+def _probe(engine: "Engine") -> ProbeResult:
     """Raises `StepRejected`."""
     match engine.probe():
         case (Scored(token, logprobs),):

@@ -1,60 +1,62 @@
-"""Checks that a step fits the state of the engine before any of it runs."""
+"""Checks a step before any of it runs, and its hidden states afterwards."""
 
 from collections.abc import Iterable, Mapping
 
 import numpy as np
 
 from pxd.executors.protocol import StepRejected
-from pxd.executors.request_state import Request
-from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, scored_tokens
+from pxd.executors.request_state import RequestState
+from pxd.executors.step_errors import NotFinite
+from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, Tensor
 
 FRAME_BYTES = Limits().body
+_INFINITY_BITS = {"bf16": (2, 0x7F80), "f16": (2, 0x7C00), "f32": (4, 0x7F80_0000)}
+"""By dtype, its size in bytes and the bits of infinity."""
 
 
-def check_rows(step: Step, requests: Mapping[int, Request]) -> dict[int, int]:
-    """Return the lengths after the step. Raises `StepRejected` unless every row begins where its
-    request ends, or at one of its guesses.
+def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, int]:
+    """Return the sequence lengths after the step. Raises `StepRejected` unless every row begins
+    where its request ends, or at one of its draft tokens.
 
     `requests` are open, without those that the step releases. Each may have several consecutive
-    rows, of which only the last may draw.
+    rows, of which only the last may sample.
     """
     _check_new_requests(step, requests)
-    expected = {number: request.length for number, request in requests.items()}
-    expected |= {new_request.request: new_request.cached for new_request in step.new_requests}
-    unknown = tuple({row.request for row in step.rows} - expected.keys())
+    seq_lens = {request: state.seq_len for request, state in requests.items()}
+    seq_lens |= {new_request.request: new_request.cached for new_request in step.new_requests}
+    unknown = tuple({row.request for row in step.rows} - seq_lens.keys())
     if unknown:
         raise StepRejected("unknown-request", f"requests {unknown} are not open", unknown)
     seen: set[int] = set()
-    drawn: set[int] = set()
+    sampled: set[int] = set()
     for row in step.rows:
-        place = expected[row.request]
-        known = None if row.request in seen else requests.get(row.request)
-        least = place
-        if known is not None:
-            least = 0 if known.drafts else place - known.num_draft_tokens
-        if row.request in drawn or not least <= row.position <= place:
+        min_position = seq_len = seq_lens[row.request]
+        state = None if row.request in seen else requests.get(row.request)
+        if state is not None:
+            min_position = 0 if state.drafts else seq_len - state.num_draft_tokens
+        if row.request in sampled or not min_position <= row.position <= seq_len:
             raise StepRejected(
                 "bad-step",
-                f"request {row.request} has {place} positions, the step begins at {row.position}",
+                f"request {row.request} has {seq_len} positions, the step begins at {row.position}",
                 (row.request,),
             )
         if row.num_samples > row.count:
             raise StepRejected(
                 "bad-step",
-                f"{row.num_samples} draws from {row.count} positions of request {row.request}",
+                f"{row.num_samples} samples from {row.count} positions of request {row.request}",
                 (row.request,),
             )
-        expected[row.request] = row.position + row.count
+        seq_lens[row.request] = row.position + row.count
         seen.add(row.request)
         if row.num_samples:
-            drawn.add(row.request)
+            sampled.add(row.request)
     num_samples = sum(row.num_samples for row in step.rows)
     if num_samples > MAX_SAMPLES:
-        raise StepRejected("bad-step", f"{num_samples} draws in one step", requests_of(step.rows))
-    return expected
+        raise StepRejected("bad-step", f"{num_samples} samples in one step", requests_of(step.rows))
+    return seq_lens
 
 
-def _check_new_requests(step: Step, requests: Mapping[int, Request]) -> None:
+def _check_new_requests(step: Step, requests: Mapping[int, RequestState]) -> None:
     opened = [new_request.request for new_request in step.new_requests]
     again = tuple({number for number in opened if number in requests or opened.count(number) > 1})
     if again:
@@ -65,44 +67,42 @@ def check_copies(step: Step, *, has_offload: bool) -> None:
     """Raises `StepRejected` for copies that this stage cannot even start."""
     for copy in filter(None, (step.store, step.load)):
         if not has_offload:
-            raise StepRejected("bad-step", "this stage has no second KV tier")
+            raise StepRejected("bad-step", "this stage has no KV offloading")
         if len(copy.blocks) != len(copy.slots):
             raise StepRejected("bad-step", f"{len(copy.blocks)} blocks for {len(copy.slots)} slots")
     if step.store is not None and len(step.store.hashes) != len(step.store.slots):
-        raise StepRejected("bad-step", "blocks to store without names")
+        raise StepRejected("bad-step", "blocks to store without hashes")
 
 
-def check_draft_tokens(step: Step, requests: Mapping[int, Request], *, can_rollback: bool) -> None:
-    """Raises `StepRejected` for rows whose guesses could not be taken back, or whose draws depend
-    on them. `can_rollback` says that positions can be taken back."""
-    several = [row for row in step.rows if row.num_samples > 1]
-    given = {
-        new_request.request: len(scored_tokens(new_request.task))
-        for new_request in step.new_requests
-    }
-    given |= {row.request: known.given for row in several if (known := requests.get(row.request))}
-    rows = [row for row in several if row.num_draft_tokens(given[row.request])]
+def check_draft_tokens(
+    step: Step, requests: Mapping[int, RequestState], *, can_rollback: bool
+) -> None:
+    """Raises `StepRejected` for draft tokens that the cache could not roll back, or on which
+    penalties or a grammar would depend. Call it after `check_rows`."""
+    states = {**requests, **{new.request: RequestState.of(new) for new in step.new_requests}}
+    rows = tuple(row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored))
     drafting = any(new_request.drafts for new_request in step.new_requests)
     if (rows or drafting) and not can_rollback:
-        raise StepRejected(
-            "bad-step", "this model's caches cannot take guesses back", requests_of(tuple(rows))
-        )
-    samplings = {new_request.request: new_request.sampling for new_request in step.new_requests}
+        reason = "this model's caches cannot roll back draft tokens"
+        raise StepRejected("bad-step", reason, requests_of(rows))
     for row in rows:
-        known = requests.get(row.request)
-        sampling = samplings.get(row.request)
-        if known is not None and known.sampler is not None:
-            sampling = known.sampler.params
-        if sampling is not None and sampling.needs_history:
-            raise StepRejected(
-                "bad-step", "penalties and grammars cannot depend on guesses", (row.request,)
-            )
+        if states[row.request].needs_history:
+            reason = "penalties and grammars cannot depend on draft tokens"
+            raise StepRejected("bad-step", reason, (row.request,))
 
 
-def check_capacity(step: Step, lengths: Mapping[int, int], kv_tokens: int) -> None:
-    """Raises `StepRejected` if the `lengths` after the step need more than `kv_tokens` positions in
-    total."""
-    total = sum(lengths.values())
+def check_max_len(seq_lens: Mapping[int, int], max_model_len: int) -> None:
+    """Raises `StepRejected` for requests that would outgrow the model's context."""
+    too_long = tuple(request for request, seq_len in seq_lens.items() if seq_len > max_model_len)
+    if too_long:
+        reason = f"requests {too_long} are longer than the model's context of {max_model_len}"
+        raise StepRejected("bad-step", reason, too_long)
+
+
+def check_capacity(step: Step, seq_lens: Mapping[int, int], kv_tokens: int) -> None:
+    """Raises `StepRejected` if the `seq_lens` after the step need more than `kv_tokens` positions
+    in total."""
+    total = sum(seq_lens.values())
     if total > kv_tokens:
         raise StepRejected(
             "bad-step",
@@ -111,22 +111,23 @@ def check_capacity(step: Step, lengths: Mapping[int, int], kv_tokens: int) -> No
         )
 
 
-def check_tokens(step: Step, body: Buffer, vocabulary: int) -> None:
-    """Check the input of a first stage; a token id out of range would read memory out of bounds."""
+def check_tokens(step: Step, body: Buffer, vocab_size: int) -> None:
+    """Check that a first stage gets int32 ``(tokens,)``. A token id out of range would read memory
+    out of bounds."""
     count = sum(row.count for row in step.rows)
     if step.tensor.dtype != "i32" or step.tensor.shape != (count,):
         raise StepRejected(
             "bad-step", f"expected {count} token ids, got {step.tensor}", requests_of(step.rows)
         )
     tokens = np.frombuffer(body, "<i4")
-    place = 0
+    start = 0
     for row in step.rows:
-        chunk = tokens[place : place + row.count]
-        place += row.count
-        if chunk.min() < 0 or chunk.max() >= vocabulary:
+        chunk = tokens[start : start + row.count]
+        start += row.count
+        if chunk.min() < 0 or chunk.max() >= vocab_size:
             raise StepRejected(
                 "bad-step",
-                f"request {row.request} has token ids beyond the vocabulary of {vocabulary}",
+                f"request {row.request} has token ids beyond the vocabulary of {vocab_size}",
                 (row.request,),
             )
 
@@ -135,7 +136,7 @@ def check_output(step: Step, hidden_bytes: int) -> None:
     """Check that hidden states of `hidden_bytes` for each position fit into one frame."""
     size = sum(row.count for row in step.rows) * hidden_bytes
     if size > FRAME_BYTES:
-        # The same helps as when memory is short: a smaller step.
+        # The remedy is the same as for too little memory: a smaller step.
         raise StepRejected(
             "out-of-memory",
             f"{size >> 20} MiB of hidden states are more than the {FRAME_BYTES >> 20} MiB that fit "
@@ -145,7 +146,8 @@ def check_output(step: Step, hidden_bytes: int) -> None:
 
 
 def check_hidden(step: Step, body: Buffer, hidden_size: int) -> None:
-    """Check the input of a later stage. `body` has the length that the step gives."""
+    """Check that a later stage gets float ``(tokens, hidden_size)``. The wire has checked the
+    length of `body`."""
     count = sum(row.count for row in step.rows)
     if step.tensor.dtype == "i32" or step.tensor.shape != (count, hidden_size):
         raise StepRejected(
@@ -163,8 +165,23 @@ def check_hidden(step: Step, body: Buffer, hidden_size: int) -> None:
             )
 
 
+def check_finite(rows: Iterable[Row], tensor: Tensor, body: Buffer) -> None:
+    """Raises `NotFinite` for requests with NaN or infinity in their outgoing hidden states, float
+    ``(tokens, hidden)``. They are on the host by now, so this needs no wait for the device."""
+    if tensor.quant is not None:
+        return  # Only finite values are quantised.
+    size, infinity = _INFINITY_BITS[tensor.dtype]
+    signed, unsigned = (np.frombuffer(body, f"<{kind}{size}") for kind in "iu")
+    # As integers, infinity and NaN are above all finite values of the same sign.
+    bad = signed.reshape(tensor.shape).max(axis=1) >= infinity
+    bad |= unsigned.reshape(tensor.shape).max(axis=1) >= (1 << 8 * size - 1) + infinity
+    if bad.any():
+        owners = np.array([row.request for row in rows for _ in range(row.count)])
+        raise NotFinite("the hidden states", tuple(np.unique(owners[bad]).tolist()))
+
+
 def sample_positions(rows: Iterable[Row]) -> list[tuple[int, int]]:
-    """Request and position of each drawn token, in the order of a `Sampled`."""
+    """Request and position of each sampled token, in the order of a `Sampled`."""
     return [
         (row.request, row.position + row.count - behind)
         for row in rows

@@ -18,8 +18,8 @@ import msgspec
 
 from pxd.engine.sampling import ConstraintError
 from pxd.executors.backends import KINDS, Backend
+from pxd.executors.engine import Engine
 from pxd.executors.protocol import (
-    Engine,
     ExecutorError,
     LoadSpec,
     ModelDescription,

@@ -7,14 +7,16 @@ logits that favour the next token of a scripted completion.
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.sampling import SamplingState
 from pxd.executors.backends import Backend
+from pxd.executors.engine import Engine
 from pxd.executors.kv_offload_storage import Report
-from pxd.executors.protocol import Engine, LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
+from pxd.executors.protocol import LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
 from pxd.executors.sampler import Sampler
 from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker import serve
@@ -110,8 +112,8 @@ class ScriptedEngine:
 
 
 class ScriptedBackend(Backend):
-    def engine(self, _report: Report) -> Engine:
-        return ScriptedEngine()
+    def engine(self, _report: Report = lambda _: None) -> Engine:
+        return cast(Engine, ScriptedEngine())
 
 
 if __name__ == "__main__":

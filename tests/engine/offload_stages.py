@@ -40,12 +40,12 @@ class OffloadStage(Pipeline):
         return copy.event, work(broken)
 
     def _store(self, copy: BlockCopy) -> Callable[[Collection[int]], list[int]]:
-        places = [self.mirror.place_of(block) for block in copy.blocks]
+        places = [self.mirror.locate(block) for block in copy.blocks]
 
         def work(broken: Collection[int]) -> list[int]:
             failed = []
             for block, slot, place in zip(copy.blocks, copy.slots, places, strict=True):
-                assert self.mirror.place_of(block) == place
+                assert self.mirror.locate(block) == place
                 held = self._until(place)
                 if slot in broken or held is None:
                     failed.append(slot)
@@ -65,7 +65,7 @@ class OffloadStage(Pipeline):
         return held
 
     def _load(self, copy: BlockCopy) -> Callable[[Collection[int]], list[int]]:
-        places = [self.mirror.place_of(block) for block in copy.blocks]
+        places = [self.mirror.locate(block) for block in copy.blocks]
 
         def work(broken: Collection[int]) -> list[int]:
             triples = list(zip(copy.blocks, copy.slots, places, strict=True))
@@ -73,7 +73,7 @@ class OffloadStage(Pipeline):
             for block, slot, place in triples:
                 if place is None or place[0] not in self.open.values():
                     continue
-                assert self.mirror.place_of(block) == place
+                assert self.mirror.locate(block) == place
                 if place[0] not in bad:
                     piece = self.pieces[place[0]]
                     assert len(piece) == place[1] * BLOCK_TOKENS

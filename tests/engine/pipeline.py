@@ -94,7 +94,7 @@ class Pipeline:
         for new_request in step.new_requests:
             assert new_request.request not in self.open
             runs = self.mirror.open(new_request)
-            number = self.mirror.piece_of(new_request.request)
+            number = self.mirror.segment_of(new_request.request)
             self.pieces[number] = [
                 token
                 for run in runs
@@ -109,10 +109,10 @@ class Pipeline:
             self.tables[new_request.request] = []
         for allocation in step.new_blocks:
             self.tables[allocation.request] += allocation.blocks
-        for piece in self.mirror.allocation(step.new_blocks):
+        for piece in self.mirror.assign(step.new_blocks):
             del self.pieces[piece]
         self._check_blocks()
-        assert self.mirror.pieces == len(self.pieces)
+        assert self.mirror.segments == len(self.pieces)
         return self._compute(step)
 
     def _forget(self, step: PlannedStep) -> None:

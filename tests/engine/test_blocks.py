@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
-from pxd.executors.mlx.block_mirror import BlockMirror, MirrorError, Run
+from pxd.executors.mlx.block_mirror import BlockMirror, BlockRun, MirrorError
 from pxd.wire import NewBlocks, NewRequest, SamplingParams
 
 GREEDY = SamplingParams(temperature=0)
@@ -109,17 +109,17 @@ def new_request(request: int, *hits: int) -> NewRequest:
 def test_a_request_begins_with_what_others_have_left() -> None:
     mirror = BlockMirror()
     assert mirror.open(new_request(1)) == []
-    mirror.allocation([NewBlocks(1, (5, 6, 7))])
+    mirror.assign([NewBlocks(1, (5, 6, 7))])
     mirror.release([1])
     full = {0: 3 * BLOCK_TOKENS}
     mirror.check([new_request(2, 5, 6)], full)
-    assert mirror.open(new_request(2, 5, 6)) == [Run(0, 0, 2)]
+    assert mirror.open(new_request(2, 5, 6)) == [BlockRun(0, 0, 2)]
     # It takes the first block over and has a copy of the second.
-    assert mirror.allocation([NewBlocks(2, (5, 8))]) == []
+    assert mirror.assign([NewBlocks(2, (5, 8))]) == []
     assert mirror.blocks_kept(0) == 3
     mirror.check([new_request(3, 5, 6)], full | {1: 2 * BLOCK_TOKENS})
-    assert mirror.open(new_request(3, 5, 6)) == [Run(1, 0, 1), Run(0, 1, 1)]
-    assert mirror.allocation([NewBlocks(3, (6, 7))]) == [0]
+    assert mirror.open(new_request(3, 5, 6)) == [BlockRun(1, 0, 1), BlockRun(0, 1, 1)]
+    assert mirror.assign([NewBlocks(3, (6, 7))]) == [0]
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_a_request_begins_with_what_others_have_left() -> None:
 def test_hits_that_are_not_there_are_refused(asked: NewRequest, full: dict[int, int]) -> None:
     mirror = BlockMirror()
     mirror.open(new_request(1))
-    mirror.allocation([NewBlocks(1, (5, 6))])
+    mirror.assign([NewBlocks(1, (5, 6))])
     with pytest.raises(MirrorError):
         mirror.check([asked], full)
 
@@ -142,8 +142,8 @@ def test_hits_that_are_not_there_are_refused(asked: NewRequest, full: dict[int, 
 def test_what_a_stage_has_lost_is_no_hit() -> None:
     mirror = BlockMirror()
     mirror.open(new_request(1))
-    mirror.allocation([NewBlocks(1, (5,))])
-    mirror.lose(1)
-    assert mirror.pieces == 0
+    mirror.assign([NewBlocks(1, (5,))])
+    mirror.discard(1)
+    assert mirror.segments == 0
     with pytest.raises(MirrorError):
         mirror.check([new_request(2, 5)], {0: 64})

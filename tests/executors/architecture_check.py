@@ -21,9 +21,9 @@ import msgspec
 from mlx_lm.generate import generate_step
 from mlx_lm.models.cache import make_prompt_cache
 
+from pxd.executors.backends import Backend
 from pxd.executors.mlx.batching_trial import supports_batches, supports_speculation
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.prefix_cache import can_share_prefixes
 from pxd.executors.mlx.request_caches import can_truncate
@@ -94,7 +94,7 @@ def check_fetched(subject: Subject) -> None:
             tensors = checkpoint.tensors_for(start, end)
             part = keep_part("m", path, Path(root) / f"{start}", tensors)
             assert describe_checkpoint(part).absent == checkpoint.shards.keys() - tensors
-            engine = MlxEngine()
+            engine = Backend("mlx").engine()
             mark = checkpoint.fingerprint
             spec = LoadSpec(path=str(part), start=start, end=end, fingerprint=mark)
             engine.load(spec, lambda _: None)

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from pxd.cluster.records import Device
 from pxd.executors.backends import Backend
+from pxd.executors.engine import Engine
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import (
-    Engine,
     ExecutorError,
     LoadSpec,
     MemoryReport,

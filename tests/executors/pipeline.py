@@ -11,7 +11,8 @@ import numpy as np
 
 from pxd.engine.blocks import blocks_for
 from pxd.executors.backends import Backend
-from pxd.executors.protocol import Engine, LoadSpec, StageInfo
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.wire import (
     ActivationQuant,
     Buffer,
@@ -39,7 +40,7 @@ def new_engine(kind: str) -> Engine:
 
 def torch_weight_bytes(engine: Any) -> int:
     """What the weights of a PyTorch engine take; tied ones count once."""
-    model = engine._stage._stage.model
+    model = engine.runner.stage.model
     tensors = (*model.parameters(), *model.buffers())
     return sum({t.data_ptr(): t.nbytes for t in tensors}.values())
 

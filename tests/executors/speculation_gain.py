@@ -17,8 +17,8 @@ from pxd.engine.batch import PlannedStep
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
 from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import MAX_DRAFT_TOKENS, SampledToken, SamplingParams
 from tests.executors.steps import sampled_tokens, wire_step
@@ -37,7 +37,7 @@ class DelayedPipeline:
     def __init__(self, path: Path, stages: int) -> None:
         layers = describe(path).layers
         bounds = [layers * i // stages for i in range(stages + 1)]
-        self.engines = [MlxEngine() for _ in range(stages)]
+        self.engines = [Backend("mlx").engine() for _ in range(stages)]
         for engine, start, end in zip(self.engines, bounds, bounds[1:], strict=False):
             engine.load(LoadSpec(path=str(path), start=start, end=end), lambda _: None)
         self.delay_s = 0.0

@@ -15,7 +15,7 @@ class Counting:
     """Tells tokens by their number. `wrong` is added where one pass has several positions."""
 
     first = True
-    vocabulary = VOCABULARY
+    vocab_size = VOCABULARY
 
     def __init__(self, suppressed: float, wrong: float) -> None:
         self.suppressed, self.wrong = suppressed, wrong

@@ -69,7 +69,7 @@ def test_what_was_given_away_or_lost_is_no_hit() -> None:
     with pytest.raises(TableError, match="block 4"):
         tables.check([new_request(3, [4])], [NewBlocks(3, (0,))], {})
     begun(tables, 5, [6], BLOCK_TOKENS)
-    tables.lose(5)
+    tables.discard(5)
     with pytest.raises(TableError, match="block 6"):
         tables.check([new_request(3, [6])], [NewBlocks(3, (0,))], {})
     begun(tables, 7, [1], BLOCK_TOKENS)
@@ -104,6 +104,6 @@ def test_whose_a_block_is_and_whether_it_is_full() -> None:
     assert tables.owners([6, 3, 0]) == [(1, 1), (2, 0), (None, 0)]
     assert [block for block in range(8) if tables.is_full(block)] == [3, 4]
     tables.release([1])
-    tables.lose(2)
+    tables.discard(2)
     assert tables.owners([4, 3]) == [(None, 0), (None, 0)]
     assert [block for block in range(8) if tables.is_full(block)] == [4]

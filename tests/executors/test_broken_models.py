@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from pxd.chat.tokenizer import ChatTokenizer
+from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.errors import ModelError
 from tests.tiny_models import make_tiny_model
@@ -45,7 +45,7 @@ def truncate(directory: Path) -> None:
 
 def load(directory: Path, start: int = 0, end: int = 3) -> None:
     spec = LoadSpec(path=str(directory), start=start, end=end, kv_bytes=1 << 26)
-    MlxEngine().load(spec, lambda _: None)
+    Backend("mlx").engine().load(spec, lambda _: None)
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def check(name: str, stored: Path, meant: Path) -> None:
 
 def _is_small(engine: Any) -> bool:
     """Whether no weight of the feed-forward layers is held as plain numbers."""
-    plain = engine._stage._stage.model.named_parameters()
+    plain = engine.runner.stage.model.named_parameters()
     return not any(re.search(r"mlp\..*proj", name) and "bias" not in name for name, _ in plain)
 
 

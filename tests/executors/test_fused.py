@@ -7,15 +7,18 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from pxd.engine.blocks import blocks_for
+from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import NAME, UncachedAttention, attention_backend
 from pxd.executors.torch.cpu.fused import Attention, fuse
 from pxd.executors.torch.cpu.packed_layer import SHORT, PackedLayer
-from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
+from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.packed import OnCpu
+from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.executors.torch.repack import QuantizedTensor
 from pxd.weights.quantized_weight import QuantizedWeight
 from pxd.weights.quantized_weight import pack as pack_codes
 from pxd.weights.stored_weight import StoredWeight
+from pxd.wire import Row
 
 CPU = torch.device("cpu")
 WINDOWS = {"use_sliding_window": True, "max_window_layers": 1, "sliding_window": 4}
@@ -71,5 +74,10 @@ def test_results_are_those_of_the_models_own_layers(
     for layer in model.model.layers:
         assert isinstance(layer.forward if packed else layer.self_attn, PackedLayer | Attention)
     pool = TorchKVCache(passing.shapes, blocks, torch.float16 if packed else torch.float32, CPU)
-    found = [logits(PagedAttention(pool, [(a, b - a, range(blocks))]), a, b) for a, b in chunks]
+    found = [
+        logits(
+            PagedAttention(pool, ForwardBatch.build([Row(0, a, b - a, 0)], [range(blocks)])), a, b
+        )
+        for a, b in chunks
+    ]
     torch.testing.assert_close(torch.cat(found), wanted, rtol=1e-3, atol=0.02 if packed else 1e-3)

@@ -6,11 +6,14 @@ import torch
 import torch.nn.functional as F
 
 from pxd.engine.blocks import blocks_for
+from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import kernel
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated
 from pxd.executors.torch.cpu.kernels.matmul import Matrix
-from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
+from pxd.executors.torch.kv_cache import TorchKVCache
+from pxd.executors.torch.paged_attention import PagedAttention
+from pxd.wire import Row
 
 CPU = torch.device("cpu")
 
@@ -90,7 +93,7 @@ def test_attention_finds_each_requests_blocks(dtype, window) -> None:
     )
     params = AttentionParams(0.3, window)
     for spans in ([(0, 150), (0, 1), (0, 33)], [(150, 1), (1, 4), (33, 1)]):
-        rows = [(*span, table) for span, table in zip(spans, tables, strict=True)]
+        rows = ForwardBatch.build([Row(n, *span, 0) for n, span in enumerate(spans)], tables)
         new = torch.randn(sum(count for _, count in spans), 10, 16)
         queries, keys, values = new[None].transpose(1, 2).split([6, 2, 2], dim=1)
         batch = PagedAttention(plain, rows)

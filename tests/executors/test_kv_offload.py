@@ -18,7 +18,6 @@ from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.kv_offload_storage import SlotFile
-from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec, StepRejected
 from pxd.wire import (
     BlockCopy,
@@ -284,7 +283,7 @@ def test_no_error_of_a_copy_leaves_a_request_waiting(
 def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for directory, size in ((tmp_path / "file" / "cache", 32 << 20), (tmp_path, 1000)):
-        engine = MlxEngine()
+        engine = Backend("mlx").engine()
         spec = LoadSpec(
             path=str(model), start=0, end=3, offload_bytes=size, offload_directory=str(directory)
         )
@@ -293,14 +292,14 @@ def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> N
 
 def test_caches_of_several_kinds_have_no_tier(tmp_path: Path) -> None:
     path = make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
-    engine = MlxEngine()
+    engine = Backend("mlx").engine()
     spec = LoadSpec(
         path=str(path), start=0, end=LAYERS, offload_bytes=32 << 20, offload_directory=str(tmp_path)
     )
     info = engine.load(spec, lambda _: None)
     assert (info.offload_slots, info.prefix_cache) == (0, False)
     for kind in ("store", "load"):
-        with pytest.raises(StepRejected, match="no second KV tier"):
+        with pytest.raises(StepRejected, match="no KV offloading"):
             engine.step(empty_step(**{kind: BlockCopy(0, (0,), (0,))}), b"")
 
 

@@ -10,9 +10,9 @@ import mlx_lm
 import numpy as np
 import pytest
 
-from pxd.executors.mlx import passes
+from pxd.executors.backends import Backend
+from pxd.executors.mlx import passes, runner
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline
@@ -28,7 +28,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_releasing_gives_the_memory_back(model: Path) -> None:
-    engine = MlxEngine()
+    engine = Backend("mlx").engine()
     engine.load(LoadSpec(path=str(model), start=0, end=LAYERS), lambda _: None)
     before = mx.get_active_memory()
     step = Step(
@@ -56,12 +56,12 @@ def test_a_long_prompt_is_taken_in_pieces(
     monkeypatch.setattr(passes, "MAX_SCORES", 5 * 19 * hidden)
     pieces: list[int] = []
 
-    class Counted(passes.Pass):
-        def __init__(self, parts: list[passes.Part], *more: Any, **named: Any) -> None:
-            super().__init__(parts, *more, **named)
-            pieces.extend(part.end - part.begin for part in parts)
+    def counted(*args: Any, **kwargs: Any) -> list[list[passes.Chunk]]:
+        found = passes.split_batch(*args, **kwargs)
+        pieces.extend(chunk.end - chunk.start for chunks in found for chunk in chunks)
+        return found
 
-    monkeypatch.setattr(passes, "Pass", Counted)
+    monkeypatch.setattr(runner, "split_batch", counted)
     assert Pipeline.load(model, LAYERS, cuts).generate(PROMPT, 8) == whole
     assert pieces[:5] == ([5, 5, 5, 4, 1] if not cuts else [5, 5, 5, 4, 5])
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.engine import MlxEngine
 from pxd.executors.protocol import ExecutorError, LoadSpec
 
 torch = pytest.importorskip("torch")
@@ -50,4 +50,6 @@ def test_what_is_not_stored_as_the_configuration_says_is_refused(
 
 
 def load(path: Path) -> Any:
-    return MlxEngine().load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
+    return (
+        Backend("mlx").engine().load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
+    )

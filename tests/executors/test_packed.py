@@ -98,7 +98,7 @@ def test_a_quantised_model_stays_small_and_says_the_same(tmp_path: Path) -> None
     """One whose embedding is its projection, too, in one stage and in two."""
     path = make_tiny_model("gemma3_text", tmp_path / "four", dtype="bfloat16", quantize="4")
     [engine] = Pipeline.load(path, LAYERS, kinds=["torch"]).engines
-    size = weight_bytes(engine._stage._stage.model)  # type: ignore[attr-defined]
+    size = weight_bytes(engine.runner.stage.model)  # type: ignore[attr-defined]
     assert size < 1.3 * (path / "model.safetensors").stat().st_size
     wanted = scores(path, ["mlx"], [])
     best = max(wanted, key=wanted.__getitem__)

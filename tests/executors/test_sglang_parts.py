@@ -16,9 +16,10 @@ from pxd.cluster.records import Device
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors import executor_choice
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.runner import ForwardBatch
 from pxd.executors.sglang import required_release
 from pxd.executors.sglang.model_code import DISABLED, can_be_staged, read_config
-from pxd.executors.sglang.passes import Entry, layout_of, passes_of
+from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_view import TIED_HEAD, make_view
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.weights.safetensors import read_header
@@ -45,44 +46,45 @@ def steps(draw: st.DrawFn) -> tuple[list[Row], list[list[int]]]:
 
 @given(steps(), st.integers(1, 4))
 def test_every_position_is_computed_once_and_behind_those_before_it(
-    step: tuple[list[Row], list[list[int]]], most: int
+    step: tuple[list[Row], list[list[int]]], max_seqs: int
 ) -> None:
     rows, tables = step
-    passes = passes_of(rows, tables, most)
-    assert sorted(place for part in passes for place in part.places) == list(
+    passes = split_batch(ForwardBatch.build(rows, tables), max_seqs)
+    assert sorted(index for part in passes for index in part.token_indices) == list(
         range(sum(row.count for row in rows))
     )
     owners = [(row.request, row.position + i) for row in rows for i in range(row.count)]
     reached = {row.request: row.position for row in reversed(rows)}
     for part in passes:
-        assert 1 <= len(part.entries) <= most
-        places = iter(part.places)
-        for entry in part.entries:
-            assert entry.count == 1 or not part.decodes
-            for position in range(entry.position, entry.position + entry.count):
-                request, place = owners[next(places)]
-                assert place == position == reached[request]
-                assert entry.table[0] == 1000 * request
+        assert 1 <= len(part.seq_lens) <= max_seqs
+        indices = iter(part.token_indices)
+        for count, end, pages in zip(part.query_lens, part.seq_lens, part.page_tables, strict=True):
+            assert count == 1 or not part.is_decode
+            for position in range(end - count, end):
+                request, own_position = owners[next(indices)]
+                assert own_position == position == reached[request]
+                assert pages[0] == 1000 * request + 1
                 reached[request] += 1
-    begin = 0
-    decoded = {place for part in passes if part.decodes for place in part.places}
+    end = 0
+    decoded = [index for part in passes if part.is_decode for index in part.token_indices]
+    assert decoded == sorted(decoded)
     for row in rows:
-        begin += row.count
-        assert set(range(begin - row.num_samples, begin)) <= decoded
-        assert not decoded & set(range(begin - row.count, begin - row.num_samples))
+        end += row.count
+        assert set(range(end - row.num_samples, end)) <= set(decoded)
+        assert not set(decoded) & set(range(end - row.count, end - row.num_samples))
 
 
 def test_blocks_lie_behind_the_first_page() -> None:
-    layout = layout_of([Entry(63, 3, (7, 2)), Entry(0, 1, (0, 9))])
-    assert layout.tables.tolist() == [[8, 3], [1, 0]]
-    assert layout.slots.tolist() == [
+    [part] = split_batch(ForwardBatch.build([Row(0, 63, 3, 0), Row(1, 0, 1, 0)], [(7, 2), (0, 9)]))
+    assert part.page_tables.tolist() == [[8, 3], [1, 0]]
+    assert part.slot_mapping.tolist() == [
         8 * BLOCK_TOKENS + 63,
         3 * BLOCK_TOKENS,
         3 * BLOCK_TOKENS + 1,
         BLOCK_TOKENS,
     ]
-    assert layout.ends.tolist() == [66, 1]
-    assert layout.slots.dtype == np.int64
+    assert part.seq_lens.tolist() == [66, 1]
+    assert part.slot_mapping.dtype == np.int64
 
 
 def view_of(source: Path, target: Path, start: int, end: int) -> tuple[dict[str, str], Any]:

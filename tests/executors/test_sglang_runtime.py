@@ -8,7 +8,7 @@ import torch
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.runner import _check_weights
-from pxd.executors.sglang.runtime import CPU_ENGINE, PipelinePlace, choose_device, parts_of
+from pxd.executors.sglang.runtime import CPU_ENGINE, PipelineGroupStub, choose_device, parts_of
 
 
 @pytest.mark.parametrize(
@@ -22,9 +22,9 @@ def test_a_stage_is_one_of_up_to_three_parts(
 
 
 def test_who_stands_for_the_pipeline_transports_nothing() -> None:
-    group = PipelinePlace(SimpleNamespace(local_rank=0, device="cpu"), 1, 3)
+    group = PipelineGroupStub(SimpleNamespace(local_rank=0, device="cpu"), 1, 3)
     assert (group.is_first_rank, group.is_last_rank, group.ranks) == (False, False, [0, 1, 2])
-    assert PipelinePlace(SimpleNamespace(local_rank=0, device="cpu"), 2, 3).is_last_rank
+    assert PipelineGroupStub(SimpleNamespace(local_rank=0, device="cpu"), 2, 3).is_last_rank
     with pytest.raises(AttributeError, match=r"not connected by torch\.distributed: all_reduce"):
         group.all_reduce(torch.zeros(1))
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd.executors.mlx import engine as engine_module
-from pxd.executors.mlx.engine import MlxEngine
+from pxd.executors.backends import Backend
+from pxd.executors.mlx import loader
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
 from pxd.executors.stage_memory import RESERVE, check_fits, kv_cache_budget, stage_bytes
 from pxd.models.describe import describe_checkpoint
@@ -48,7 +48,7 @@ def test_kv_gets_what_is_planned_or_what_is_there(caplog: pytest.LogCaptureFixtu
 
 def load_demo(kv_bytes: int) -> StageInfo:
     spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=3, kv_bytes=kv_bytes)
-    return MlxEngine().load(spec, lambda _: None)
+    return Backend("mlx").engine().load(spec, lambda _: None)
 
 
 @pytest.mark.slow
@@ -58,10 +58,10 @@ def test_the_engine_computes_what_it_takes_and_keeps_to_what_is_free(
     plenty = load_demo(1 << 26)
     computed = stage_bytes(describe_checkpoint(DEMO_DIRECTORY), 0, 3)
 
-    monkeypatch.setattr(engine_module, "free_memory", lambda: RESERVE + computed - 1)
+    monkeypatch.setattr(loader, "free_memory", lambda: RESERVE + computed - 1)
     with pytest.raises(ExecutorError, match="--memory, or add a node"):
         load_demo(1 << 26)
 
-    monkeypatch.setattr(engine_module, "free_memory", lambda: RESERVE + (1 << 25))
+    monkeypatch.setattr(loader, "free_memory", lambda: RESERVE + (1 << 25))
     less = load_demo(1 << 26)
     assert less == msgspec.structs.replace(plenty, kv_tokens=plenty.kv_tokens // 2)

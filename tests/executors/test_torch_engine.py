@@ -13,9 +13,9 @@ torch = pytest.importorskip("torch")
 
 from transformers import AutoModelForCausalLM  # noqa: E402
 
+from pxd.executors.backends import Backend  # noqa: E402
 from pxd.executors.torch import attention, attention_trial  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
-from pxd.executors.torch.engine import TorchEngine  # noqa: E402
 from pxd.executors.torch.kv_cache import TorchKVCache  # noqa: E402
 from pxd.executors.torch.split import plan_split  # noqa: E402
 from tests.tiny_models import make_tiny_model  # noqa: E402
@@ -57,7 +57,7 @@ def test_numbers_are_those_of_transformers(
 def test_experts_are_stacked_from_the_files_of_the_own_layers(tmp_path: Path) -> None:
     path = make_torch_model("mixtral", tmp_path / "mixtral")
     description = describe(path)
-    engine = TorchEngine()
+    engine = Backend("torch").engine()
     seen: list[float] = []
     engine.load(LoadSpec(path=str(path), start=2, end=4), seen.append)
     assert 0 <= torch_weight_bytes(engine) - sum(description.layer_bytes[2:4]) < 4096
@@ -72,7 +72,7 @@ def test_what_the_executor_cannot_run_is_refused_with_a_reason(tmp_path: Path) -
 
 
 def load(path: Path) -> None:
-    TorchEngine().load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
+    Backend("torch").engine().load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
 
 
 def test_attention_that_this_executor_does_not_know_is_noticed(
@@ -102,14 +102,14 @@ def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
 
 
 def test_blocks_of_keys_and_values_are_bytes_that_can_be_put_elsewhere() -> None:
-    pool = TorchKVCache({2: (2, 4, 3), 5: (1, 6, 6)}, 4, torch.bfloat16, torch.device("cpu"))
+    pool = TorchKVCache({2: (2, 4, 3), 5: (1, 6, 6)}, 3, torch.bfloat16, torch.device("cpu"))
     tensors = [*pool.keys.values(), *pool.values.values()]
     for tensor in tensors:
         tensor.normal_()
     before = [tensor.clone().unflatten(0, (4, -1)) for tensor in tensors]
-    found = pool.read([3, 0])
-    assert [data.nbytes for data in found] == [pool.block_bytes] * 2
-    pool.write([1, 3], [bytearray(data) for data in found])
+    found = pool.read_blocks([3, 0])
+    assert [data.nbytes for data in found] == [pool.block_format().nbytes] * 2
+    pool.write_blocks([1, 3], [bytearray(data) for data in found])
     for tensor, old in zip(tensors, before, strict=True):
         assert torch.equal(tensor.unflatten(0, (4, -1)), old[[0, 3, 2, 0]])
 
@@ -157,7 +157,7 @@ def test_what_crosses_a_cut_besides_the_hidden_state_forbids_it() -> None:
         plain, looks_back = Toy(False), Toy(True)
     plan = plan_split(plain, 4)
     assert plan.splits == (1, 2, 3)
-    assert (plan.hidden_size, plan.vocabulary) == (8, 32)
+    assert (plan.hidden_size, plan.vocab_size) == (8, 32)
     assert plan.shapes == dict.fromkeys(range(4), (1, 8, 8))
     assert (plan.front, plan.back, plan.idle) == (["embed"], ["norm", "head"], ["spare"])
     assert plan_split(looks_back, 4).splits == (1, 3)

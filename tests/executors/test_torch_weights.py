@@ -19,9 +19,9 @@ torch = pytest.importorskip("torch")
 import mlx.core as mx  # noqa: E402
 import numpy as np  # noqa: E402
 
+from pxd.executors.backends import Backend  # noqa: E402
 from pxd.executors.torch import loader, repack  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
-from pxd.executors.torch.engine import TorchEngine  # noqa: E402
 from pxd.executors.torch.stage_tensors import StageTensors, split_experts  # noqa: E402
 from tests.executors.rewritten import (  # noqa: E402
     LAYERS,
@@ -260,7 +260,11 @@ def test_other_kinds_are_refused_before_anything_is_read(
 
 
 def load(path: Path) -> Any:
-    return TorchEngine().load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
+    return (
+        Backend("torch")
+        .engine()
+        .load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
+    )
 
 
 def test_what_belongs_to_quantised_weights_is_not_left_out(tmp_path: Path) -> None:

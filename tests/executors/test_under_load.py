@@ -20,8 +20,9 @@ from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
 from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
 from pxd.executors.backends import Backend
+from pxd.executors.engine import Engine
 from pxd.executors.executor_choice import installed_kinds
-from pxd.executors.protocol import Engine, LoadSpec
+from pxd.executors.protocol import LoadSpec
 from pxd.wire import CopyDone, OffloadedBlocks, SampledToken, SamplingParams
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.tiny_models import VOCABULARY, make_tiny_model

@@ -43,7 +43,7 @@ TIMEOUT_S = 600.0
 
 
 class RemoteEngine:
-    """See `pxd.executors.protocol.Engine`. Raises `EOFError` once the process is gone."""
+    """See `pxd.executors.engine.Engine`. Raises `EOFError` once the process is gone."""
 
     def __init__(self, kind: str = "sglang") -> None:
         self._ours, theirs = socket.socketpair()

@@ -26,7 +26,7 @@ def _close_all() -> None:
 
 
 class SharedEngine:
-    """See `pxd.executors.protocol.Engine`."""
+    """See `pxd.executors.engine.Engine`."""
 
     def __init__(self) -> None:
         self._engine: RemoteEngine | None = None

@@ -70,7 +70,7 @@ def dummy_inputs(stage: MlxStage, batch: int, length: int, dtype: mx.Dtype) -> m
     """Inputs of the right shape that are the same every time."""
     key = mx.random.key(length)
     if stage.first:
-        return mx.random.randint(0, stage.vocabulary, (batch, length), key=key)
+        return mx.random.randint(0, stage.vocab_size, (batch, length), key=key)
     width = stage.width(dtype, incoming=True)
     return mx.random.normal((batch, length, width), key=key).astype(dtype)
 

@@ -15,20 +15,25 @@ import mlx.core as mx
 import mlx.nn as nn
 import numpy as np
 from mlx.utils import tree_flatten
-from mlx_lm.utils import load_model
+from mlx_lm.utils import load_model, maybe_set_recommended_wired_limit
 
-from pxd.executors.checkpoints import check_cuts, check_tensors, listed
-from pxd.executors.mlx.batching_trial import dummy_inputs
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.checkpoints import check_cuts, check_tensors, explained, listed, read_checkpoint
+from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_speculation
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_matmul import make_lanes, widen
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
+from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
 from pxd.executors.mlx.layers import CannotSplit
+from pxd.executors.mlx.measure import free_memory, wired_limit
 from pxd.executors.mlx.repack import convert, format_of
+from pxd.executors.mlx.request_caches import can_truncate
+from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.skeleton import build_model, model_classes
-from pxd.executors.mlx.split import plan_split
+from pxd.executors.mlx.split import cache_token_bytes, plan_split
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
-from pxd.executors.protocol import ExecutorError, Progress
-from pxd.executors.stage_memory import stage_bytes
+from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
+from pxd.executors.stage_memory import ADVICE, check_fits, kv_cache_budget, stage_bytes
 from pxd.models.describe import Checkpoint
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 from pxd.weights.safetensors import TensorInfo, read_header
@@ -43,6 +48,46 @@ _ANY = {"group_size": 64, "bits": 8}
 class LoadedStage(NamedTuple):
     stage: MlxStage
     dtype: mx.Dtype  # the type of most weights
+
+
+def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
+    """Load a stage, and find out what its caches can do. Raises `ExecutorError`."""
+    checkpoint = read_checkpoint(spec)
+    maybe_set_recommended_wired_limit()
+    with explained(spec):
+        stage, dtype = load_stage(
+            Path(spec.path),
+            checkpoint,
+            spec.start,
+            spec.end,
+            progress,
+            lambda needed: check_fits(needed, free_memory(), _advice()),
+        )
+    batch_decodes = supports_batches(stage, dtype)
+    mx.clear_cache()
+    caches = example_caches(stage, dtype)
+    # Counting sliding windows in full promises too little, but holds for any mix of requests.
+    token_bytes = sum(cache_token_bytes(cache) for cache in caches)
+    kv_bytes = kv_cache_budget(spec.kv_bytes, free_memory(), token_bytes * BLOCK_TOKENS, _advice())
+    kv_cache = MlxKVCache(
+        stage,
+        dtype,
+        kv_bytes // token_bytes if token_bytes else 1 << 40,
+        limited=spec.kv_bytes > 0,
+        can_rollback=can_truncate(caches) and supports_speculation(stage, dtype),
+    )
+    mx.clear_cache()
+    return MlxRunner(stage, dtype, kv_cache, batch_decodes=batch_decodes)
+
+
+def _advice() -> str:
+    limit = wired_limit()
+    if not limit:
+        return ADVICE
+    return (
+        f"macOS lets the GPU use {limit / (1 << 30):.1f} GiB, which "
+        f"`sudo sysctl iogpu.wired_limit_mb=…` raises; else {ADVICE}"
+    )
 
 
 def load_stage(

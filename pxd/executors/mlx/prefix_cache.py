@@ -1,7 +1,7 @@
-"""Reuses the KV of other requests for new ones that begin with the same tokens.
+"""Prefix caching on MLX: a new request starts with a copy of other requests' KV.
 
-Each request's KV is in one piece: its own caches, or a row of a batch's. When the request ends, the
-piece is kept while the head may still refer to any of its blocks. A new request gets copies.
+Each request's KV is one contiguous segment: its own caches, or a row of a batch's. When the request
+ends, the segment is kept while the head may still refer to any of its blocks.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,22 +10,22 @@ import mlx.core as mx
 from mlx_lm.models.cache import KVCache
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
-from pxd.executors.mlx.block_mirror import BlockMirror, MirrorError, Run
-from pxd.executors.mlx.request_caches import Request, copy_of, own_caches, positions_of
+from pxd.executors.mlx.block_mirror import BlockMirror, BlockRun, MirrorError
+from pxd.executors.mlx.request_caches import RequestCaches, copy_of, own_caches, slice_kv
 from pxd.executors.mlx.stage import Caches
 from pxd.executors.protocol import StepRejected
-from pxd.wire import NewRequest, Step
+from pxd.wire import NewBlocks, NewRequest, Step
 
 
 def can_share_prefixes(caches: Caches) -> bool:
-    """Whether single positions can be copied out of these caches of one request."""
+    """Whether single tokens can be copied out of these caches of one request."""
     return all(type(cache) is KVCache for cache in caches)
 
 
-class PrefixStore:
-    """Keeps KV for later requests. `requests` is the engine's own table, which this only reads."""
+class PrefixCache:
+    """Keeps KV for later requests. `requests` is `MlxKVCache`'s table, which this only reads."""
 
-    def __init__(self, requests: Mapping[int, Request]) -> None:
+    def __init__(self, requests: Mapping[int, RequestCaches]) -> None:
         self._requests = requests
         self._mirror = BlockMirror()
         self._kept: dict[int, Caches] = {}
@@ -36,77 +36,77 @@ class PrefixStore:
         return sum(blocks_for(_length(caches)) for caches in self._kept.values())
 
     def check(self, step: Step) -> None:
-        """Raises `StepRejected`, before any change, if reused blocks are missing."""
+        """Raises `StepRejected`, before any change, if a prefix hit is missing."""
         if not any(new_request.hits for new_request in step.new_requests):
             return
-        lengths = {piece: _length(caches) for piece, caches in self._kept.items()}
-        for number, request in self._requests.items():
-            lengths[self._mirror.piece_of(number)] = request.length
+        lengths = {segment: _length(caches) for segment, caches in self._kept.items()}
+        lengths |= {segment: entry.seq_len for segment, entry in self._by_segment().items()}
         try:
             self._mirror.check(step.new_requests, lengths)
         except MirrorError as error:
-            new_requests = tuple(new_request.request for new_request in step.new_requests)
-            raise StepRejected("bad-step", str(error), new_requests) from error
+            new = tuple(new_request.request for new_request in step.new_requests)
+            raise StepRejected("bad-step", str(error), new) from error
 
-    def open(self, new_request: NewRequest, fresh: Caches) -> Caches:
-        """Return a new request's caches: `fresh`, filled with the KV that can be reused."""
-        by_piece = self._by_piece()
-        parts: list[tuple[Run, Caches]] = []
+    def open(self, new_request: NewRequest, caches: Caches) -> None:
+        """Fill a new request's empty `caches` with its prefix hits."""
+        by_segment = self._by_segment()
+        sources: list[tuple[BlockRun, Caches]] = []
         for run in self._mirror.open(new_request):
-            held = self._kept.get(run.piece)
-            parts.append((run, copy_of(by_piece[run.piece]) if held is None else held))
-        for place, cache in enumerate(fresh if parts else ()):
-            cache.state = _joined([(run, caches[place]) for run, caches in parts])
-        if parts:
-            # Otherwise the copied caches could not be freed.
-            mx.eval([cache.state for cache in fresh])
-        return fresh
+            kept = self._kept.get(run.segment)
+            sources.append((run, copy_of(by_segment[run.segment]) if kept is None else kept))
+        if sources:
+            for layer, cache in enumerate(caches):
+                cache.state = _joined([(run, source[layer]) for run, source in sources])
+            # Otherwise the sources could not be freed.
+            mx.eval([cache.state for cache in caches])
 
-    def blocks(self, blocks: Sequence[int]) -> list[list[mx.array]]:
-        """Keys and values of each block's positions, in turn; empty for missing blocks."""
+    def arrays_of(self, blocks: Sequence[int]) -> list[list[mx.array]]:
+        """For each block, the keys and values of every layer in turn, each ``(1, kv_heads,
+        BLOCK_TOKENS, head_dim)`` in the cache's dtype. Empty for a missing block."""
         found: list[list[mx.array]] = []
-        for request, piece, place in self._places(blocks):
-            begin, end = place * BLOCK_TOKENS, (place + 1) * BLOCK_TOKENS
-            kept = self._kept.get(piece, [])
-            length = _length(kept) if request is None else request.length
-            if length < end or place < 0:
+        for entry, segment, index in self._locate(blocks):
+            start, end = index * BLOCK_TOKENS, (index + 1) * BLOCK_TOKENS
+            kept = self._kept.get(segment, [])
+            length = _length(kept) if entry is None else entry.seq_len
+            if length < end or index < 0:
                 found.append([])
-            elif request is None or request.batch is None:
-                caches = kept if request is None else own_caches(request)
-                found.append(positions_of(caches, 0, begin, end))
+            elif entry is None or entry.batch is None:
+                found.append(slice_kv(kept if entry is None else own_caches(entry), 0, start, end))
             else:
-                row = request.batch.members.index(request)
-                found.append(positions_of(request.batch.caches, row, begin, end))
+                row = entry.batch.members.index(entry)
+                found.append(slice_kv(entry.batch.caches, row, start, end))
         return found
 
-    def owners(self, blocks: Sequence[int]) -> list[tuple[Request | None, int]]:
-        """The open request whose piece holds each block, and the block's index in it."""
-        return [(request, place) for request, _, place in self._places(blocks)]
+    def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
+        """The open request whose segment holds each block, and the block's index in it."""
+        located = self._locate(blocks)
+        return [(None if entry is None else entry.request, index) for entry, _, index in located]
 
-    def _places(self, blocks: Sequence[int]) -> Iterator[tuple[Request | None, int, int]]:
-        by_piece = self._by_piece()
+    def _locate(self, blocks: Sequence[int]) -> Iterator[tuple[RequestCaches | None, int, int]]:
+        by_segment = self._by_segment()
         for block in blocks:
-            piece, place = self._mirror.place_of(block) or (-1, -1)
-            yield by_piece.get(piece), piece, place
+            segment, index = self._mirror.locate(block) or (-1, -1)
+            yield by_segment.get(segment), segment, index
 
-    def _by_piece(self) -> dict[int, Request]:
-        return {self._mirror.piece_of(number): r for number, r in self._requests.items()}
+    def _by_segment(self) -> dict[int, RequestCaches]:
+        return {self._mirror.segment_of(entry.request): entry for entry in self._requests.values()}
 
-    def allocation(self, step: Step) -> None:
-        for piece in self._mirror.allocation(step.new_blocks):
-            del self._kept[piece]
-        if step.new_blocks:
+    def assign(self, new_blocks: Sequence[NewBlocks]) -> None:
+        """Give blocks to their new owners, and free the KV that they held before."""
+        for segment in self._mirror.assign(new_blocks):
+            del self._kept[segment]
+        if new_blocks:
             self._shrink()
 
-    def release(self, request: Request) -> None:
+    def release(self, entry: RequestCaches) -> None:
         """Keep the KV of a request that ends. Call this before its caches are dropped."""
-        piece = self._mirror.piece_of(request.number)
-        if not self._mirror.release([request.number]):
-            self._kept[piece] = own_caches(request)
+        segment = self._mirror.segment_of(entry.request)
+        if not self._mirror.release([entry.request]):
+            self._kept[segment] = own_caches(entry)
 
-    def lose(self, request: int) -> None:
-        """Note that a request's caches are gone."""
-        self._mirror.lose(request)
+    def discard(self, request: int) -> None:
+        """Record that a request's caches are lost."""
+        self._mirror.discard(request)
 
     def clear(self) -> None:
         """Forget all KV: a new head session knows nothing of it, and no request is open."""
@@ -114,16 +114,16 @@ class PrefixStore:
         self._kept.clear()
 
     def _shrink(self) -> None:
-        """Free the storage after a piece's last needed block, once that is half of the piece."""
-        for piece, caches in self._kept.items():
-            wanted = self._mirror.blocks_kept(piece) * BLOCK_TOKENS
-            # A request that ended before its first position has no arrays yet.
-            if _length(caches) and wanted * 2 <= caches[0].keys.shape[2]:
+        """Free the storage after a segment's last live block, once that is half of the segment."""
+        for segment, caches in self._kept.items():
+            needed = self._mirror.blocks_kept(segment) * BLOCK_TOKENS
+            # A request that ended before its first token has no arrays yet.
+            if _length(caches) and needed * 2 <= caches[0].keys.shape[2]:
                 for cache in caches:
                     cache.state = (
-                        mx.contiguous(cache.keys[..., :wanted, :]),
-                        mx.contiguous(cache.values[..., :wanted, :]),
-                        min(wanted, cache.offset),
+                        mx.contiguous(cache.keys[..., :needed, :]),
+                        mx.contiguous(cache.values[..., :needed, :]),
+                        min(needed, cache.offset),
                     )
                 mx.eval([cache.state for cache in caches])
 
@@ -132,11 +132,11 @@ def _length(caches: Caches) -> int:
     return caches[0].offset if caches else 0
 
 
-def _joined(parts: list[tuple[Run, KVCache]]) -> tuple[mx.array, mx.array, int]:
+def _joined(parts: list[tuple[BlockRun, KVCache]]) -> tuple[mx.array, mx.array, int]:
     keys, values = [], []
     for run, cache in parts:
-        begin, end = run.first * BLOCK_TOKENS, (run.first + run.count) * BLOCK_TOKENS
-        keys.append(cache.keys[..., begin:end, :])
-        values.append(cache.values[..., begin:end, :])
+        start, end = run.first * BLOCK_TOKENS, (run.first + run.count) * BLOCK_TOKENS
+        keys.append(cache.keys[..., start:end, :])
+        values.append(cache.values[..., start:end, :])
     joined = mx.concatenate(keys, axis=2)
     return joined, mx.concatenate(values, axis=2), joined.shape[2]

@@ -14,27 +14,28 @@ from dataclasses import dataclass
 import mlx.core as mx
 from mlx_lm.models.cache import BatchKVCache, KVCache
 
-from pxd.executors import request_state as request_state
 from pxd.executors.mlx.stage import Caches
 
 
 @dataclass(eq=False)
-class Request(request_state.Request):
+class RequestCaches:
     """A request whose KV is in `caches` of its own, or in one row of a batch's."""
 
-    caches: Caches | None = None
-    batch: "Batch | None" = None
+    request: int
+    seq_len: int
+    caches: Caches | None
+    batch: "DecodeBatch | None" = None
 
 
-class Batch:
+class DecodeBatch:
     """Requests that share batch caches; row i belongs to `members[i]`."""
 
-    def __init__(self, members: Sequence[Request]) -> None:
-        self.members: list[Request] = []
+    def __init__(self, members: Sequence[RequestCaches]) -> None:
+        self.members: list[RequestCaches] = []
         self.caches: Caches = []
         self.join(members)
 
-    def join(self, newcomers: Sequence[Request]) -> None:
+    def join(self, newcomers: Sequence[RequestCaches]) -> None:
         """Append requests that have caches of their own."""
         alone = [own_caches(request) for request in newcomers]
         merged = [rows[0].merge(list(rows)) for rows in zip(*alone, strict=True)]
@@ -47,7 +48,7 @@ class Batch:
         for request in newcomers:
             request.caches, request.batch = None, self
 
-    def leave(self, leavers: Iterable[Request], *, keep_caches: bool) -> None:
+    def leave(self, leavers: Iterable[RequestCaches], *, keep_caches: bool) -> None:
         """Take requests out; with `keep_caches`, each keeps its row as its own caches."""
         leaving = {id(request) for request in leavers}
         for row, request in enumerate(self.members):
@@ -69,29 +70,21 @@ class Batch:
         mx.eval([cache.state for cache in self.caches])
 
 
-def own_caches(request: Request) -> Caches:
+def own_caches(request: RequestCaches) -> Caches:
     """Return the request's own caches, taking it out of its batch if necessary."""
     if request.batch is not None:
         request.batch.leave([request], keep_caches=True)
     if request.caches is None:
-        raise RuntimeError(f"request {request.number} has lost its caches")
+        raise RuntimeError(f"request {request.request} has lost its caches")
     return request.caches
 
 
 def can_truncate(caches: Caches) -> bool:
-    """Whether `take_back` works at any length; a sliding window overwrites earlier positions."""
+    """Whether these caches can roll back to any length; a sliding window overwrites old tokens."""
     return all(type(cache) is KVCache for cache in caches)
 
 
-def take_back(request: Request, length: int) -> None:
-    """Forget the positions from `length` on."""
-    if length < request.length:
-        for cache in own_caches(request):
-            cache.trim(request.length - length)
-        request.length = length
-
-
-def copy_of(request: Request) -> Caches:
+def copy_of(request: RequestCaches) -> Caches:
     """Return caches with the request's KV, without taking it out of its batch."""
     if request.batch is not None:
         row = request.batch.members.index(request)
@@ -99,21 +92,22 @@ def copy_of(request: Request) -> Caches:
     return own_caches(request)
 
 
-def positions_of(caches: Caches, row: int, begin: int, end: int) -> list[mx.array]:
-    """Keys and values of positions [begin, end) of one row, in turn; nothing is evaluated."""
+def slice_kv(caches: Caches, row: int, start: int, end: int) -> list[mx.array]:
+    """The keys and values of every layer in turn, each ``(1, kv_heads, end - start, head_dim)`` in
+    the cache's dtype, from one row; nothing is evaluated."""
     arrays = []
     for cache in caches:
         padding = cache.left_padding[row].item() if isinstance(cache, BatchKVCache) else 0
         for array in (cache.keys, cache.values):
-            arrays.append(array[row : row + 1, :, padding + begin : padding + end, :])
+            arrays.append(array[row : row + 1, :, padding + start : padding + end, :])
     return arrays
 
 
-def batch_of(requests: Sequence[Request]) -> Batch:
+def batch_of(requests: Sequence[RequestCaches]) -> DecodeBatch:
     """Make a batch of exactly these requests, with as little copying as possible."""
-    best = _most_shared(requests)
+    best = _largest_overlap(requests)
     if best is None:
-        return Batch(requests)
+        return DecodeBatch(requests)
     wanted = {id(request) for request in requests}
     leavers = [member for member in best.members if id(member) not in wanted]
     if leavers:
@@ -124,8 +118,8 @@ def batch_of(requests: Sequence[Request]) -> Batch:
     return best
 
 
-def _most_shared(requests: Sequence[Request]) -> Batch | None:
-    counts: dict[int, tuple[int, Batch]] = {}
+def _largest_overlap(requests: Sequence[RequestCaches]) -> DecodeBatch | None:
+    counts: dict[int, tuple[int, DecodeBatch]] = {}
     for request in requests:
         if request.batch is not None:
             shared = counts.get(id(request.batch), (0, request.batch))[0]
@@ -133,9 +127,9 @@ def _most_shared(requests: Sequence[Request]) -> Batch | None:
     return max(counts.values(), key=lambda item: item[0])[1] if counts else None
 
 
-def drop(requests: Iterable[Request]) -> None:
+def drop(requests: Iterable[RequestCaches]) -> None:
     """Free the caches of requests that are gone."""
-    batches: dict[int, tuple[Batch, list[Request]]] = {}
+    batches: dict[int, tuple[DecodeBatch, list[RequestCaches]]] = {}
     for request in requests:
         request.caches = None
         if request.batch is not None:

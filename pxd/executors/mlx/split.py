@@ -39,7 +39,7 @@ class MlxSplitPlan:
 
     layers: int
     hidden_size: int
-    vocabulary: int
+    vocab_size: int
     splits: tuple[int, ...] = ()  # layers before which the model may be cut
     kinds: tuple[CacheKind, ...] = ()  # kinds of the model's caches; equal ones make equal masks
     token_bytes: tuple[int, ...] = ()  # bytes per position in each cache, in float32
@@ -107,7 +107,7 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
     return MlxSplitPlan(
         layers=count,
         hidden_size=shape[2],
-        vocabulary=logits.shape[-1],
+        vocab_size=logits.shape[-1],
         splits=tuple(carried),
         kinds=tuple(cache_kind(cache) for cache in caches),
         token_bytes=tuple(cache_token_bytes(cache) for cache in caches),

@@ -44,11 +44,11 @@ class MlxStage:
 
     first = last = True
 
-    def __init__(self, model: nn.Module, hidden_size: int, vocabulary: int) -> None:
+    def __init__(self, model: nn.Module, hidden_size: int, vocab_size: int) -> None:
         self.model = model
         self.own_layers: list[Any] = [model]
         """What this stage runs besides the model's ends. `tap` takes some of it out of `model`."""
-        self.hidden_size, self.vocabulary = hidden_size, vocabulary
+        self.hidden_size, self.vocab_size = hidden_size, vocab_size
         self._normed: list[mx.array] | None = None
 
     def width(self, dtype: mx.Dtype, *, incoming: bool) -> int:
@@ -63,7 +63,7 @@ class MlxStage:
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
         """Build the graph for token ids ``(batch, n)`` or hidden states ``(batch, n, hidden)``.
 
-        Returns hidden states, or logits ``(batch, n, vocabulary)`` on the last stage, unevaluated.
+        Returns hidden states, or logits ``(batch, n, vocab_size)`` on the last stage, unevaluated.
         """
         return self.model(inputs, cache=caches)
 
@@ -112,7 +112,7 @@ class PartialMlxStage(MlxStage):
     """
 
     def __init__(self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int) -> None:
-        super().__init__(model, plan.hidden_size, plan.vocabulary)
+        super().__init__(model, plan.hidden_size, plan.vocab_size)
         self.first, self.last = start == 0, end == plan.layers
         self._plan, self.start, self._end = plan, start, end
         found = find_layers(model)

@@ -1,17 +1,18 @@
 """Loads a stage of a model directory into SGLang."""
 
-import logging
+import os
+import sys
 import tempfile
 from pathlib import Path
 
+import msgspec
 import torch
 
 from pxd.executors.checkpoints import check_cuts, explained, read_checkpoint
-from pxd.executors.kv_offload_storage import Report
-from pxd.executors.paged_engine import PagedEngine
-from pxd.executors.protocol import LoadSpec, Progress
-from pxd.executors.ranks import NodeStage
+from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
+from pxd.executors.ranks import RankGroup
 from pxd.executors.sglang.model_code import can_be_staged, read_config
+from pxd.executors.sglang.runner import load_rank
 from pxd.executors.sglang.runtime import RankSpec, choose_device
 from pxd.executors.sglang.stage_view import make_view
 from pxd.executors.sglang.unused_tensors import refusing_unused
@@ -20,11 +21,7 @@ from pxd.executors.torch.device import free_memory
 from pxd.process.scratch import own_directory
 
 
-def make_engine(_report: Report) -> PagedEngine:
-    return PagedEngine(load, logging.getLogger("pxd.executors.sglang"))
-
-
-def load(spec: LoadSpec, progress: Progress) -> NodeStage:
+def load_runner(spec: LoadSpec, progress: Progress) -> RankGroup:
     """Load layers [start, end). Raises `ExecutorError`, also for a range that is not allowed.
 
     SGLang does not report its progress, so `progress` gets only the beginning and the end.
@@ -45,7 +42,9 @@ def load(spec: LoadSpec, progress: Progress) -> NodeStage:
         refusing_unused(checkpoint, spec.start, spec.end),
     ):
         make_view(source, Path(view), checkpoint, spec.start, spec.end, config)
-        stage = NodeStage(
+        # Never closed: ranks may meet again when they first need another kind of connection.
+        rendezvous = _memory_file()
+        ranks = [
             RankSpec(
                 view=view,
                 start=spec.start,
@@ -53,8 +52,18 @@ def load(spec: LoadSpec, progress: Progress) -> NodeStage:
                 layers=checkpoint.layers,
                 dtype=checkpoint.dtype,
                 kv_bytes=spec.kv_bytes,
+                rendezvous_fd=rendezvous,
+                rank=rank,
                 size=spec.tensor_parallel,
             )
-        )
+            for rank in range(spec.tensor_parallel)
+        ]
+        group = RankGroup(load_rank, [*map(msgspec.msgpack.encode, ranks)], [rendezvous])
     progress(1.0)
-    return stage
+    return group
+
+
+def _memory_file() -> int:
+    if sys.platform == "linux":
+        return os.memfd_create("pxd-ranks")
+    raise ExecutorError("SGLang runs only on Linux")

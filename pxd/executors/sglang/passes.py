@@ -1,106 +1,63 @@
-"""Divides a step into passes through SGLang's model runner.
+"""Splits a batch into the forward passes that SGLang's model runner can run.
 
-SGLang either extends sequences by several positions and computes only the last one's logits, or
-decodes one position of each. So positions that only fill caches are extended, and all that draw are
-decoded: after a prompt, among guesses or alone, their logits come from the same kernels.
+SGLang either extends sequences by several tokens and computes only the last one's logits, or
+decodes one token of each. So tokens that are not sampled are extended, and all others are decoded:
+after a prompt, among draft tokens or alone, their logits come from the same kernels.
 
-One request may have several positions in a decoding pass. Every layer writes keys and values before
-any position attends, and each position attends only up to itself.
+One request may have several tokens in a decode pass. Every layer writes keys and values before any
+token attends, and each token attends only up to itself.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
-import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.wire import Row
+from pxd.executors.runner import ForwardBatch, Indices
 
-MAX_ENTRIES = 128
-"""The most entries in a pass. Each takes a row of SGLang's slot table, as wide as the context."""
-
-Numbers = NDArray[np.int64]
+MAX_SEQS = 128
+"""The max sequences in a pass. Each takes a row of SGLang's slot table, as wide as the context."""
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """Positions [position, position + count) of a request whose blocks are `table`."""
+class SglangPass(NamedTuple):
+    """One run of the model; all arrays are int64. SGLang keeps its first page for padding, so
+    block b is page b + 1."""
 
-    position: int
-    count: int
-    table: tuple[int, ...]
-
-
-class Pass(msgspec.Struct, frozen=True, array_like=True):
-    """One run of the model. `places` are its positions' indices in the step's tensor, in order."""
-
-    decodes: bool
-    entries: tuple[Entry, ...]
-    places: tuple[int, ...]
+    is_decode: bool
+    token_indices: Indices  # (tokens,): into the whole batch, sequence by sequence
+    slot_mapping: Indices  # (tokens,)
+    query_lens: Indices  # (seqs,)
+    seq_lens: Indices  # (seqs,)
+    page_tables: Indices  # (seqs, max pages): the pages up to each sequence's end, then zeros
 
 
-def passes_of(
-    rows: Sequence[Row], tables: Sequence[Sequence[int]], most: int = MAX_ENTRIES
-) -> list[Pass]:
-    """Divide a step into passes of at most `most` entries, to be run in this order. `tables` has
-    the blocks of each row."""
-    fills: dict[int, tuple[Entry, list[int]]] = {}
-    decodes: list[tuple[Entry, list[int]]] = []
-    begin = 0
-    for row, table in zip(rows, tables, strict=True):
-        blocks, filled, end = tuple(table), row.count - row.num_samples, begin + row.count
-        if filled:
-            places = list(range(begin, begin + filled))
-            # A request's rows follow each other.
-            if row.request in fills:
-                entry, before = fills[row.request]
-                entry = Entry(entry.position, entry.count + filled, blocks)
-                fills[row.request] = entry, [*before, *places]
-            else:
-                fills[row.request] = Entry(row.position, filled, blocks), places
-        for place in range(begin + filled, end):
-            decodes.append((Entry(row.position + place - begin, 1, blocks), [place]))
-        begin = end
-    return [*_packed(list(fills.values()), False, most), *_packed(decodes, True, most)]
+def split_batch(batch: ForwardBatch, max_seqs: int = MAX_SEQS) -> list[SglangPass]:
+    """The passes of at most `max_seqs` sequences, in the order in which to run them."""
+    # The rows of one request continue each other, so they are extended as one sequence.
+    extends: dict[int, list[int]] = {}
+    for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
+        if unsampled := row.count - row.num_samples:
+            extends.setdefault(row.request, []).extend(range(start, start + unsampled))
+    decodes = [[index] for index in batch.logits_indices.tolist()]
+    return [
+        _pass_of(batch, seqs[first : first + max_seqs], is_decode)
+        for seqs, is_decode in ((list(extends.values()), False), (decodes, True))
+        for first in range(0, len(seqs), max_seqs)
+    ]
 
 
-def _packed(parts: Sequence[tuple[Entry, list[int]]], decodes: bool, most: int) -> list[Pass]:
-    passes = []
-    for first in range(0, len(parts), most):
-        some = parts[first : first + most]
-        entries = tuple(entry for entry, _ in some)
-        places = tuple(place for _, those in some for place in those)
-        passes.append(Pass(decodes, entries, places))
-    return passes
-
-
-@dataclass(frozen=True)
-class Layout:
-    """Where a pass's entries begin and end, and which KV slots they use.
-
-    SGLang keeps its first page for padding, so block b is page b + 1. `tables` ``(entries, pages)``
-    has the pages of each entry up to its last position, then zeros. `slots` has the slot of each
-    computed position.
-    """
-
-    begins: Numbers
-    counts: Numbers
-    ends: Numbers
-    tables: Numbers
-    slots: Numbers
-
-
-def layout_of(entries: Sequence[Entry]) -> Layout:
-    begins = np.array([entry.position for entry in entries], np.int64)
-    counts = np.array([entry.count for entry in entries], np.int64)
-    ends = begins + counts
-    pages = -(-ends // BLOCK_TOKENS)
-    tables = np.zeros((len(entries), int(pages.max())), np.int64)
-    for row, (entry, count) in enumerate(zip(entries, pages.tolist(), strict=True)):
-        tables[row, :count] = entry.table[:count]
-        tables[row, :count] += 1
-    positions = np.concatenate([np.arange(b, e) for b, e in zip(begins, ends, strict=True)])
-    owners = np.repeat(np.arange(len(entries)), counts)
-    slots = tables[owners, positions // BLOCK_TOKENS] * BLOCK_TOKENS + positions % BLOCK_TOKENS
-    return Layout(begins, counts, ends, tables, slots)
+def _pass_of(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> SglangPass:
+    """`seqs` has the token indices of each sequence."""
+    token_indices = np.array([index for seq in seqs for index in seq], np.int64)
+    last = [seq[-1] for seq in seqs]
+    seq_lens = batch.positions[last] + 1
+    num_pages = -(-seq_lens // BLOCK_TOKENS)
+    pages = batch.block_tables[batch.row_indices[last], : num_pages.max()] + 1
+    return SglangPass(
+        is_decode,
+        token_indices,
+        slot_mapping=batch.slot_mapping[token_indices] + BLOCK_TOKENS,
+        query_lens=np.array([len(seq) for seq in seqs], np.int64),
+        seq_lens=seq_lens,
+        page_tables=np.where(np.arange(pages.shape[1]) < num_pages[:, None], pages, 0),
+    )

@@ -1,194 +1,199 @@
-"""Runs one GPU's share of a stage through SGLang's model runner."""
+"""Runs batches on one GPU's shard of a stage, through SGLang's own `ModelRunner`."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+import msgspec
 import torch
 from torch import nn
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.checkpoints import listed
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.sglang.passes import Entry, Layout, Pass, layout_of
+from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.sglang.kv_cache import SglangKVCache
+from pxd.executors.sglang.passes import SglangPass, split_batch
 from pxd.executors.sglang.runtime import RankSpec, open_runner
-from pxd.executors.torch.tensors import from_wire
-from pxd.wire import Buffer, Tensor
+from pxd.executors.torch.ops import TorchOps
+from pxd.executors.torch.tensors import from_wire, to_wire
+from pxd.wire import ActivationQuant, Buffer, DType, Row, Tensor
 
 MAX_ROWS_LOST = 0.01
 """The share of a parameter's rows that may be missing. Some are composed of several tensors."""
-SENT = frozenset({"hidden_states", "residual"})
+PROXY_TENSORS = frozenset({"hidden_states", "residual"})
 TRIAL_TOKENS = 3
 
 
-class RankStage:
-    """Layers [start, end) on one device, with `blocks` blocks of KV and one for self-checks.
+def load_rank(options: bytes) -> "SglangRunner":
+    """Load the rank that an encoded `RankSpec` describes, for `RankGroup`."""
+    return SglangRunner(msgspec.msgpack.decode(options, type=RankSpec))
 
-    Block b is page b + 1 of SGLang's pool, whose first page is for padding. SGLang's allocators and
-    caches are not used, because the head decides.
-    """
+
+class SglangRunner:
+    """Implements `pxd.executors.runner.ModelRunner` for one rank."""
 
     def __init__(self, spec: RankSpec) -> None:
         """Raises `ExecutorError`, and whatever SGLang raises."""
-        self.first, self.last = spec.start == 0, spec.end == spec.layers
+        last = spec.end == spec.layers
         self._runner = runner = open_runner(spec)
-        _drop_unused_head(runner.model, self.last)
+        _drop_unused_lm_head(runner.model, last)
         _check_weights(runner.model)
-        self.device = torch.device(runner.device)
-        self.dtype: torch.dtype = runner.dtype
-        self.hidden_size: int = runner.model_config.hidden_size
-        self.vocabulary: int = runner.model_config.vocab_size
-        self.context: int = runner.model_config.context_len
-        self.most_entries: int = runner.req_to_token_pool.size
-        self.blocks: int = runner.max_total_num_tokens // BLOCK_TOKENS - 1
-        self._buffers = _buffers_of(runner.token_to_kv_pool)
-        if self.blocks < 1:
-            raise ExecutorError(f"there is no room for one block of {BLOCK_TOKENS} positions of KV")
-        self._try()
-
-    def copy(self, blocks: Sequence[tuple[int, int]]) -> None:
-        """Copy blocks (from, to). All are read before any is overwritten."""
-        sources, targets = (torch.tensor(blocks, device=self.device) + 1).unbind(1)
-        for buffer in self._buffers:
-            pages = buffer.view(-1, BLOCK_TOKENS, *buffer.shape[1:])
-            pages[targets] = pages[sources]
-
-    def forward(self, passes: Sequence[Pass], tensor: Tensor, body: Buffer) -> torch.Tensor:
-        """Run the passes of a step. Returns hidden states ``(positions, hidden)``; the last stage
-        returns logits ``(num_samples, vocabulary)`` in the order of the step's tensor."""
-        given = from_wire(tensor, body, self.device)
-        given = given.long() if self.first else given.to(self.dtype)
-        count = tensor.shape[0]
-        hidden = (
-            None
-            if self.last
-            else torch.empty(count, self.hidden_size, dtype=self.dtype, device=self.device)
+        self._device = torch.device(runner.device)
+        self._dtype: torch.dtype = runner.dtype
+        self._hidden_size: int = runner.model_config.hidden_size
+        self.config = RunnerConfig(
+            first=spec.start == 0,
+            last=last,
+            vocab_size=runner.model_config.vocab_size,
+            hidden_bytes=self._hidden_size * self._dtype.itemsize,
+            max_model_len=runner.model_config.context_len,
         )
-        drawn: list[tuple[tuple[int, ...], torch.Tensor]] = []
+        self.kv_cache = SglangKVCache(runner.token_to_kv_pool, runner.max_total_num_tokens)
+        self.ops = TorchOps(self._device)
+        self._warm_up()
+
+    def input_width(self, _dtype: DType) -> int:
+        return self._hidden_size
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Return hidden states ``(tokens, hidden)`` in the model's dtype, or float logits
+        ``(samples, vocab)``. SGLang does not expose normed hidden states, so embeddings fail."""
+        inputs = from_wire(batch.inputs, batch.body, self._device)
+        inputs = inputs.long() if self.config.first else inputs.to(self._dtype)
+        passes = split_batch(batch, self._runner.req_to_token_pool.size)
+        if self.config.last:
+            outputs = [(part, self._run(part, inputs[self._indices(part)])) for part in passes]
+            # Decodes are in the order of `logits_indices`.
+            logits = [output for part, output in outputs if part.is_decode]
+            return ForwardOutput(torch.cat(logits) if logits else None)
+        shape = len(inputs), self._hidden_size
+        hidden_states = torch.empty(shape, dtype=self._dtype, device=self._device)
         for part in passes:
-            places = torch.tensor(part.places, device=self.device)
-            output = self._run(part, given[places])
-            if hidden is not None:
-                hidden[places] = output
-            elif part.decodes:
-                drawn.append((part.places, output))
-        return self._in_order(drawn) if hidden is None else hidden
+            indices = self._indices(part)
+            hidden_states[indices] = self._run(part, inputs[indices])
+        return ForwardOutput(hidden_states)
 
-    def _in_order(self, drawn: Sequence[tuple[tuple[int, ...], torch.Tensor]]) -> torch.Tensor:
-        if not drawn:
-            return torch.empty(0, self.vocabulary, device=self.device)
-        logits = torch.cat([output for _, output in drawn])
-        places = torch.tensor([place for part, _ in drawn for place in part])
-        return logits[places.argsort().to(self.device)]
+    def to_wire(
+        self, hidden_states: torch.Tensor, quant: ActivationQuant | None
+    ) -> tuple[Tensor, Buffer]:
+        """Encode float ``(tokens, hidden)``."""
+        return to_wire(hidden_states, quant)
 
-    def _run(self, part: Pass, inputs: torch.Tensor) -> torch.Tensor:
-        """Return hidden states ``(positions, hidden)``, or logits ``(entries, vocabulary)``."""
+    def skip_to(self, _layer: int) -> None:
+        raise ExecutorError("this executor cannot skip layers")
+
+    def deterministic(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        """None: SGLang's kernels may keep their workspaces among the parameters."""
+        return iter(())
+
+    def _indices(self, part: SglangPass) -> torch.Tensor:
+        return torch.from_numpy(part.token_indices).to(self._device)
+
+    def _run(self, part: SglangPass, inputs: torch.Tensor) -> torch.Tensor:
+        """Return hidden states ``(tokens, hidden)``, or logits ``(seqs, vocab)``."""
         from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
 
-        layout = layout_of(part.entries)
-        given = None
-        if not self.first:
+        proxy = None
+        if not self.config.first:
             # `hidden_states` already include the residual.
-            tensors = {"hidden_states": inputs, "residual": torch.zeros_like(inputs)}
-            given = PPProxyTensors(tensors)
+            proxy = PPProxyTensors({"hidden_states": inputs, "residual": torch.zeros_like(inputs)})
         with torch.no_grad():
-            batch = self._batch(layout, part.decodes, inputs)
-            output = self._runner.forward(batch, pp_proxy_tensors=given).logits_output
-        if self.last:
+            forward_batch = self._forward_batch(part, inputs)
+            output = self._runner.forward(forward_batch, pp_proxy_tensors=proxy).logits_output
+        if self.config.last:
             logits: torch.Tensor = output.next_token_logits
-            return logits[:, : self.vocabulary]
+            return logits[:, : self.config.vocab_size]
         tensors = output.tensors
-        if not tensors.keys() <= SENT:
-            names = ", ".join(sorted(tensors.keys() - SENT))
+        if not tensors.keys() <= PROXY_TENSORS:
+            names = ", ".join(sorted(tensors.keys() - PROXY_TENSORS))
             raise ExecutorError(f"its stages pass on more than a hidden state: {names}")
         hidden: torch.Tensor = tensors["hidden_states"]
         return hidden + tensors["residual"] if "residual" in tensors else hidden
 
-    def _batch(self, layout: Layout, decodes: bool, inputs: torch.Tensor) -> Any:
-        """SGLang's `ForwardBatch`, made without the requests of SGLang's scheduler."""
-        from sglang.srt.model_executor.forward_batch_info import (
-            CaptureHiddenMode,
-            ForwardBatch,
-            ForwardMode,
-        )
+    def _forward_batch(self, part: SglangPass, inputs: torch.Tensor) -> Any:
+        """SGLang's own `ForwardBatch`, made without the requests of SGLang's scheduler."""
+        from sglang.srt.model_executor import forward_batch_info as info
         from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
-        runner, device, count = self._runner, self.device, len(layout.ends)
-        ends = torch.from_numpy(layout.ends)
-        tokens = inputs if self.first else torch.zeros(len(inputs), dtype=torch.long, device=device)
-        batch = ForwardBatch(
-            forward_mode=ForwardMode.DECODE if decodes else ForwardMode.EXTEND,
+        runner, device, count = self._runner, self._device, len(part.seq_lens)
+        seq_lens = torch.from_numpy(part.seq_lens)
+        if not self.config.first:
+            inputs = torch.zeros(len(inputs), dtype=torch.long, device=device)
+        batch = info.ForwardBatch(
+            forward_mode=info.ForwardMode.DECODE if part.is_decode else info.ForwardMode.EXTEND,
             batch_size=count,
-            input_ids=tokens,
-            req_pool_indices=self._write_tables(layout),
-            seq_lens=ends.to(device),
-            out_cache_loc=torch.from_numpy(layout.slots).to(device),
-            seq_lens_sum=int(layout.ends.sum()),
-            seq_lens_cpu=ends,
-            orig_seq_lens=ends.to(device, torch.int32),
+            input_ids=inputs,
+            req_pool_indices=self._write_req_to_token(part),
+            seq_lens=seq_lens.to(device),
+            out_cache_loc=torch.from_numpy(part.slot_mapping).to(device),
+            seq_lens_sum=int(part.seq_lens.sum()),
+            seq_lens_cpu=seq_lens,
+            orig_seq_lens=seq_lens.to(device, torch.int32),
             spec_algorithm=SpeculativeAlgorithm.NONE,
-            capture_hidden_mode=CaptureHiddenMode.NULL,
+            capture_hidden_mode=info.CaptureHiddenMode.NULL,
             rids=[str(row) for row in range(count)],
             lora_ids=[None] * count,
         )
         runner.kv_index_translator.own_plan(batch).bind(batch, runner.kv_index_translator)
         batch._init_num_token_non_padded(device=device, is_draft_worker=False)
-        if decodes:
+        if part.is_decode:
             batch.positions = batch.seq_lens - 1
         else:
-            self._extend(batch, layout)
+            self._prepare_extend(batch, part)
         return batch
 
-    def _extend(self, batch: Any, layout: Layout) -> None:
+    def _prepare_extend(self, batch: Any, part: SglangPass) -> None:
         from sglang.srt.model_executor.forward_batch_info import compute_position
 
-        counts, begins = layout.counts.tolist(), layout.begins.tolist()
-        batch.extend_seq_lens = torch.tensor(counts, dtype=torch.int32, device=self.device)
-        batch.extend_prefix_lens = torch.tensor(begins, dtype=torch.int32, device=self.device)
-        batch.extend_seq_lens_cpu, batch.extend_prefix_lens_cpu = counts, begins
-        batch.extend_num_tokens = sum(counts)
-        batch.extend_logprob_start_lens_cpu = [0] * len(counts)
+        query_lens = part.query_lens.tolist()
+        prefix_lens = (part.seq_lens - part.query_lens).tolist()
+        batch.extend_seq_lens = torch.tensor(query_lens, dtype=torch.int32, device=self._device)
+        batch.extend_prefix_lens = torch.tensor(prefix_lens, dtype=torch.int32, device=self._device)
+        batch.extend_seq_lens_cpu, batch.extend_prefix_lens_cpu = query_lens, prefix_lens
+        batch.extend_num_tokens = sum(query_lens)
+        batch.extend_logprob_start_lens_cpu = [0] * len(query_lens)
         batch.positions, batch.extend_start_loc = compute_position(
             self._runner.prefill_attention_backend_str,
             batch.extend_prefix_lens,
             batch.extend_seq_lens,
-            sum(counts),
+            sum(query_lens),
         )
 
-    def _write_tables(self, layout: Layout) -> torch.Tensor:
-        """Write the slots of all positions to SGLang's table; returns each entry's row in it."""
-        rows, pages = layout.tables.shape
+    def _write_req_to_token(self, part: SglangPass) -> torch.Tensor:
+        """Write the slots of all tokens to SGLang's table; returns each sequence's row in it."""
+        rows, pages = part.page_tables.shape
         table = self._runner.req_to_token_pool.req_to_token
-        places = torch.arange(BLOCK_TOKENS, dtype=torch.int32, device=self.device)
-        first = torch.from_numpy(layout.tables).to(self.device, torch.int32) * BLOCK_TOKENS
-        slots = (first[:, :, None] + places).flatten(1)
+        offsets = torch.arange(BLOCK_TOKENS, dtype=torch.int32, device=self._device)
+        first = torch.from_numpy(part.page_tables).to(self._device, torch.int32) * BLOCK_TOKENS
+        slots = (first[:, :, None] + offsets).flatten(1)
         # The context may end within a page. Row 0 is for padding.
         width = min(pages * BLOCK_TOKENS, table.shape[1])
         table[1 : rows + 1, :width] = slots[:, :width]
-        return torch.arange(1, rows + 1, device=self.device)
+        return torch.arange(1, rows + 1, device=self._device)
 
-    def _try(self) -> None:
-        """Fill and decode in the first block, which no request has yet.
+    def _warm_up(self) -> None:
+        """Prefill and decode in the first block, which no request has yet.
 
         Raises `ExecutorError` unless the output has the right shape.
         """
         count = TRIAL_TOKENS
-        passes = [
-            Pass(False, (Entry(0, count - 1, (0,)),), tuple(range(count - 1))),
-            Pass(True, (Entry(count - 1, 1, (0,)),), (count - 1,)),
-        ]
-        if self.first:
-            tensor, body = Tensor("i32", (count,)), bytes(4 * count)
+        if self.config.first:
+            inputs, body = Tensor("i32", (count,)), bytes(4 * count)
         else:
-            ones = torch.ones(count, self.hidden_size)
-            tensor, body = Tensor("f32", tuple(ones.shape)), ones.numpy().tobytes()
-        output = self.forward(passes, tensor, body)
-        shape = (1, self.vocabulary) if self.last else (count, self.hidden_size)
+            ones = torch.ones(count, self._hidden_size)
+            inputs, body = Tensor("f32", tuple(ones.shape)), ones.numpy().tobytes()
+        output = self.forward(ForwardBatch.build([Row(0, 0, count, 1)], [[0]], inputs, body)).values
+        shape = (1, self.config.vocab_size) if self.config.last else (count, self._hidden_size)
         if tuple(output.shape) != shape:
             raise ExecutorError(f"a trial gave output of shape {tuple(output.shape)}, not {shape}")
 
 
-def _drop_unused_head(model: nn.Module, last: bool) -> None:
-    """Drop the projection that some models make on every stage; only the last has its weights."""
+def _drop_unused_lm_head(model: nn.Module, last: bool) -> None:
+    """Drop the `lm_head` that some models make on every stage; only the last has its weights."""
     from sglang.srt.layers.utils import PPMissingLayer
 
     if not last and isinstance(getattr(model, "lm_head", None), nn.Module):
@@ -207,17 +212,5 @@ def _is_lacking(value: torch.Tensor) -> bool:
         return False
     empty = torch.isnan(value) if value.ndim < 2 else torch.isnan(value).flatten(1).all(dim=1)
     # Stacked experts come from separate tensors, so not even one may be missing.
-    most = 0.0 if value.ndim > 2 else MAX_ROWS_LOST
-    return bool(empty.float().mean() > most)
-
-
-def _buffers_of(pool: Any) -> list[torch.Tensor]:
-    """Every layer's KV buffers ``(slots, ...)``. Raises `ExecutorError` for a pool that holds
-    anything besides keys and values by slot."""
-    from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
-
-    if type(pool) is MHATokenToKVPool and not pool.use_hnd:
-        return [*pool.k_buffer, *pool.v_buffer]
-    if type(pool) is MLATokenToKVPool:
-        return list(pool.kv_buffer)
-    raise ExecutorError(f"it keeps KV in a {type(pool).__name__}, which pxd does not know")
+    max_lost = 0.0 if value.ndim > 2 else MAX_ROWS_LOST
+    return bool(empty.float().mean() > max_lost)

@@ -17,7 +17,7 @@ import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.sglang.passes import MAX_ENTRIES
+from pxd.executors.sglang.passes import MAX_SEQS
 from pxd.executors.stage_memory import DEFAULT_KV_TOKENS
 
 CPU_ENGINE = "SGLANG_USE_CPU_ENGINE"
@@ -37,9 +37,9 @@ class RankSpec(msgspec.Struct, frozen=True, kw_only=True):
     start: int
     end: int
     layers: int
-    dtype: str  # torch's name of the model's number type
+    dtype: str  # torch's name of the model's dtype
     kv_bytes: int  # for all ranks together; 0 if no budget is given
-    meeting: int = -1  # the descriptor of a file that all ranks have open
+    rendezvous_fd: int = -1  # the descriptor of a file that all ranks have open
     rank: int = 0
     size: int = 1
 
@@ -63,17 +63,17 @@ def parts_of(start: int, end: int, layers: int) -> tuple[int, list[int]]:
     return int(start > 0), parts
 
 
-class PipelinePlace:
+class PipelineGroupStub:
     """Replaces SGLang's pipeline group. It fails if asked to transport anything."""
 
     first_rank = 0
 
-    def __init__(self, real: Any, place: int, size: int) -> None:
-        self.rank_in_group = self.rank = place
+    def __init__(self, real: Any, pp_rank: int, size: int) -> None:
+        self.rank_in_group = self.rank = pp_rank
         self.world_size = size
         self.ranks = list(range(size))
         self.last_rank = size - 1
-        self.is_first_rank, self.is_last_rank = place == 0, place == size - 1
+        self.is_first_rank, self.is_last_rank = pp_rank == 0, pp_rank == size - 1
         self.local_rank, self.device = real.local_rank, real.device
 
     def __getattr__(self, name: str) -> Any:
@@ -89,12 +89,12 @@ def open_runner(spec: RankSpec) -> Any:
     Raises whatever SGLang raises. The setup lasts for the life of the process.
     """
     device = choose_device(spec.size)
-    place, parts = parts_of(spec.start, spec.end, spec.layers)
+    pp_rank, parts = parts_of(spec.start, spec.end, spec.layers)
     os.environ["SGLANG_PP_LAYER_PARTITION"] = ",".join(map(str, parts))
-    # Ranks meet in an in-memory file that nobody else can open, not at a port. Orders do not reach
+    # Ranks meet in an in-memory file that nobody else can open, not at a port. Batches do not reach
     # them through SGLang.
-    meeting = f"file:///proc/self/fd/{spec.meeting}"
-    os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = meeting
+    rendezvous = f"file:///proc/self/fd/{spec.rendezvous_fd}"
+    os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"
 
     from sglang.srt.distributed import bootstrap, parallel_state
@@ -104,13 +104,13 @@ def open_runner(spec: RankSpec) -> Any:
 
     logging.getLogger("sglang").setLevel(logging.WARNING)
     settings = server_settings(spec.view, spec.dtype, device, spec.size, len(parts))
-    ranks = SpawnRanks(world_rank=place * spec.size + spec.rank, gpu_id=spec.rank)
+    ranks = SpawnRanks(world_rank=pp_rank * spec.size + spec.rank, gpu_id=spec.rank)
     publish(settings, role="scheduler", ranks=ranks)
     with get_parallel().override(pp_size=1, pp_rank=0):
         bootstrap.init_parallel_runtime(server_args=settings, device=device, dist_port=0)
     initialize_moe_config()
     if len(parts) > 1:
-        group = PipelinePlace(parallel_state.get_pp_group(), place, len(parts))
+        group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(parts))
         _forever.enter_context(parallel_state.patch_pipeline_parallel_group(group))
     config = model_config(settings)
     bootstrap.init_layer_runtime(model_config=config)
@@ -142,7 +142,7 @@ def model_config(settings: Any) -> Any:
     if unknown:
         raise ExecutorError(f"it has layers of type {unknown[0]}, whose state pxd cannot store")
     if config.model_is_mrope:
-        raise ExecutorError("it uses several position numberings at once (M-RoPE)")
+        raise ExecutorError("it uses multimodal rotary positions (M-RoPE)")
     return config
 
 
@@ -157,7 +157,7 @@ def server_settings(view: str, dtype: str, device: str, size: int = 1, parts: in
         tp_size=size,
         pp_size=parts,
         page_size=BLOCK_TOKENS,
-        max_running_requests=MAX_ENTRIES,
+        max_running_requests=MAX_SEQS,
         mem_fraction_static=MEMORY_SHARE,
         attention_backend="torch_native" if device == "cpu" else None,
         sampling_backend="pytorch",

@@ -9,10 +9,13 @@ from typing import Any
 import torch
 
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.cpu.fused import fuse
-from pxd.executors.torch.kv_cache import PagedAttention, TorchKVCache
+from pxd.executors.torch.kv_cache import TorchKVCache
+from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.executors.torch.stage import TorchStage
+from pxd.wire import Row
 
 log = logging.getLogger("pxd.executors.torch")
 
@@ -67,12 +70,12 @@ def try_attention(stage: TorchStage) -> None:
 
 
 def _in_chunks(stage: TorchStage, inputs: torch.Tensor) -> torch.Tensor:
-    pool = TorchKVCache(stage.shapes, 1, stage.dtype, stage.device)
+    kv_cache = TorchKVCache(stage.shapes, 1, stage.dtype, stage.device)
     parts = []
-    for begin, end in ((0, TRIAL_CHUNK), (TRIAL_CHUNK, TRIAL_TOKENS)):
-        rows = PagedAttention(pool, [(begin, end - begin, [0])])
-        wanted = torch.arange(end - begin, device=stage.device)
-        parts.append(stage.forward(inputs[begin:end], rows.positions, rows, wanted))
+    for start, end in ((0, TRIAL_CHUNK), (TRIAL_CHUNK, TRIAL_TOKENS)):
+        paged = PagedAttention(kv_cache, ForwardBatch.build([Row(0, start, end - start, 0)], [[0]]))
+        logits_indices = torch.arange(end - start, device=stage.device)
+        parts.append(stage.forward(inputs[start:end], paged.positions, paged, logits_indices))
     return torch.cat(parts)
 
 
@@ -107,7 +110,7 @@ def _dummy_inputs(stage: TorchStage, count: int) -> torch.Tensor:
     """Make inputs that are the same every time."""
     source = torch.Generator().manual_seed(count)
     if stage.first:
-        made = torch.randint(0, stage.vocabulary, (count,), generator=source)
+        made = torch.randint(0, stage.vocab_size, (count,), generator=source)
     else:
         made = torch.randn(count, stage.hidden_size, generator=source).to(stage.dtype)
     return made.to(stage.device)

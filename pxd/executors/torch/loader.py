@@ -12,16 +12,25 @@ from typing import Any
 
 import torch
 
-from pxd.executors.checkpoints import check_cuts, check_tensors
-from pxd.executors.protocol import Progress
-from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.checkpoints import check_cuts, check_tensors, explained, read_checkpoint
+from pxd.executors.protocol import LoadSpec, Progress
+from pxd.executors.stage_memory import (
+    ADVICE,
+    DEFAULT_KV_TOKENS,
+    check_fits,
+    kv_cache_budget,
+    stage_bytes,
+)
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.attention_trial import try_attention
 from pxd.executors.torch.cpu.linear import use_linear
-from pxd.executors.torch.device import free_memory
+from pxd.executors.torch.device import choose_device, free_memory
+from pxd.executors.torch.kv_cache import TorchKVCache, elements_per_token
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
 from pxd.executors.torch.repack import QuantizedTensor, quantization_of
+from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import TorchStage, stage_class
@@ -29,6 +38,20 @@ from pxd.executors.torch.stage_tensors import StageTensors
 from pxd.models.describe import Checkpoint
 
 log = logging.getLogger("pxd.executors.torch")
+
+
+def load_runner(spec: LoadSpec, progress: Progress) -> TorchRunner:
+    """Load a stage, and allocate its KV cache. Raises `ExecutorError`."""
+    checkpoint = read_checkpoint(spec)
+    device = choose_device()
+    with explained(spec):
+        stage = load_stage(Path(spec.path), checkpoint, spec.start, spec.end, device, progress)
+        token_bytes = elements_per_token(stage.shapes) * stage.dtype.itemsize
+        block_bytes = token_bytes * BLOCK_TOKENS
+        planned = spec.kv_bytes or DEFAULT_KV_TOKENS * token_bytes
+        kv_bytes = kv_cache_budget(planned, free_memory(device), block_bytes, ADVICE)
+        kv_cache = TorchKVCache(stage.shapes, kv_bytes // block_bytes, stage.dtype, stage.device)
+    return TorchRunner(stage, kv_cache)
 
 
 def load_stage(

@@ -23,7 +23,7 @@ class TorchSplitPlan(NamedTuple):
 
     layers: int
     hidden_size: int
-    vocabulary: int
+    vocab_size: int
     splits: tuple[int, ...]  # layers before which the model may be cut
     shapes: dict[int, tuple[int, int, int]]  # by layer, of one position's keys and values
     front: list[str]  # modules with weights that run before the last layer
@@ -95,7 +95,7 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     return TorchSplitPlan(
         layers=count,
         hidden_size=hidden.shape[-1],
-        vocabulary=logits.shape[-1],
+        vocab_size=logits.shape[-1],
         splits=tuple(cut for cut in range(1, count) if cut not in crossed),
         shapes=backend.shapes,
         front=[name for name, module in weighted if run.before.get(module, count) < count],

@@ -116,7 +116,7 @@ class TorchStage:
     def __init__(self, model: Any, plan: TorchSplitPlan, start: int, end: int) -> None:
         self.model = model
         self.first, self.last = start == 0, end == plan.layers
-        self.hidden_size, self.vocabulary = plan.hidden_size, plan.vocabulary
+        self.hidden_size, self.vocab_size = plan.hidden_size, plan.vocab_size
         self.shapes = {layer: plan.shapes[layer] for layer in range(start, end)}
         self.dtype: torch.dtype = model.dtype
         self.device: torch.device = model.device

@@ -7,7 +7,8 @@ from typing import Any
 
 import mlx.core as mx
 
-from pxd.executors.protocol import Engine, LoadSpec
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import LoadSpec
 from tests.executors.pipeline import new_engine
 
 LAYERS = 6

@@ -9,7 +9,8 @@ import pytest
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
-from pxd.executors.protocol import Engine, LoadSpec, Scored, StepRejected
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import LoadSpec, Scored, StepRejected
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline, granted, new_engine
 from tests.tiny_models import make_tiny_model
@@ -135,7 +136,7 @@ def test_too_many_draws_are_refused(kind: str, model: Path) -> None:
     count = MAX_SAMPLES // num_samples + 1
     rows = [Row(number, 0, num_samples, num_samples) for number in range(count)]
     reason = refused(engine, rows, [NewRequest(number, GREEDY) for number in range(count)])
-    assert f"{count * num_samples} draws" in reason
+    assert f"{count * num_samples} samples" in reason
 
 
 def test_penalties_are_not_drawn_for_guesses(kind: str, model: Path) -> None:
@@ -161,6 +162,8 @@ def test_positions_taken_back_do_not_count_as_capacity(kind: str, model: Path) -
 
 
 def test_windows_take_back_or_say_that_they_cannot(kind: str, tmp_path: Path) -> None:
+    if kind == "toy":
+        pytest.skip("it runs no model with sliding windows")
     engine, can_rollback = loaded(
         kind, make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
     )
@@ -168,7 +171,9 @@ def test_windows_take_back_or_say_that_they_cannot(kind: str, tmp_path: Path) ->
         run(engine, [Row(1, 0, 30, 9)], [NewRequest(1, GREEDY)])
         run(engine, [Row(1, 25, 2, 1)])
     else:
-        assert "take guesses back" in refused(engine, [Row(1, 0, 2, 2)], [NewRequest(1, GREEDY)])
+        assert "roll back draft tokens" in refused(
+            engine, [Row(1, 0, 2, 2)], [NewRequest(1, GREEDY)]
+        )
         run(engine, [Row(1, 0, 2, 1)], [NewRequest(1, GREEDY)])
 
 

@@ -12,7 +12,8 @@ import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import KINDS, Backend
-from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, StageInfo, StepRejected
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine

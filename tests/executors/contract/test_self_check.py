@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from pxd.executors import self_check
-from pxd.executors.protocol import Engine, ExecutorError
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import ExecutorError
 from pxd.executors.self_check import SelfCheck
 from tests.executors.contract.loading import LAYERS, load
 from tests.executors.pipeline import Pipeline
@@ -55,7 +56,7 @@ def test_checks_between_steps_find_nothing_and_change_nothing(
 def test_one_flipped_bit_is_found_where_the_probe_does_not_look(kind: str, model: Path) -> None:
     engine: Any = load(kind, model, 0, 2)
     check = SelfCheck(engine, 0)
-    weights = (engine if kind == "mlx" else engine._stage)._weights
+    weights = engine.runner._weights
     np.asarray(weights["model.embed_tokens.weight"]).view(np.uint8)[-1, 0] ^= 1
     assert "embed_tokens.weight changed in memory" in fault_of(check)
 
@@ -66,7 +67,7 @@ def test_a_device_that_computes_wrongly_or_fails(
 ) -> None:
     engine: Engine = load(kind, model, *layers)
     check = SelfCheck(engine, layers[0])
-    module = sys.modules[f"pxd.executors.{kind}.engine"]
+    module = sys.modules[type(engine.runner).__module__]
     right = module.from_wire
 
     def fail(error: str) -> None:

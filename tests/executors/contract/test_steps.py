@@ -15,7 +15,8 @@ import pytest
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
-from pxd.executors.protocol import Engine, ExecutorError, LoadSpec, Scored, StepRejected
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import ExecutorError, LoadSpec, Scored, StepRejected
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import (
     ActivationQuant,
@@ -29,6 +30,7 @@ from pxd.wire import (
 )
 from tests.executors.contract.loading import LAYERS, Editor, edited_copy, load
 from tests.executors.pipeline import GREEDY, Pipeline, granted, new_engine, torch_weight_bytes
+from tests.executors.toy.runner import ToyRunner
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
 PROMPT = list(range(30, 50))
@@ -353,9 +355,11 @@ def test_hidden_states_that_are_not_finite_are_named_where_they_arise(
 def where_a_step_runs(kind: str) -> tuple[Any, str]:
     """A class and its method."""
     if kind == "mlx":
-        from pxd.executors.mlx.passes import Passes
+        from pxd.executors.mlx.runner import MlxRunner
 
-        return Passes, "run"
+        return MlxRunner, "forward"
+    if kind == "toy":
+        return ToyRunner, "forward"
     from pxd.executors.torch.stage import TorchStage
 
     return TorchStage, "forward"
@@ -399,7 +403,10 @@ def test_only_own_layers_take_memory(kind: str, model: Path) -> None:
     gc.collect()
     before = mx.get_active_memory()
     engine.load(LoadSpec(path=str(model), start=2, end=4), lambda _: None)
-    taken = mx.get_active_memory() - before if kind == "mlx" else torch_weight_bytes(engine)
+    if kind == "toy":
+        taken = sum(weight.nbytes for weight in engine.runner._weights.values())
+    else:
+        taken = mx.get_active_memory() - before if kind == "mlx" else torch_weight_bytes(engine)
     # A few small arrays (frequencies, scalars) belong to no tensor of the checkpoint.
     assert 0 <= taken - sum(description.layer_bytes[2:4]) < 4096
 

@@ -32,6 +32,12 @@ alike = st.builds(
 )
 
 
+@pytest.fixture(params=installed_kinds())
+def kind(request: pytest.FixtureRequest) -> str:
+    """Without the toy backend, which sends only float32."""
+    return request.param
+
+
 def as_f32(array: mx.array) -> np.ndarray:
     return np.array(array.astype(mx.float32))
 

@@ -63,8 +63,8 @@ class OffloadExecutor(ArithmeticExecutor):
                 end = (run.first + run.count) * BLOCK_TOKENS
                 piece += self.pieces[run.piece][run.first * BLOCK_TOKENS : end]
             self.caches[new_request.request] = piece
-            self.pieces[self.mirror.piece_of(new_request.request)] = piece
-        for piece_number in self.mirror.allocation(step.new_blocks):
+            self.pieces[self.mirror.segment_of(new_request.request)] = piece
+        for piece_number in self.mirror.assign(step.new_blocks):
             del self.pieces[piece_number]
         for copy, work in ((step.store, self._store), (step.load, self._load)):
             if copy is not None:
@@ -72,14 +72,14 @@ class OffloadExecutor(ArithmeticExecutor):
 
     def _store(self, copy: BlockCopy) -> None:
         for block, slot, name in zip(copy.blocks, copy.slots, copy.hashes, strict=True):
-            piece, place = self.mirror.place_of(block) or (-1, -1)
+            piece, place = self.mirror.locate(block) or (-1, -1)
             begin = place * BLOCK_TOKENS
             self.names[slot] = name
             self.slots[slot] = self.pieces[piece][begin : begin + BLOCK_TOKENS]
 
     def _load(self, copy: BlockCopy) -> None:
         for block, slot in zip(copy.blocks, copy.slots, strict=True):
-            piece, place = self.mirror.place_of(block) or (-1, -1)
+            piece, place = self.mirror.locate(block) or (-1, -1)
             assert len(self.pieces[piece]) == place * BLOCK_TOKENS
             self.pieces[piece] += self.slots[slot]
             self.loaded += 1

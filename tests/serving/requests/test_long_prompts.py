@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.executors.mlx.engine import MlxEngine
+from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
 from pxd.executors.step_checks import sample_positions
 from pxd.serving.requests.generation import Message
@@ -53,7 +53,7 @@ class EngineExecutor(ArithmeticExecutor):
     def __init__(self, path: Path, seen: Seen, node: ServingNode) -> None:
         super().__init__(node)
         self.path, self.seen = path, seen
-        self.engine = MlxEngine()
+        self.engine = Backend("mlx").engine()
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
         spec = replace(spec, path=str(self.path), start=0, end=1, fingerprint="", kv_bytes=0)

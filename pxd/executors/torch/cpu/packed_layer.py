@@ -9,7 +9,7 @@ import torch
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated, normed, rotate
 from pxd.executors.torch.cpu.kernels.matmul import Matrix
-from pxd.executors.torch.kv_cache import PagedAttention
+from pxd.executors.torch.paged_attention import PagedAttention
 
 FEW, SHORT = 8, 192
 """PyTorch's attention reads each key once, but is slow to start. It pays for more than `FEW` new
@@ -49,9 +49,11 @@ class PackedLayer:
         return torch.from_numpy(hidden[None])
 
     def _attend(self, heads: np.ndarray, rows: PagedAttention) -> Any:
-        if rows.pool.dtype.itemsize == 2 and (rows.max_query_len <= FEW or rows.longest <= SHORT):
+        if rows.kv_cache.dtype.itemsize == 2 and (
+            rows.max_query_len <= FEW or rows.max_seq_len <= SHORT
+        ):
             return attend(heads, rows, self._layer, self._params)
-        new = torch.from_numpy(heads[None]).to(rows.pool.dtype).transpose(1, 2)
+        new = torch.from_numpy(heads[None]).to(rows.kv_cache.dtype).transpose(1, 2)
         rows.update(new[:, self._keys], new[:, self._keys.stop :], self._layer)
         found = rows.attend(self._layer, new[:, self._queries], self._params)
         return found.float().contiguous().numpy()

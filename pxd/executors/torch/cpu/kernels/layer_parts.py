@@ -33,7 +33,7 @@ from pxd.executors.torch.cpu.kernels.simd import (
     total,
     zeros,
 )
-from pxd.executors.torch.kv_cache import PagedAttention
+from pxd.executors.torch.paged_attention import PagedAttention
 
 LANES = 16
 """The size of a norm must be a multiple of this."""
@@ -117,12 +117,13 @@ def attend(
 
     Blocks are read where they are, once for each position. Of `params`, scale and window count.
     """
-    kind, kept = KINDS[rows.pool.dtype], rows.pool.as_int16[layer]
+    kind, kept = KINDS[rows.kv_cache.dtype], rows.kv_cache.as_int16[layer]
     count, heads, size = new.shape
     out = np.empty((count, heads - 2 * kept[0].shape[1], size), np.float32)
-    scores = np.empty((torch.get_num_threads(), rows.longest), np.float32)
+    scores = np.empty((torch.get_num_threads(), rows.max_seq_len), np.float32)
     run = _attention(size)
-    run(new, kept, kind, rows.where, (params.scale, params.window or rows.longest), scores, out)
+    where = rows.batch.block_tables, rows.batch.row_indices, rows.batch.positions
+    run(new, kept, kind, where, (params.scale, params.window or rows.max_seq_len), scores, out)
     return out
 
 

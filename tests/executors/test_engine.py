@@ -1,27 +1,27 @@
-"""The engine over stages with paged KV, on a stage whose model can be computed in one's head.
+"""The engine and a paged KV cache, with a runner whose model can be computed in one's head.
 
 A position's hidden state is the sum of all tokens up to it, as far as they are found in the blocks
 of its request; the token that follows is that sum, modulo the vocabulary.
 """
 
-import logging
 import queue
 import sys
 import threading
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 import pytest
-import torch
 
 from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Scheduler
 from pxd.engine.scheduler_config import SchedulerConfig
-from pxd.executors.paged_engine import PagedEngine
+from pxd.executors.engine import Engine
+from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
+from pxd.executors.runner import BlockFormat, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.stage_memory import RESERVE
-from pxd.executors.torch.tensors import from_wire
 from pxd.wire import (
     BlockCopy,
     Buffer,
@@ -35,6 +35,7 @@ from pxd.wire import (
     Tensor,
 )
 from tests.engine.pipeline import request as new_request
+from tests.executors.numpy_ops import NumpyOps
 from tests.executors.steps import sampled_tokens, wire_step
 
 VOCABULARY, CONTEXT, BLOCKS = 50, 3 * BLOCK_TOKENS, 6
@@ -42,70 +43,77 @@ GREEDY = SamplingParams(temperature=0)
 PATIENCE_S = 60.0
 
 
-class Adding:
-    first, hidden_size, vocabulary, context = True, 1, VOCABULARY, CONTEXT
-    dtype, blocks = torch.float32, BLOCKS
+class Slots(PagedKVCache):
+    """Holds each position's token."""
 
-    def __init__(self, last: bool = True) -> None:
-        self.last = last
-        self.slots = torch.full((BLOCKS, BLOCK_TOKENS), torch.nan)
-        self.error: Exception | None = None
+    def __init__(self) -> None:
+        super().__init__(BLOCKS)
+        self.slots = np.full((BLOCKS + 1, BLOCK_TOKENS), np.nan, np.float32)
 
-    def forward(
-        self, rows: Sequence[Row], tables: Sequence[Sequence[int]], tensor: Tensor, body: Buffer
-    ) -> torch.Tensor:
-        if self.error is not None:
-            raise self.error
-        tokens, begin, sums, drawn = from_wire(tensor, body, torch.device("cpu")), 0, [], []
-        for row, table in zip(rows, tables, strict=True):
-            for place in range(row.count):
-                block, offset = divmod(row.position + place, BLOCK_TOKENS)
-                self.slots[table[block], offset] = tokens[begin + place]
-                seen = self.slots[list(table)].flatten()[: row.position + place + 1]
-                sums.append(seen.sum())
-            drawn += range(begin + row.count - row.num_samples, begin + row.count)
-            begin += row.count
-        hidden = torch.stack(sums)[:, None]
-        if not self.last:
-            return hidden
-        logits = torch.zeros(len(drawn), VOCABULARY)
-        for row, place in enumerate(drawn):
-            value = hidden[place, 0]
-            if value.isfinite():
-                logits[row, int(value) % VOCABULARY] = 1
-            else:
-                logits[row] = torch.nan
-        return logits
-
-    def copy(self, blocks: Sequence[tuple[int, int]]) -> None:
-        sources, targets = zip(*blocks, strict=True)
+    def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
+        sources, targets = zip(*pairs, strict=True)
         self.slots[list(targets)] = self.slots[list(sources)]
 
 
-class Giving(Adding):
-    """Its blocks can go to a second tier, in the memory of the host."""
+class OffloadableSlots(Slots):
+    """Its blocks can be offloaded to the host's memory."""
 
-    block_bytes, layout, own_memory = 4 * BLOCK_TOKENS, "", True
+    block_bytes = 4 * BLOCK_TOKENS
 
-    def read(self, blocks: Sequence[int]) -> list[bytes]:
-        return [self.slots[block].numpy().tobytes() for block in blocks]
+    def block_format(self) -> BlockFormat:
+        return BlockFormat(self.block_bytes, "", in_device_memory=True)
 
-    def write(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
+    def read_blocks(self, blocks: Sequence[int]) -> list[bytes]:
+        return [self.slots[block].tobytes() for block in blocks]
+
+    def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
         for block, body in zip(blocks, data, strict=True):
-            self.slots[block] = torch.frombuffer(body, dtype=torch.float32)
+            self.slots[block] = np.frombuffer(body, np.float32)
+
+
+class AddingRunner:
+    ops = NumpyOps()
+
+    def __init__(self, last: bool, kv_cache: Slots) -> None:
+        self.config = RunnerConfig(True, last, VOCABULARY, 4, max_model_len=CONTEXT)
+        self.kv_cache, self.slots = kv_cache, kv_cache.slots
+        self.error: Exception | None = None
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        if self.error is not None:
+            raise self.error
+        self.slots.reshape(-1)[batch.slot_mapping] = np.frombuffer(batch.body, "<i4")
+        sums = np.array(
+            [
+                self.slots[batch.block_tables[row]].reshape(-1)[: position + 1].sum()
+                for row, position in zip(batch.row_indices, batch.positions, strict=True)
+            ]
+        )
+        if not self.config.last:
+            return ForwardOutput(sums[:, None])
+        logits = np.zeros((len(batch.logits_indices), VOCABULARY), np.float32)
+        for row, value in enumerate(sums[batch.logits_indices]):
+            if np.isfinite(value):
+                logits[row, int(value) % VOCABULARY] = 1
+            else:
+                logits[row] = np.nan
+        return ForwardOutput(logits)
+
+    def to_wire(self, hidden_states: np.ndarray, _quant: None) -> tuple[Tensor, bytes]:
+        return Tensor("f32", hidden_states.shape), hidden_states.tobytes()
 
 
 class Driven:
     """An engine with its stage, and steps for it. No copy follows a report before `may_go_on`."""
 
     def __init__(
-        self, last: bool = True, make: type[Adding] = Adding, offload_bytes: int = 0
+        self, last: bool = True, make: type[Slots] = Slots, offload_bytes: int = 0
     ) -> None:
-        self.stage = make(last)
+        self.runner = AddingRunner(last, make())
         self.copied: queue.SimpleQueue[CopyDone | OffloadedBlocks] = queue.SimpleQueue()
         self.may_go_on = threading.Event()
         self.may_go_on.set()
-        self.engine = PagedEngine(lambda *_: self.stage, logging.getLogger("test"), self.report)
+        self.engine = Engine(lambda *_: self.runner, self.report)
         spec = LoadSpec(path="", start=0, end=1, offload_bytes=offload_bytes)
         self.info = self.engine.load(spec, lambda _: None)
 
@@ -132,7 +140,7 @@ class Driven:
             tensor=Tensor("i32", (len(tokens),)),
             **more,
         )
-        return self.engine.step(step, torch.tensor(tokens, dtype=torch.int32).numpy().tobytes())
+        return self.engine.step(step, np.array(tokens, "<i4").tobytes())
 
     def refused(self, *args: Any, **more: Any) -> StepRejected:
         with pytest.raises(StepRejected) as caught:
@@ -219,10 +227,10 @@ def test_a_step_that_fails_loses_those_that_took_part(error: Exception, code: st
     driven = Driven()
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 0, 1))
     driven.step([(2, 0, [1], 0)], **opened(2, 2))
-    driven.stage.error = error
+    driven.runner.error = error
     caught = driven.refused([(1, 64, [1], 1)])
     assert (caught.code, caught.requests) == (code, (1,))
-    driven.stage.error = None
+    driven.runner.error = None
     assert driven.engine.memory().requests == 1
     # Nobody may begin with what was in its blocks.
     again = opened(3, 4, 5, cached=64, hits=(0,))
@@ -235,7 +243,7 @@ def test_what_is_not_finite_is_told_by_request(last: bool) -> None:
     driven = Driven(last)
     driven.step([(1, 0, [1], 0)], **opened(1, 0))
     driven.step([(2, 0, [1], 0)], **opened(2, 2))
-    driven.stage.slots[2, 0] = torch.inf
+    driven.runner.slots[2, 0] = np.inf
     caught = driven.refused([(1, 1, [1], 1), (2, 1, [1], 1)])
     assert caught.code == "not-finite"
     assert "requests (2,) are not finite" in caught.reason
@@ -260,13 +268,13 @@ in_memory = pytest.mark.skipif(sys.platform != "linux", reason="memory as a file
 
 @in_memory
 def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
-    driven = Driven(make=Giving, offload_bytes=1 << 20)
-    assert driven.info.offload_slots == (1 << 20) // Giving.block_bytes
+    driven = Driven(make=OffloadableSlots, offload_bytes=1 << 20)
+    assert driven.info.offload_slots == (1 << 20) // OffloadableSlots.block_bytes
     driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0))
     # The second block is not full.
     driven.step([], store=BlockCopy(7, (4, 0), (2, 3), (bytes(32),) * 2))
     assert driven.reported() == (7, (3,))
-    driven.stage.slots[:] = torch.nan
+    driven.runner.slots[:] = np.nan
     driven.step([], releases=(1,), load=BlockCopy(8, (5,), (2,)), **opened(2, 5, 3))
     assert driven.reported() == (8, ())
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
@@ -277,7 +285,7 @@ def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
 
 @in_memory
 def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
-    driven = Driven(make=Giving, offload_bytes=1 << 20)
+    driven = Driven(make=OffloadableSlots, offload_bytes=1 << 20)
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
     driven.step([], store=BlockCopy(0, (4,), (0,), (bytes(32),)))
@@ -290,15 +298,15 @@ def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
 
 @in_memory
 def test_a_tier_is_no_larger_than_the_memory_that_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
-    room = 3 * Giving.block_bytes + 1
+    room = 3 * OffloadableSlots.block_bytes + 1
     monkeypatch.setattr(hardware, "memory_available", lambda: RESERVE + room)
-    assert Driven(make=Giving, offload_bytes=1 << 20).info.offload_slots == 3
+    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.offload_slots == 3
     monkeypatch.setattr(hardware, "memory_available", lambda: RESERVE - 1)
-    assert Driven(make=Giving, offload_bytes=1 << 20).info.offload_slots == 0
+    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.offload_slots == 0
 
 
 def test_a_stage_that_does_not_give_its_blocks_has_no_tier() -> None:
     driven = Driven(offload_bytes=1 << 20)
     assert driven.info.offload_slots == 0
     error = driven.refused([], store=BlockCopy(0, (0,), (0,)))
-    assert "no second KV tier" in error.reason
+    assert "no KV offloading" in error.reason

@@ -1,0 +1,245 @@
+"""Runs the steps of one stage, on any backend.
+
+The head has scheduled each step. The engine checks it against its own state, updates the KV cache,
+has the `ModelRunner` run it, and returns hidden states or, on the last stage, sampled tokens.
+"""
+
+import copy
+import logging
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+
+from pxd.engine.sampling import SamplingState
+from pxd.executors.kv_offload import KVOffloader, open_offloader
+from pxd.executors.kv_offload_storage import Report
+from pxd.executors.probe import probe_step
+from pxd.executors.protocol import (
+    ExecutorError,
+    LoadSpec,
+    MemoryReport,
+    Progress,
+    StageInfo,
+    StepOutput,
+    StepRejected,
+)
+from pxd.executors.request_state import RequestState
+from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
+from pxd.executors.sampler import Sampler
+from pxd.executors.step_checks import (
+    check_copies,
+    check_draft_tokens,
+    check_finite,
+    check_hidden,
+    check_max_len,
+    check_output,
+    check_rows,
+    check_tokens,
+    requests_of,
+    sample_positions,
+)
+from pxd.executors.step_errors import code_of
+from pxd.wire import ActivationQuant, Buffer, Row, Step, Tensor
+
+log = logging.getLogger("pxd.executors")
+
+LoadRunner = Callable[[LoadSpec, Progress], ModelRunner]
+"""Loads a stage. Raises `ExecutorError` with a reason that a person can act on."""
+
+_NO_SESSION = -1
+
+
+class Engine:
+    """Runs one stage inside the worker process. Not thread-safe: one thread calls everything."""
+
+    def __init__(self, load_runner: LoadRunner, report: Report = lambda _: None) -> None:
+        """`report` is called from another thread, whenever offloaded blocks have been copied."""
+        self._load_runner, self._report = load_runner, report
+        self.runner: ModelRunner | None = None
+        self._requests: dict[int, RequestState] = {}
+        self._offloader: KVOffloader | None = None
+        self._session = _NO_SESSION
+        self._quant: ActivationQuant | None = None
+
+    def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
+        """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
+        if self.runner is not None:
+            raise ExecutorError("this process already holds a stage; start another process")
+        self.runner = runner = self._load_runner(spec, progress)
+        self._layers = f"layers [{spec.start}, {spec.end})"
+        self._sampler = Sampler(runner.ops, Path(spec.path), runner.config.vocab_size)
+        if spec.offload_bytes:
+            self._offloader = open_offloader(spec, runner.kv_cache, self._requests, self._report)
+        cache = runner.kv_cache.spec
+        return StageInfo(
+            kv_tokens=cache.kv_tokens,
+            hidden_bytes=runner.config.hidden_bytes,
+            prefix_cache=cache.prefix_cache,
+            offload_slots=self._offloader.slots if self._offloader is not None else 0,
+            can_rollback=cache.can_rollback,
+            shares_blocks=cache.shares_blocks,
+        )
+
+    def step(self, step: Step, body: Buffer) -> StepOutput:
+        """Run a step. The first one of a new session frees all requests of the previous session.
+
+        Raises `StepRejected`. A step that is rejected before it runs changes nothing, except that
+        its `releases` are freed. One that fails while it runs loses its requests.
+        """
+        runner = self._loaded()
+        if step.session != self._session:
+            self._start_session(runner, step)
+        self.release(step.releases)
+        if self._offloader is not None:
+            self._offloader.finish_loads()
+        self._check(runner, step, body)
+        try:
+            self._update_cache(runner, step)
+            if not step.rows:
+                return () if runner.config.last else (Tensor("i32", (0,)), b"")
+            return self._execute(runner, step, body)
+        except Exception as error:
+            lost = self._discard(runner, step)
+            log.exception("step %d failed", step.step)
+            reason = f"{self._layers}: {type(error).__name__}: {error}"
+            raise StepRejected(code_of(error), reason, lost) from error
+
+    def release(self, requests: Collection[int]) -> None:
+        """Free requests; unknown ones are ignored."""
+        for request in requests:
+            self._requests.pop(request, None)
+        if requests and self.runner is not None:
+            self.runner.kv_cache.free(requests)
+
+    def send_as(self, quant: ActivationQuant | None) -> None:
+        """Quantise the hidden states of later steps; None sends them as they are."""
+        self._quant = quant
+
+    def skip_to(self, layer: int) -> None:
+        """Run only layers [layer, end) in later steps, and forget all requests.
+
+        The skipped layers stay loaded; `layer` = start runs them again. Offloaded blocks are valid
+        only for the `layer` that stored them; their hashes depend on the pipeline. Raises
+        `ExecutorError` if the stage cannot begin there. A first stage never skips.
+        """
+        if self.runner is None:
+            raise ExecutorError("no layers are loaded")
+        self.runner.skip_to(layer)
+        self._session = _NO_SESSION
+
+    def memory(self) -> MemoryReport:
+        held, kept = self.runner.kv_cache.usage() if self.runner is not None else (0, 0)
+        return MemoryReport(requests=len(self._requests), held=held, kept=kept)
+
+    def probe(self) -> StepOutput:
+        """Run `probe_step` like any other step, but isolated from all requests and their KV.
+        Raises `StepRejected`."""
+        runner, isolated = self._loaded(), copy.copy(self)
+        isolated._requests, isolated._offloader, isolated._quant = {}, None, None
+        dtype = "i32" if runner.config.first else runner.config.hidden_dtype
+        width = 0 if dtype == "i32" else runner.input_width(dtype)
+        with runner.kv_cache.scratch() as block, runner.deterministic():
+            return isolated.step(*probe_step(dtype, width, block))
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        """Lazily compute the name and checksum of each weight in memory."""
+        return self.runner.checksums() if self.runner is not None else iter(())
+
+    def prepare_commit(self) -> Callable[[], int]:
+        """Return a function that lets the blocks offloaded up to now outlive this process. It
+        returns how many damaged blocks were found since the last commit."""
+        return self._offloader.prepare_commit() if self._offloader is not None else lambda: 0
+
+    def _loaded(self) -> ModelRunner:
+        if self.runner is None:
+            raise StepRejected("not-ready", "no layers are loaded")
+        return self.runner
+
+    def _start_session(self, runner: ModelRunner, step: Step) -> None:
+        self._requests.clear()
+        runner.kv_cache.clear()
+        if self._offloader is not None:
+            self._offloader.report_contents(step)
+        self._session = step.session
+
+    def _check(self, runner: ModelRunner, step: Step, body: Buffer) -> None:
+        """Raises `StepRejected` unless the step can run. Steps come from other nodes."""
+        config, cache = runner.config, runner.kv_cache
+        seq_lens = check_rows(step, self._requests)
+        check_draft_tokens(step, self._requests, can_rollback=cache.spec.can_rollback)
+        check_max_len(seq_lens, config.max_model_len)
+        cache.check(step, seq_lens)
+        check_copies(step, has_offload=self._offloader is not None)
+        if not step.rows:
+            return
+        if config.first:
+            check_tokens(step, body, config.vocab_size)
+        else:
+            dtype = step.tensor.dtype
+            check_hidden(step, body, 0 if dtype == "i32" else runner.input_width(dtype))
+        if not config.last:
+            check_output(step, config.hidden_bytes)
+
+    def _update_cache(self, runner: ModelRunner, step: Step) -> None:
+        """Offload blocks before they are reused, open new requests, and roll back rejected draft
+        tokens."""
+        if self._offloader is not None and step.store is not None:
+            self._offloader.store(step, step.store)
+        runner.kv_cache.open(step)
+        for new_request in step.new_requests:
+            sampling = self._sampler.open(new_request) if runner.config.last else None
+            self._requests[new_request.request] = RequestState.of(new_request, sampling)
+        if self._offloader is not None and step.load is not None:
+            self._offloader.load(step, step.load)
+        for row in step.rows:
+            if row.position < self._requests[row.request].seq_len:
+                runner.kv_cache.truncate(row.request, row.position)
+
+    def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
+        cache = runner.kv_cache
+        states = {
+            row.request: state
+            for row in step.rows
+            if (state := self._requests[row.request].sampling) is not None
+        }
+        forward_batch = ForwardBatch.build(
+            step.rows,
+            [cache.block_table(row.request) for row in step.rows],
+            step.tensor,
+            body,
+            pooled={request for request, state in states.items() if state.pool is not None},
+        )
+        output = runner.forward(forward_batch)
+        for row in step.rows:
+            request = self._requests[row.request]
+            request.seq_len = row.position + row.count
+            request.num_draft_tokens = row.num_draft_tokens(request.num_scored)
+            cache.commit(row.request, row.position, request.seq_len)
+        if runner.config.last:
+            return self._sample(step.rows, output, states)
+        tensor, hidden_states = runner.to_wire(output.values, self._quant)
+        check_finite(step.rows, tensor, hidden_states)
+        return tensor, hidden_states
+
+    def _sample(
+        self, rows: tuple[Row, ...], output: ForwardOutput, states: dict[int, SamplingState]
+    ) -> StepOutput:
+        for index, row in enumerate(rows):
+            pool = states[row.request].pool
+            if pool is not None and index in output.normed:
+                pool.add(output.normed[index], row.position)
+        samples = sample_positions(rows)
+        if not samples:
+            return ()
+        requests = [request for request, _ in samples]
+        positions = [position for _, position in samples]
+        sampling = [states[request] for request in requests]
+        return tuple(self._sampler.sample(output.values, sampling, positions, requests))
+
+    def _discard(self, runner: ModelRunner, step: Step) -> tuple[int, ...]:
+        """Drop the requests of a failed step, whose KV is now unknown. Returns all lost ones."""
+        new = (new_request.request for new_request in step.new_requests)
+        involved = tuple(dict.fromkeys((*requests_of(step.rows), *new)))
+        lost = (*involved, *runner.kv_cache.discard(involved))
+        for request in lost:
+            self._requests.pop(request, None)
+        return lost

@@ -1,0 +1,126 @@
+"""Runs batches on MLX, with mlx-lm's model code and caches."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+
+import mlx.core as mx
+import numpy as np
+
+from pxd.executors.mlx.checksums import checksum, weights_of
+from pxd.executors.mlx.kv_cache import MlxKVCache
+from pxd.executors.mlx.ops import MlxOps
+from pxd.executors.mlx.passes import Chunk, split_batch
+from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
+from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.wire import ActivationQuant, Buffer, DType, Tensor
+
+CLEAR_CACHE_STEPS = 256
+
+
+class MlxRunner:
+    """Implements `pxd.executors.runner.ModelRunner`."""
+
+    def __init__(
+        self, stage: MlxStage, dtype: mx.Dtype, kv_cache: MlxKVCache, *, batch_decodes: bool
+    ) -> None:
+        self.stage, self.kv_cache, self.ops = stage, kv_cache, MlxOps()
+        self.config = RunnerConfig(
+            first=stage.first,
+            last=stage.last,
+            vocab_size=stage.vocab_size,
+            hidden_bytes=stage.width(dtype, incoming=False) * dtype.size,
+            hidden_dtype="f32" if stage.first else dtype_of(mx.zeros((), dtype)),
+        )
+        self._batch_decodes = batch_decodes
+        self._weights = weights_of(stage)
+        self._steps = 0
+
+    def input_width(self, dtype: DType) -> int:
+        return self.stage.width(mlx_dtype(dtype), incoming=True)
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Return hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)`` in the model's
+        dtype. They may still be being computed."""
+        inputs = from_wire(batch.inputs, batch.body)
+        passes = split_batch(batch, self.stage.hidden_size, batch_decodes=self._batch_decodes)
+        outputs: list[mx.array] = []
+        token_indices: list[int] = []  # of the rows of `outputs`
+        normed: defaultdict[int, list[mx.array]] = defaultdict(list)
+        for chunks in passes:
+            first, pooled = chunks[0], None
+            if len(chunks) > 1:
+                chunks_run, caches, output = self._run_decodes(inputs, chunks)
+            else:
+                chunks_run, caches = chunks, self.kv_cache.caches_of(first.request)
+                output, pooled = self._run_alone(inputs, first, caches, batch)
+            to_evaluate = [cache.state for cache in caches]
+            # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
+            if first.sampled or not self.stage.last:
+                outputs.append(output)
+                token_indices += (i for chunk in chunks_run for i in range(chunk.start, chunk.end))
+                to_evaluate.append(output)
+            if pooled is not None:
+                normed[first.row].append(pooled)
+                to_evaluate.append(pooled)
+            # Waiting frees a pass's activations. The last one is awaited together with the sampler.
+            (mx.async_eval if chunks is passes[-1] and first.sampled else mx.eval)(to_evaluate)
+        self._steps += 1
+        if not passes[0][0].sampled or self._steps % CLEAR_CACHE_STEPS == 0:
+            mx.clear_cache()
+        return ForwardOutput(
+            _in_token_order(outputs, token_indices),
+            {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()},
+        )
+
+    def _run_alone(
+        self, inputs: mx.array, chunk: Chunk, caches: Caches, batch: ForwardBatch
+    ) -> tuple[mx.array, mx.array | None]:
+        """Return the output ``(tokens, width)``, and float32 hidden states for pooling, if needed.
+
+        On a CPU, MLX 0.32.4 gave the same bits for draft tokens as for single steps, in bfloat16
+        and float32. Other kernels may sum in another order, which can decide a near tie.
+        """
+        own = inputs[chunk.start : chunk.end][None]
+        if chunk.request not in batch.pooled:
+            return self.stage.forward(own, caches)[0], None
+        output, normed = self.stage.forward_normed(own, caches)
+        return output[0], None if normed is None else normed[0].astype(mx.float32)
+
+    def _run_decodes(
+        self, inputs: mx.array, chunks: list[Chunk]
+    ) -> tuple[list[Chunk], Caches, mx.array]:
+        """Return the chunks in the order of their batch, its caches, and its output ``(requests,
+        width)``."""
+        by_request = {chunk.request: chunk for chunk in chunks}
+        requests, caches = self.kv_cache.batch_of(list(by_request))
+        ordered = [by_request[request] for request in requests]
+        own = inputs[mx.array([chunk.start for chunk in ordered])][:, None]
+        return ordered, caches, self.stage.forward(own, caches)[:, -1]
+
+    def to_wire(
+        self, hidden_states: mx.array, quant: ActivationQuant | None
+    ) -> tuple[Tensor, Buffer]:
+        """Encode float ``(tokens, hidden)``."""
+        # A row has one scale for all columns, but carried values may have a different magnitude.
+        carries = hidden_states.shape[-1] > self.stage.hidden_size
+        return to_wire(hidden_states, None if carries else quant)
+
+    def skip_to(self, layer: int) -> None:
+        self.stage.skip_to(layer)
+
+    def deterministic(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return ((name, checksum(weight)) for name, weight in self._weights.items())
+
+
+def _in_token_order(outputs: list[mx.array], token_indices: list[int]) -> mx.array | None:
+    if not outputs:
+        return None
+    joined = outputs[0] if len(outputs) == 1 else mx.concatenate(outputs)
+    if token_indices == sorted(token_indices):
+        return joined
+    return joined[mx.array(np.argsort(token_indices))]

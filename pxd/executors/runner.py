@@ -1,0 +1,214 @@
+"""What a backend implements: a `ModelRunner` that runs a `ForwardBatch`, and its `KVCache`.
+
+`pxd.executors.engine.Engine` calls both, from one thread, and has checked every step before.
+"""
+
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.array_ops import Array, ArrayOps
+from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor
+
+Indices = NDArray[np.int64]
+
+_NO_INPUTS = Tensor("i32", (0,))
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForwardBatch:
+    """The rows of a step as flat int64 arrays, with their tokens one after the other.
+
+    A row is a run of consecutive tokens of one request, which may have several rows. Where the
+    `KVCache` has no block tables, `block_tables` has no columns and `slot_mapping` is empty.
+    """
+
+    rows: tuple[Row, ...]
+    inputs: Tensor
+    """Describes `body`: int32 token ids ``(tokens,)``, or hidden states ``(tokens, hidden)``. They
+    are still as on the wire, so that quantised ones are decoded on the device."""
+    body: Buffer
+    positions: Indices  # (tokens,): each token's position in its sequence
+    row_indices: Indices  # (tokens,): each token's row
+    slot_mapping: Indices  # (tokens,): where its KV goes, as block * BLOCK_TOKENS + offset
+    query_start_loc: Indices  # (rows + 1,): each row's first token, and the number of tokens
+    seq_lens: Indices  # (rows,): the length of each sequence at the end of the row
+    block_tables: Indices  # (rows, max blocks), padded with zeros
+    logits_indices: Indices  # (samples,): the tokens whose logits are sampled, ascending
+    pooled: Collection[int]  # requests for which `ForwardOutput.normed` is needed
+
+    @classmethod
+    def build(
+        cls,
+        rows: Sequence[Row],
+        block_tables: Sequence[Sequence[int]],
+        inputs: Tensor = _NO_INPUTS,
+        body: Buffer = b"",
+        pooled: Collection[int] = (),
+    ) -> "ForwardBatch":
+        """Lay out at least one row. `block_tables` has the table of each row's request."""
+        tables = np.zeros((len(rows), max(map(len, block_tables))), np.int64)
+        for index, table in enumerate(block_tables):
+            tables[index, : len(table)] = table
+        fields = [(row.position, row.count, row.num_samples) for row in rows]
+        starts, counts, num_samples = np.array(fields, np.int64).T
+        seq_lens = starts + counts
+        query_start_loc = np.concatenate([[0], np.cumsum(counts)])
+        row_indices = np.repeat(np.arange(len(rows)), counts)
+        positions = np.arange(len(row_indices)) + (starts - query_start_loc[:-1])[row_indices]
+        slot_mapping = np.zeros(0, np.int64)
+        if tables.size:
+            blocks = tables[row_indices, positions // BLOCK_TOKENS]
+            slot_mapping = blocks * BLOCK_TOKENS + positions % BLOCK_TOKENS
+        return cls(
+            rows=tuple(rows),
+            inputs=inputs,
+            body=body,
+            positions=positions,
+            row_indices=row_indices,
+            slot_mapping=slot_mapping,
+            query_start_loc=query_start_loc,
+            seq_lens=seq_lens,
+            block_tables=tables,
+            logits_indices=np.flatnonzero(positions >= (seq_lens - num_samples)[row_indices]),
+            pooled=pooled,
+        )
+
+
+@dataclass(frozen=True)
+class ForwardOutput:
+    """The result of a forward pass."""
+
+    values: Array
+    """Float hidden states ``(tokens, hidden)``. From the last stage, float logits ``(samples,
+    vocab)`` in the order of `logits_indices`; unused if there are none."""
+    normed: Mapping[int, NDArray[np.float32]] = field(default_factory=dict)
+    """By row of a `pooled` request, the input of `lm_head`, ``(row's tokens, hidden)``. If a runner
+    leaves it out, the request fails."""
+
+
+class CacheSpec(NamedTuple):
+    """The capacity and features of a `KVCache`; see `StageInfo`, which reports them to the head."""
+
+    kv_tokens: int
+    prefix_cache: bool
+    can_rollback: bool
+    shares_blocks: bool
+
+
+class BlockFormat(NamedTuple):
+    """One block of KV as bytes, for offloading."""
+
+    nbytes: int
+    layout: str  # everything that the meaning of the bytes depends on
+    in_device_memory: bool  # the cache takes none of the host's memory, which can then hold copies
+
+
+class CannotOffload(Exception):
+    """The blocks of a `KVCache` cannot be read as bytes; the message says why."""
+
+
+class KVCache(Protocol):
+    """Stores a stage's KV in the blocks that the head's `KVCacheManager` allocates.
+
+    Each step calls `free`, `check`, `open` and, for each row, `truncate` before the forward pass
+    and `commit` after it. Backends with a pool of blocks extend `PagedKVCache`.
+    """
+
+    @property
+    def spec(self) -> CacheSpec: ...
+
+    def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
+        """Raises `StepRejected` if a prefix hit is missing or the cache is too small. `seq_lens`
+        has the length of every open request after the step. Changes nothing."""
+
+    def open(self, step: Step) -> None:
+        """Open the step's new requests with their cached prefixes, and assign its new blocks."""
+
+    def block_table(self, request: int) -> Sequence[int]:
+        """The request's blocks, in order; empty if the cache is not addressed by block."""
+
+    def truncate(self, request: int, length: int) -> None:
+        """Roll a request back to its first `length` tokens."""
+
+    def commit(self, request: int, start: int, end: int) -> None:
+        """Record that a forward pass has written positions [start, end)."""
+
+    def free(self, requests: Collection[int]) -> None:
+        """End requests, ignoring unknown ones. Their blocks stay valid as prefixes."""
+
+    def discard(self, requests: Collection[int]) -> Collection[int]:
+        """End the requests of a failed step, and invalidate their blocks. Returns any other
+        requests that were lost with them."""
+
+    def clear(self) -> None:
+        """Forget all requests and prefixes."""
+
+    def usage(self) -> tuple[int, int]:
+        """How many blocks belong to open requests, and how many others still hold KV."""
+
+    def scratch(self) -> AbstractContextManager[int]:
+        """Act as an empty cache meanwhile, without disturbing any request. Yields the one block
+        that may be used."""
+
+    def block_format(self) -> BlockFormat:
+        """Raises `CannotOffload`; the three methods below are then never called."""
+
+    def owners(self, blocks: Sequence[int]) -> Sequence[tuple[int | None, int]]:
+        """The open request that each block belongs to, and the block's index in its table."""
+
+    def read(self, blocks: Sequence[int]) -> Sequence[Buffer | None]:
+        """A copy of the bytes of each block; None for one that is missing or not full."""
+
+    def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
+        """Append blocks that `read` returned to a request that has `index` full ones."""
+
+
+class RunnerConfig(NamedTuple):
+    """What the engine needs to know about a loaded stage."""
+
+    first: bool  # it has the embedding, and takes token ids
+    last: bool  # it has `lm_head`, and returns logits
+    vocab_size: int
+    hidden_bytes: int  # of one token's outgoing hidden state, not quantised
+    hidden_dtype: DType = "f32"  # a type in which it takes hidden states
+    max_model_len: int = sys.maxsize
+
+
+class ModelRunner(Protocol):
+    """Runs the layers of one stage."""
+
+    @property
+    def config(self) -> RunnerConfig: ...
+
+    @property
+    def kv_cache(self) -> KVCache: ...
+
+    @property
+    def ops(self) -> ArrayOps:
+        """The array functions with which the sampler works on this backend's logits."""
+
+    def input_width(self, dtype: DType) -> int:
+        """The number of columns of incoming hidden states of a float type."""
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Run a batch, and write its KV to the cache. May raise anything."""
+
+    def to_wire(self, hidden_states: Array, quant: ActivationQuant | None) -> tuple[Tensor, Buffer]:
+        """Encode float ``(tokens, hidden)`` for the next stage; unquantised if any value is not
+        finite."""
+
+    def skip_to(self, layer: int) -> None:
+        """Run only the layers from `layer` on. Raises `ExecutorError` if it cannot begin there."""
+
+    def deterministic(self) -> AbstractContextManager[None]:
+        """Meanwhile, compute in the same way every time."""
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        """Lazily compute the name and checksum of each weight in memory."""

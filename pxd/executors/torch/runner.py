@@ -1,0 +1,66 @@
+"""Runs batches on PyTorch, with transformers' model code and pxd's paged attention."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+
+import torch
+
+from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.torch.checksums import checksum, weights_of
+from pxd.executors.torch.kv_cache import TorchKVCache
+from pxd.executors.torch.ops import TorchOps
+from pxd.executors.torch.paged_attention import PagedAttention
+from pxd.executors.torch.stage import TorchStage
+from pxd.executors.torch.tensors import from_wire, to_wire
+from pxd.wire import ActivationQuant, Buffer, DType, Tensor
+
+
+class TorchRunner:
+    """Implements `pxd.executors.runner.ModelRunner`."""
+
+    def __init__(self, stage: TorchStage, kv_cache: TorchKVCache) -> None:
+        self.stage, self.kv_cache, self.ops = stage, kv_cache, TorchOps(stage.device)
+        # No `max_model_len`: transformers also computes positions beyond the trained context.
+        self.config = RunnerConfig(
+            first=stage.first,
+            last=stage.last,
+            vocab_size=stage.vocab_size,
+            hidden_bytes=stage.hidden_size * stage.dtype.itemsize,
+        )
+        self._weights = weights_of(stage.model)
+
+    def input_width(self, _dtype: DType) -> int:
+        return self.stage.hidden_size
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Return hidden states ``(tokens, hidden)`` in the model's dtype, or float logits
+        ``(samples, vocab)``."""
+        stage = self.stage
+        inputs = from_wire(batch.inputs, batch.body, stage.device)
+        attention = PagedAttention(self.kv_cache, batch)
+        logits_indices = torch.from_numpy(batch.logits_indices).to(stage.device)
+        output = stage.forward(inputs, attention.positions, attention, logits_indices)
+        if not batch.pooled or stage.normed is None:
+            return ForwardOutput(output)
+        by_row = stage.normed.split([row.count for row in batch.rows])
+        normed = {
+            index: by_row[index].float().cpu().numpy()
+            for index, row in enumerate(batch.rows)
+            if row.request in batch.pooled
+        }
+        return ForwardOutput(output, normed)
+
+    def to_wire(
+        self, hidden_states: torch.Tensor, quant: ActivationQuant | None
+    ) -> tuple[Tensor, Buffer]:
+        """Encode float ``(tokens, hidden)``."""
+        return to_wire(hidden_states, quant)
+
+    def skip_to(self, layer: int) -> None:
+        self.stage.skip_to(layer)
+
+    def deterministic(self) -> AbstractContextManager[None]:
+        return self.stage.fixed_threads()
+
+    def checksums(self) -> Iterator[tuple[str, int]]:
+        return ((name, checksum(weight)) for name, weight in self._weights.items())

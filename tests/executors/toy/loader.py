@@ -1,0 +1,36 @@
+"""Reads the tensors of a stage, and nothing else."""
+
+from pathlib import Path
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.checkpoints import check_tensors, read_checkpoint
+from pxd.executors.protocol import LoadSpec, Progress
+from pxd.executors.stage_memory import DEFAULT_KV_TOKENS
+from pxd.weights.safetensors import read_header
+from pxd.wire import Tensor
+from tests.executors.toy.describe import read_config, shapes_of
+from tests.executors.toy.runner import ToyRunner
+from tests.executors.toy.tensors import from_wire
+
+
+def load_runner(spec: LoadSpec, progress: Progress) -> ToyRunner:
+    checkpoint, path, layers = read_checkpoint(spec), Path(spec.path), range(spec.start, spec.end)
+    hf = read_config(path)
+    shapes, weights = shapes_of(hf, layers), {}
+    for file in checkpoint.files_for(spec.start, spec.end):
+        data = memoryview((path / file).read_bytes())
+        data = data[8 + int.from_bytes(data[:8], "little") :]
+        for name, info in read_header(path / file).items():
+            if name in shapes:
+                tensor = Tensor(info.dtype.lower(), info.shape)
+                weights[name] = from_wire(tensor, data[slice(*info.data_offsets)])
+    check_tensors(
+        "the toy",
+        checkpoint,
+        misshapen=[name for name, weight in weights.items() if weight.shape != shapes[name]],
+        lacking=shapes.keys() - weights.keys(),
+        unused=checkpoint.shards.keys() - shapes_of(hf, range(checkpoint.layers)).keys(),
+    )
+    kv_tokens = spec.kv_bytes // (hf.kv_bytes * len(layers)) or DEFAULT_KV_TOKENS
+    progress(1.0)
+    return ToyRunner(hf, weights, layers, kv_tokens // BLOCK_TOKENS)
