@@ -15,7 +15,7 @@ import trio
 from pxd.chat.probes import ProbePrompts
 from pxd.cluster.plans import PipelinePlan
 from pxd.models.errors import CodeRefused, ModelError
-from pxd.p2p.network import CallFailed, NetworkError
+from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.models.source import ModelSource
@@ -143,6 +143,6 @@ async def _answer(attempt: RequestAttempt) -> Likeliest:
     while True:
         output = await attempt.get()
         if output.failure is not None:
-            raise CallFailed(output.failure.code, output.failure.message)
+            raise NetworkError(output.failure.message)
         if output.logprobs:
             return tuple(output.logprobs[0].top)

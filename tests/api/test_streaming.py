@@ -192,7 +192,7 @@ async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
         await trio.sleep(BEGIN_S + 25)
         return Slow(0, "demo", 1, [])
 
-    daemon.ingress.answer = late
+    daemon.ingress.generate = late
     request = Asgi(daemon, path)
     await request.run()
     assert first in request.pieces[0][1].split(b"\n\n")[0]

@@ -115,7 +115,7 @@ async def test_a_step_lost_between_two_stages_is_noticed_by_the_head(
         await cluster.ready(cluster.publish(*NAMES))
         cluster.nodes["c"].delay = 1.0
         # No record has to change for this.
-        monkeypatch.setattr(cluster, "follow", lambda: None)
+        monkeypatch.setattr(cluster, "on_change", lambda: None)
 
         async def cut() -> None:
             await cluster.until(lambda: cluster.nodes["b"].executors[0].steps > 2)

@@ -341,4 +341,4 @@ async def test_a_poisonous_request_takes_nobody_with_it(clock: MockClock) -> Non
         assert len(texts) == 12
         assert len(victim.executors) == 3
         assert (await ask(cluster.nodes["c"], "after"))[0] == expected("after", 20, 1)
-        assert not any(len(node.ingress.dispatch._attempts) for node in cluster.nodes.values())
+        assert not any(len(node.ingress.dispatch.attempts) for node in cluster.nodes.values())

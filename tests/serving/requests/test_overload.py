@@ -73,11 +73,11 @@ async def test_thousands_of_requests_at_once(
                 nursery.start_soon(one, http, number)
             await cluster.until(lambda: statuses[429] + head.running + head.waiting == REQUESTS)
             assert head.running + head.waiting == ROOM // 2
-            assert len(node.ingress.dispatch._attempts) == ROOM // 2
+            assert len(node.ingress.dispatch.attempts) == ROOM // 2
             head.gate.set()
         assert statuses == {200: ROOM // 2, 429: REQUESTS - ROOM // 2}
         assert head.running + head.waiting == 0
-        assert not len(node.ingress.dispatch._attempts)
+        assert not len(node.ingress.dispatch.attempts)
 
 
 async def test_one_node_cannot_shut_out_another(
@@ -196,7 +196,7 @@ async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
                 async for _ in slow:
                     pass
         await cluster.until(lambda: node.running == 0)
-        assert not len(node.ingress.dispatch._attempts)
+        assert not len(node.ingress.dispatch.attempts)
         assert node.ingress.dispatch.unread._held == {}
 
 

@@ -48,7 +48,7 @@ class Reader:
     @property
     def home(self) -> str:
         """The head of the pipeline that the answer rides."""
-        [attempt] = self.node.ingress.dispatch._attempts.values()
+        [attempt] = self.node.ingress.dispatch.attempts.values()
         return attempt.head
 
 
@@ -253,7 +253,7 @@ async def test_it_does_not_go_round_and_round(clock: MockClock) -> None:
         for name in "ab":
             freeze(cluster, name)
         nursery.start_soon(reader.run)
-        await cluster.until(lambda: len(reader.node.ingress.dispatch._attempts))
+        await cluster.until(lambda: len(reader.node.ingress.dispatch.attempts))
         homes = [reader.home]
         for _ in range(3 * MAX_MOVES):
             believe(cluster, reader.home, "suspect")
@@ -285,7 +285,7 @@ async def test_a_head_cannot_keep_a_request_going_round(clock: MockClock) -> Non
         ingress = reader.node.ingress
         with trio.fail_after(600):
             while True:
-                for attempt in list(ingress.dispatch._attempts.values()):
+                for attempt in list(ingress.dispatch.attempts.values()):
                     claim = Output(
                         request=attempt.name, index=0, failure=Failure.of("silence", "not me")
                     )
