@@ -111,7 +111,7 @@ class Node:
         self.cluster = cluster = Cluster(self.gossip, saved)
         self.clients = ActiveRequests(cluster.changed)
         [kind] = device.executors
-        self._shelf = ModelManager(
+        self._model_manager = ModelManager(
             self.network,
             cluster,
             settings.files.cache,
@@ -119,7 +119,7 @@ class Node:
             quantize_model if KINDS[kind].reads_mlx_weights else None,
             nursery,
         )
-        self.models, self.added = self._shelf.models, self._shelf.added
+        self.models, self.downloads = self._model_manager.models, self._model_manager.downloads
         self.data_plane = DataPlane(
             self.network, cluster, self.models, executors.open, settings, nursery
         )
@@ -127,13 +127,13 @@ class Node:
         self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self.planner = Planner(cluster, self.models, self.plans)
-        self.served_models = ServedModels(cluster, self._shelf, settings.model)
+        self.served_models = ServedModels(cluster, self._model_manager, settings.model)
         self.access = AccessControl(
             self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
         )
         self.api_keys = ApiKeys(self.network, cluster, self.access)
         self.drains = Drains(self.network, cluster, self.data_plane.stages)
-        self._link_prober = LinkProber(self.network, cluster, self._shelf)
+        self._link_prober = LinkProber(self.network, cluster, self._model_manager)
         self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
         self.network.on_frame(self._on_frame, self._expects)
@@ -184,7 +184,7 @@ class Node:
         nursery.start_soon(audit, self.cluster)
         nursery.start_soon(self._link_prober.run)
         nursery.start_soon(self.served_models.run)
-        nursery.start_soon(self._shelf.run)
+        nursery.start_soon(self._model_manager.run)
         nursery.start_soon(self._end_as_copy)
         with announced(self.settings.files, self._http_url, self.control_token):
             started(await self.started())
@@ -269,7 +269,7 @@ class Node:
             term=self.gossip.term,
             epoch=str(plan.epoch) if plan else None,
             nodes=nodes,
-            models=model_views(plan, self.cluster.members, self.models.thinkers),
+            models=model_views(plan, self.cluster.members, self.models.reasoning_models),
             http=self._http_url,
             version=pxd.__version__,
             uptime=round(uptime, 1),
@@ -281,8 +281,8 @@ class Node:
                 uptime=uptime,
                 now=time.time(),
             ),
-            added=self.added.views(),
-            inspecting=self.models.looking,
+            added=self.downloads.views(),
+            inspecting=self.models.inspecting,
             waits_for=self._shutdown.waits_for,
         )
 
@@ -349,14 +349,14 @@ class Node:
 
     def _expects(self, peer: str, frame: Frame) -> bool:
         if isinstance(frame, Weights):
-            return self._shelf.arrivals.expects(peer, frame)
+            return self._model_manager.receiver.expects(peer, frame)
         return self.data_plane.stages.expects(peer, frame)
 
     async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         if isinstance(frame, Filler):
             self._link_prober.meter.arrived(peer, frame)
         elif isinstance(frame, Weights):
-            self._shelf.arrivals.arrived(peer, frame, body)
+            self._model_manager.receiver.arrived(peer, frame, body)
         else:
             self.cluster.frame_arrived()
             await self.data_plane.on_frame(peer, frame, body)

@@ -2,11 +2,11 @@
 
 import pytest
 
-from pxd.models.catalogue import Known, catalogue
+from pxd.models.catalogue import CatalogueEntry, catalogue
 from scripts.catalogue import essential
 
 
 @pytest.mark.parametrize("known", catalogue(), ids=lambda known: known.name)
-def test_of_a_configuration_only_what_matters_is_kept(known: Known) -> None:
+def test_of_a_configuration_only_what_matters_is_kept(known: CatalogueEntry) -> None:
     whole = {**known.config, "architectures": ["Any"], "rope_theta": 1e6, "vision_config": {}}
     assert essential(whole) == known.config

@@ -24,7 +24,7 @@ from tests.models.files import write_random
 from tests.p2p.test_gossip import settle, start
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import ServingCluster
-from tests.serving.models.peers.lenders import Lenders
+from tests.serving.models.peers.members import Members
 
 PACKAGE = Path(pxd.__file__).parent
 
@@ -84,7 +84,7 @@ async def join() -> set[str]:
 async def fetch() -> set[str]:
     """Some layers of a model that a node gets from another one."""
     with tempfile.TemporaryDirectory() as root:
-        cluster = Lenders(Path(root), "anna", "ben")
+        cluster = Members(Path(root), "anna", "ben")
         cluster.give("anna", write_random(Path(root) / "model"))
         async with cluster.running():
             with modules_entered() as entered:

@@ -149,7 +149,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         )
 
     async def add(body: NamedBody) -> object:
-        return await daemon.added.add(body.model, body.quantize, body.name)
+        return await daemon.downloads.add(body.model, body.quantize, body.name)
 
     async def stop(body: StopBody) -> object:
         return Leaving(daemon.stop(now=body.now))
@@ -176,7 +176,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         change("models/use", UseBody, use),
         change("models/stop", ModelBody, lambda body: daemon.served_models.stop(body.model)),
         change("models/add", NamedBody, add),
-        change("models/remove", ModelBody, lambda body: daemon.added.remove(body.model)),
+        change("models/remove", ModelBody, lambda body: daemon.downloads.remove(body.model)),
     ]
 
 

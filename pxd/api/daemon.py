@@ -28,7 +28,7 @@ class Daemon(Protocol):
     """Which nodes are drained and take no part in plans."""
     served_models: ServedModels
     """Which models the cluster should serve."""
-    added: Downloads
+    downloads: Downloads
     """Which models were added to this node."""
     control_token: str
     """The token that a program needs to control this daemon. Never log it."""

@@ -11,8 +11,8 @@ import msgspec
 
 from pxd.chat.reasoning import THINK, ReasoningMarkers, ReasoningParser
 from pxd.chat.tool_formats import PLAIN
-from pxd.models.config import Defaults
-from pxd.models.pooling import Embedding
+from pxd.models.config import RequestDefaults
+from pxd.models.pooling import EmbeddingConfig
 
 _LAST_TOKENS = 16
 """How many tokens at the end of a prompt can hold the longest reasoning marker."""
@@ -40,8 +40,8 @@ class Vocabulary(msgspec.Struct, frozen=True):
     min_p: float = 0.0
     repetition_penalty: float = 1.0
     penalty_window: int | None = None
-    embedding: Embedding = Embedding()
-    defaults: Defaults = Defaults()
+    embedding: EmbeddingConfig = EmbeddingConfig()
+    defaults: RequestDefaults = RequestDefaults()
 
     def knows(self, token: int) -> bool:
         """Whether an id is in use."""

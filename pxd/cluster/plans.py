@@ -71,8 +71,10 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     """A digest of the weights."""
     revision: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """The hub's commit of the files; empty if they do not come from there."""
-    mark: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """A digest of the weights and the tokenizer."""
+    files_digest: Annotated[str, msgspec.Meta(max_length=128)] = msgspec.field(
+        default="", name="mark"
+    )
+    """A digest of the weights and the tokenizer. Saved plans know it by its old name."""
     layers: Count = 0
     context: Count = 0
     """The maximum length of a request, in tokens."""

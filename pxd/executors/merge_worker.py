@@ -23,10 +23,10 @@ def loaded_by_mlx(
 ) -> dict[str, np.ndarray]:
     """The first `count` values ``(count,)`` in float32 of each parameter in `names`, as mlx-lm
     computes with them. Raises `ModelError`."""
-    from pxd.executors.mlx.loader import first_numbers  # PEFT's adapters need no MLX.
+    from pxd.executors.mlx.loader import first_values  # PEFT's adapters need no MLX.
 
     try:
-        return first_numbers(model, checkpoint, names, count)
+        return first_values(model, checkpoint, names, count)
     except ExecutorError as error:
         raise ModelError(str(error)) from error
 

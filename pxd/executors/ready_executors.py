@@ -15,7 +15,7 @@ from pxd.executors.executor_choice import releases
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.containment import model_paths
-from pxd.models.fingerprint import fingerprint
+from pxd.models.files_digest import digest_files
 
 log = logging.getLogger("pxd.executors")
 
@@ -81,8 +81,8 @@ class ReadyExecutors:
         Raises `ExecutorError` if it cannot be served here or takes too long, `ExecutorDied`, and
         `ModelError`.
         """
-        mark = await trio.to_thread.run_sync(fingerprint, path, abandon_on_cancel=True)
-        file = self._known / f"{sha256(mark.encode()).hexdigest()[:32]}.json"
+        files_digest = await trio.to_thread.run_sync(digest_files, path, abandon_on_cancel=True)
+        file = self._known / f"{sha256(files_digest.encode()).hexdigest()[:32]}.json"
         key = f"{path}, {self._kind}, {releases()}"
         if description := hardware.load_cached(file, key, ModelDescription):
             return description

@@ -15,7 +15,7 @@ import msgspec
 from pxd.cluster.model_names import called
 
 
-class Known(msgspec.Struct, frozen=True):
+class CatalogueEntry(msgspec.Struct, frozen=True):
     name: str
     """As Ollama's users write it: qwen3:8b."""
     repository: str
@@ -25,9 +25,9 @@ class Known(msgspec.Struct, frozen=True):
 
 
 @cache
-def catalogue() -> tuple[Known, ...]:
+def catalogue() -> tuple[CatalogueEntry, ...]:
     path = Path(__file__).with_name("catalogue.json")
-    return msgspec.json.decode(path.read_bytes(), type=tuple[Known, ...])
+    return msgspec.json.decode(path.read_bytes(), type=tuple[CatalogueEntry, ...])
 
 
 def repository_of(name: str) -> str:

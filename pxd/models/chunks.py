@@ -24,11 +24,11 @@ SIDE_DIRECTORY = ".pxd"
 _UNKNOWN = bytes(DIGEST_BYTES)
 
 
-class NotHere(Exception):
+class MissingData(Exception):
     """This node does not have the requested data."""
 
 
-class DamagedChunk(NotHere):
+class DamagedChunk(MissingData):
     """The requested data differs from its digest. The message names it."""
 
 
@@ -42,7 +42,7 @@ def digest_of(data: bytes | bytearray | memoryview) -> bytes:
 
 
 class ChunkedFile:
-    """A safetensors file with `count` chunks after the `head` bytes of its header.
+    """A safetensors file with `count` chunks after the `header_size` bytes of its header.
 
     Every tensor is cut separately, so a stage needs no byte of other stages' tensors. A journal
     holds the digest of each chunk, or zeros if it is unknown. In a directory that pxd fills, a
@@ -56,9 +56,12 @@ class ChunkedFile:
         tensors = read_header(path)
         self.path, self._stat = path, path.stat()
         self.size = self._stat.st_size
-        self.head = self.size - sum(tensor.nbytes for tensor in tensors.values())
+        self.header_size = self.size - sum(tensor.nbytes for tensor in tensors.values())
         self._spans = {
-            name: (self.head + tensor.data_offsets[0], self.head + tensor.data_offsets[1])
+            name: (
+                self.header_size + tensor.data_offsets[0],
+                self.header_size + tensor.data_offsets[1],
+            )
             for name, tensor in sorted(tensors.items(), key=lambda item: item[1].data_offsets)
         }
         # Chunk n is [offsets[n], offsets[n + 1]).
@@ -81,8 +84,8 @@ class ChunkedFile:
         return not self._filled or self._knows(number)
 
     def _knows(self, number: int) -> bool:
-        place = number * DIGEST_BYTES
-        return self._digests[place : place + DIGEST_BYTES] != _UNKNOWN
+        offset = number * DIGEST_BYTES
+        return self._digests[offset : offset + DIGEST_BYTES] != _UNKNOWN
 
     def held(self) -> Iterator[tuple[int, int]]:
         """The chunks that are here, in runs of (first, count)."""
@@ -119,29 +122,29 @@ class ChunkedFile:
         return begin, self._offsets[first + count] - begin
 
     def read(self, offset: int, size: int) -> bytes:
-        """Raises `NotHere`, also if somebody has replaced the file: its data would belong to other
-        weights, at least in part."""
+        """Raises `MissingData`, also if somebody has replaced the file: its data would belong to
+        other weights, at least in part."""
         first = max(0, bisect_right(self._offsets, offset) - 1)
         chunks = range(first, bisect_left(self._offsets, offset + size))
         if offset + size > self.size or not all(map(self.has, chunks)):
-            raise NotHere(f"bytes [{offset}, {offset + size}) of {self.path.name} are not here")
+            raise MissingData(f"bytes [{offset}, {offset + size}) of {self.path.name} are not here")
         with self.path.open("rb") as file:
             file.seek(offset)
             data = file.read(size)
             same = _identity(os.fstat(file.fileno())) == _identity(self._stat)
         if len(data) < size or not (same or self._filled):
-            raise NotHere(f"{self.path.name} was replaced")
+            raise MissingData(f"{self.path.name} was replaced")
         return data
 
     def digests(self, first: int, count: int) -> bytes:
         """Join the digests of `count` chunks starting with `first`; unknown ones are computed and
-        stored. Raises `NotHere`."""
+        stored. Raises `MissingData`."""
         if first + count > self.count:
-            raise NotHere(f"{self.path.name} has {self.count} chunks")
+            raise MissingData(f"{self.path.name} has {self.count} chunks")
         known = b"".join(map(self._digest, range(first, first + count)))
         if known != self._digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]:
             try:
-                self._note(first, known)
+                self._record(first, known)
             except OSError as error:
                 log.info("the digests of %s cannot be stored: %s", self.path.name, error)
         return known
@@ -154,7 +157,7 @@ class ChunkedFile:
     def verify(self, first: int, count: int) -> list[int]:
         """Read chunks, and return the numbers of those that differ from their digests. In a
         directory that pxd fills, they are missing from now on. Unknown digests are stored. Raises
-        `NotHere`."""
+        `MissingData`."""
         damaged = []
         for number in filter(self._knows, range(first, first + count)):
             try:
@@ -183,7 +186,7 @@ class ChunkedFile:
         """Compare a chunk with its known digest. One that pxd can fetch again is forgotten."""
         damaged = digest_of(data) != self._digest(number)
         if damaged and self._filled:
-            self._note(number, _UNKNOWN)
+            self._record(number, _UNKNOWN)
         return damaged
 
     def write(self, first: int, data: memoryview, digests: bytes) -> None:
@@ -194,19 +197,19 @@ class ChunkedFile:
             file.flush()
             # After a power cut, no journal may list data that never reached the disk.
             os.fsync(file.fileno())
-        self._note(first, digests)
+        self._record(first, digests)
 
-    def _note(self, first: int, digests: bytes) -> None:
+    def _record(self, first: int, digests: bytes) -> None:
         """Store the digests of chunks starting with `first`."""
-        place = first * DIGEST_BYTES
+        offset = first * DIGEST_BYTES
         with self._writing:
-            self._digests[place : place + len(digests)] = digests
+            self._digests[offset : offset + len(digests)] = digests
             if not self._has_journal:
                 self._journal.parent.mkdir(parents=True, exist_ok=True)
                 self._journal.write_bytes(self._digests)
                 self._has_journal = True
             with self._journal.open("r+b") as file:
-                file.seek(place)
+                file.seek(offset)
                 file.write(digests)
 
 

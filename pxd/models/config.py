@@ -60,7 +60,7 @@ class Modelfile(msgspec.Struct, frozen=True):
     left_out: tuple[str, ...] = ()
 
 
-class Defaults(msgspec.Struct, frozen=True):
+class RequestDefaults(msgspec.Struct, frozen=True):
     """A model's values for these fields of requests that do not set them."""
 
     stop: tuple[str, ...] = ()
@@ -202,10 +202,10 @@ class ModelConfig:
         if not {"do_sample", "temperature", "top_p", "top_k", "min_p"} & self._generation.keys():
             return None, 1.0, 0, 0.0
         return (
-            self._wish("temperature", 100.0, 1.0),
-            self._wish("top_p", 1.0, 1.0),
-            int(self._wish("top_k", 1 << 31, 0.0)),
-            self._wish("min_p", 1.0, 0.0),
+            self._setting("temperature", 100.0, 1.0),
+            self._setting("top_p", 1.0, 1.0),
+            int(self._setting("top_k", 1 << 31, 0.0)),
+            self._setting("min_p", 1.0, 0.0),
         )
 
     @property
@@ -214,7 +214,7 @@ class ModelConfig:
         llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none; None if it is not set."""
         window = self._generation.get("repeat_last_n")
         return (
-            max(self._wish("repetition_penalty", 100.0, 1.0) or 1.0, 0.01),
+            max(self._setting("repetition_penalty", 100.0, 1.0) or 1.0, 0.01),
             window if isinstance(window, int) and -1 <= window < 1 << 31 else None,
         )
 
@@ -224,9 +224,9 @@ class ModelConfig:
         return self._typed("modelfile", Modelfile) or Modelfile()
 
     @property
-    def defaults(self) -> Defaults:
+    def defaults(self) -> RequestDefaults:
         stop, own = self._typed("stop_strings", str | list[str]) or (), self.modelfile
-        return Defaults(
+        return RequestDefaults(
             (stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
             own.num_predict if own.num_predict > 0 else None,
             own.seed if own.seed >= 0 else None,
@@ -235,8 +235,10 @@ class ModelConfig:
     @property
     def left_out(self) -> tuple[str, ...]:
         """The names of the model's settings that pxd does not apply."""
-        given = self._generation
-        unused = (key for key, off in _NOT_APPLIED.items() if given.get(key) not in (None, [], off))
+        settings = self._generation
+        unused = (
+            key for key, off in _NOT_APPLIED.items() if settings.get(key) not in (None, [], off)
+        )
         return *unused, *self.modelfile.left_out
 
     def _typed(self, key: str, kind: Any) -> Any:
@@ -245,7 +247,7 @@ class ModelConfig:
         except msgspec.ValidationError as error:
             raise ModelError(f"generation_config.json is damaged: {key}: {error}") from error
 
-    def _wish(self, key: str, limit: float, default: float) -> float:
+    def _setting(self, key: str, limit: float, default: float) -> float:
         value = self._generation.get(key)
         if isinstance(value, int | float) and 0 <= value <= limit:
             return float(value)

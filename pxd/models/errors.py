@@ -7,9 +7,9 @@ class CodeRefused(ModelError):
     """A model's tokenizer is code of its makers, and nobody has allowed it on this node."""
 
 
-class NoRoom(ModelError):
+class DiskFull(ModelError):
     """The disk is full."""
 
 
-class Damaged(ModelError):
+class ChecksumError(ModelError):
     """A file differs from its digest, and cannot be fetched again."""

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, DamagedChunk, NotHere, digest_of
+from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, DamagedChunk, MissingData, digest_of
 from pxd.models.containment import check_file
 from pxd.models.describe import describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint
+from pxd.models.files_digest import digest_files
 from pxd.models.integrity import discard_blob, is_damaged_blob
 from pxd.models.manifest import (
     MAX_CHANGED,
@@ -39,19 +39,19 @@ class ModelFiles:
             self._weights = {file: ChunkedFile(directory / file, digests) for file in present}
             self.manifest = Manifest(
                 fingerprint=checkpoint.fingerprint,
-                mark=fingerprint(directory),
+                files_digest=digest_files(directory),
                 revision=revision,
                 source=label.source if label else "",
                 files=tuple(_list_metadata(directory)),
                 weights=tuple(map(_list_weights, self._weights.values())),
             )
-        except (OSError, NotHere) as error:
+        except (OSError, MissingData) as error:
             raise ModelError(f"{directory} cannot be read: {error}") from error
 
     def digests(self, file: str, first: int, count: int) -> bytes:
         """See `ChunkedFile.digests`."""
         if file not in self._weights:
-            raise NotHere(f"{file} is not here")
+            raise MissingData(f"{file} is not here")
         if revision_of(self.directory) and file not in self._intact:
             # The digests of chunks are computed from the file, damaged or not.
             if is_damaged_blob(self.directory / file):
@@ -61,20 +61,20 @@ class ModelFiles:
         return self._weights[file].digests(first, count)
 
     def read(self, file: str, offset: int, size: int) -> bytes:
-        """Read bytes of any file in the manifest. Raises `NotHere` and OSError."""
+        """Read bytes of any file in the manifest. Raises `MissingData` and OSError."""
         if file in self._weights:
             return self._weights[file].read_verified(offset, size)
         if all(file != small.name for small in self.manifest.files):
-            raise NotHere(f"{file} is not here")
+            raise MissingData(f"{file} is not here")
         try:
             check_file(self.directory / file, self.directory)
         except ModelError as error:
-            raise NotHere(f"{file} was replaced") from error
+            raise MissingData(f"{file} was replaced") from error
         with (self.directory / file).open("rb") as opened:
             opened.seek(offset)
             data = opened.read(size)
         if len(data) < size:
-            raise NotHere(f"{file} has no bytes [{offset}, {offset + size})")
+            raise MissingData(f"{file} has no bytes [{offset}, {offset + size})")
         return data
 
 
@@ -93,9 +93,11 @@ def _list_metadata(directory: Path) -> Iterator[MetadataFile]:
 
 
 def _list_weights(file: ChunkedFile) -> WeightsFile:
-    digest = digest_of(file.read(0, file.head))
+    digest = digest_of(file.read(0, file.header_size))
     changed = min(max(0, file.path.stat().st_mtime_ns), MAX_CHANGED)
-    return WeightsFile(file.path.name, file.size, file.head, digest, tuple(file.held()), changed)
+    return WeightsFile(
+        file.path.name, file.size, file.header_size, digest, tuple(file.held()), changed
+    )
 
 
 def stamp_of(directory: Path) -> Stamp:

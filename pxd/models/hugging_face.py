@@ -20,7 +20,7 @@ from pxd.models.describe import describe_checkpoint, indexed_files, missing_numb
 from pxd.models.errors import ModelError
 from pxd.models.hub_download import Progress, download
 from pxd.models.integrity import damaged_metadata, discard_blob, is_damaged_blob
-from pxd.models.local_models import USUAL, is_model, part_names
+from pxd.models.local_models import DEFAULT_QUANTIZATION, is_model, part_names
 from pxd.models.manifest import METADATA
 
 log = logging.getLogger("pxd.models")
@@ -53,7 +53,7 @@ def fetch_metadata(
         if not (directory / "config.json").is_file():
             raise ModelError(
                 f"the hub's {name} has no config.json; is this a language model? If it has GGUF "
-                f"files, name one: {name}:{USUAL}"
+                f"files, name one: {name}:{DEFAULT_QUANTIZATION}"
             )
         if not _has_index(name, directory):
             _fetch_files(name, directory.name, _weight_files(name, directory), progress)
@@ -149,7 +149,7 @@ def fetch_gguf(name: str, progress: Progress = lambda _: None) -> Path | None:
 def choose_gguf(repository: str, files: list[str], wanted: str) -> str:
     """Choose by quantisation or file name. If none is wanted, take the usual quantisation, or the
     only file. Raises `ModelError`."""
-    for each in (wanted,) if wanted else (USUAL, ""):
+    for each in (wanted,) if wanted else (DEFAULT_QUANTIZATION, ""):
         found = [
             file
             for file in files

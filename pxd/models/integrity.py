@@ -18,15 +18,15 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, NotHere, digest_of
+from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_of
 from pxd.models.describe import describe_checkpoint, revision_of
-from pxd.models.errors import Damaged, ModelError
+from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.manifest import metadata_files
 from pxd.wire import DECODE_ERRORS
 
-HEADS = f"{SIDE_DIRECTORY}/heads"
+HEADER_DIGESTS = f"{SIDE_DIRECTORY}/heads"
 """In a copy: how many bytes at the start of each file are not in chunks, and their digest."""
-Heads = dict[str, tuple[int, bytes]]
+HeaderDigests = dict[str, tuple[int, bytes]]
 
 CHUNKS_AT_A_TIME = 64
 READ_BYTES = 16 << 20
@@ -44,12 +44,18 @@ def damaged_metadata(directory: Path) -> list[str]:
         files = (path for path in metadata_files(directory) if is_damaged_blob(path))
         return [path.relative_to(directory).as_posix() for path in files]
     try:
-        heads = msgspec.msgpack.decode((directory / HEADS).read_bytes(), type=Heads)
+        headers = msgspec.msgpack.decode(
+            (directory / HEADER_DIGESTS).read_bytes(), type=HeaderDigests
+        )
     except FileNotFoundError:
         return []  # no copy, or one that an earlier release made
     except (*DECODE_ERRORS, OSError):
-        return [HEADS]
-    return [name for name, head in heads.items() if not _begins_with(directory / name, *head)]
+        return [HEADER_DIGESTS]
+    return [
+        name
+        for name, header_size in headers.items()
+        if not _begins_with(directory / name, *header_size)
+    ]
 
 
 def _begins_with(path: Path, size: int, digest: bytes) -> bool:
@@ -128,10 +134,10 @@ def verify_weights(
             runs = [run for path in paths for run in _runs(ChunkedFile(path, digests), tensors)]
             total += sum(file.span(first, count)[1] for file, first, count in runs)
             found = list(filter(None, pool.map(chunks, runs)))
-    except (OSError, NotHere) as error:
+    except (OSError, MissingData) as error:
         raise ModelError(f"{directory} cannot be checked: {error}") from error
     if found and not (directory / SIDE_DIRECTORY).is_dir():
-        raise Damaged(
+        raise ChecksumError(
             f"{found[0]} has changed, though not the file's modification time: restore it in "
             f"{directory}, or `touch` it if that was meant"
         )

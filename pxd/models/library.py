@@ -7,14 +7,14 @@ from pathlib import Path
 from pxd.models import hugging_face
 from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint as mark_of
+from pxd.models.files_digest import digest_files
 from pxd.models.hub_download import discard_partial
 from pxd.models.integrity import damaged_metadata
 from pxd.models.manifest import TOKENIZERS, read_label
-from pxd.models.model_store import Store
+from pxd.models.model_store import ModelStore
 
 
-class Library:
+class ModelLibrary:
     """Finds models in people's own directories, in the hub's cache, and below `root`, where those
     from other nodes are."""
 
@@ -29,20 +29,20 @@ class Library:
         self._report = report
         self._damage: dict[str, str] = {}
         self._sources = sources
-        self.store = Store(root / "models")
+        self.store = ModelStore(root / "models")
         self.digests = root / "digests"
 
     def find(
-        self, name: str, fingerprint: str = "", revision: str = "", mark: str = ""
+        self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
     ) -> Path | None:
         """A directory with at least the model's configuration, tokenizer and layout. A fingerprint
         or mark must match. Among the hub's commits, `revision` is preferred."""
-        for directory in self._places(name, fingerprint, revision, mark):
+        for directory in self._candidates(name, fingerprint, revision, files_digest):
             if (
                 self._is_intact(name, directory)
                 and _checkpoint(directory, fingerprint) is not None
                 and _usable(directory)
-                and (not mark or mark_of(directory) == mark)
+                and (not files_digest or digest_files(directory) == files_digest)
             ):
                 return directory
         return None
@@ -61,7 +61,7 @@ class Library:
         self, name: str, fingerprint: str, start: int, end: int | None, revision: str = ""
     ) -> Path | None:
         """A directory with all that a stage of layers [start, end) needs; None is the last."""
-        for directory in self._places(name, fingerprint, revision):
+        for directory in self._candidates(name, fingerprint, revision):
             checkpoint = _checkpoint(directory, fingerprint)
             if self._is_intact(name, directory) and checkpoint is not None:
                 tensors = checkpoint.tensors_for(start, checkpoint.layers if end is None else end)
@@ -95,21 +95,23 @@ class Library:
             )
         return "".join(f"{each}; " for each in found if each)
 
-    def _places(self, name: str, fingerprint: str, revision: str, mark: str = "") -> Iterator[Path]:
+    def _candidates(
+        self, name: str, fingerprint: str, revision: str, files_digest: str = ""
+    ) -> Iterator[Path]:
         sources = self._sources(name)
         for source in sources:
             for wanted in dict.fromkeys((revision, "")):
-                if (place := _cached(source, wanted)) is not None:
-                    yield place
+                if (path := _cached(source, wanted)) is not None:
+                    yield path
         # Releases that had no names labelled copies with the source.
         for label in dict.fromkeys((name, *sources)):
-            if (kept := self.store.find(label, fingerprint, mark)) is not None:
+            if (kept := self.store.find(label, fingerprint, files_digest)) is not None:
                 yield kept
 
     def elsewhere(self, name: str) -> Path | None:
         """Where a model's files are, except for copies from other nodes."""
         found = (_cached(source) for source in self._sources(name))
-        return next((place for place in found if place is not None), None)
+        return next((path for path in found if path is not None), None)
 
     def remove(self, name: str) -> int:
         """Delete all copies of a model from other nodes, and its unfinished downloads; returns how

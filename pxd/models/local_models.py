@@ -16,7 +16,7 @@ from pxd.models.describe import indexed_files
 from pxd.models.errors import ModelError
 from pxd.settings import GGUF
 
-USUAL = "Q4_K_M"
+DEFAULT_QUANTIZATION = "Q4_K_M"
 """The quantisation that people mean who name none; it is that of llama.cpp and Ollama, too."""
 
 HUB = "Hugging Face"
@@ -57,7 +57,11 @@ def find_local(name: str, *, hub_only: bool = False) -> str | None:
     models = (model for model in local_models() if model.program == HUB or not hub_only)
     sources = {model.name: model.source for model in models}
     # A repository with other weights, too, means those.
-    names = (name, f"{name}:latest", *([f"{name}:{USUAL}"] if may_be_gguf(name) else []))
+    names = (
+        name,
+        f"{name}:latest",
+        *([f"{name}:{DEFAULT_QUANTIZATION}"] if may_be_gguf(name) else []),
+    )
     return next((sources[each] for each in names if each in sources), None)
 
 
@@ -145,7 +149,7 @@ def _paths() -> Iterator[tuple[str, Path]]:
     """Yield the directories and files that may be models, each with the program that has it."""
     from huggingface_hub.constants import HF_HUB_CACHE
 
-    for root in _open_to_us(Path(HF_HUB_CACHE)):
+    for root in _readable(Path(HF_HUB_CACHE)):
         for snapshot in sorted(root.glob("models--*/snapshots/*"), key=_age):
             yield from ((HUB, path) for path in _in_directory(snapshot))
     for root in _roots("OLLAMA_MODELS", ".ollama/models", "/usr/share/ollama/.ollama/models"):
@@ -160,15 +164,15 @@ def _paths() -> Iterator[tuple[str, Path]]:
 def _roots(variable: str, *usual: str) -> list[Path]:
     """Where a program keeps its models: what a variable says, else the usual places."""
     chosen = os.environ.get(variable)
-    return _open_to_us(*([Path(chosen)] if chosen else [Path.home() / place for place in usual]))
+    return _readable(*([Path(chosen)] if chosen else [Path.home() / path for path in usual]))
 
 
-def _open_to_us(*places: Path) -> list[Path]:
+def _readable(*paths: Path) -> list[Path]:
     """Without those that another user keeps closed, as the user `ollama` often does."""
     found = []
-    for place in places:
+    for path in paths:
         with suppress(PermissionError):
-            found += [place] if place.is_dir() else []
+            found += [path] if path.is_dir() else []
     return found
 
 

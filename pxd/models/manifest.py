@@ -49,7 +49,7 @@ class MetadataFile(msgspec.Struct, frozen=True, array_like=True):
     digest: Digest
 
     @property
-    def head(self) -> int:
+    def header_size(self) -> int:
         return self.size
 
 
@@ -58,7 +58,7 @@ class WeightsFile(msgspec.Struct, frozen=True, array_like=True):
 
     name: WeightsName
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES)]
-    head: Annotated[int, msgspec.Meta(ge=8, le=MAX_HEADER_BYTES + 8)]
+    header_size: Annotated[int, msgspec.Meta(ge=8, le=MAX_HEADER_BYTES + 8)]
     """Bytes before the first tensor; `digest` covers them."""
     digest: Digest
     held: Annotated[tuple[Run, ...], msgspec.Meta(max_length=MAX_RUNS)] = ()
@@ -67,8 +67,8 @@ class WeightsFile(msgspec.Struct, frozen=True, array_like=True):
     """When the file last changed, in nanoseconds on the source's clock."""
 
     def has(self, chunk: int) -> bool:
-        place = bisect_right(self.held, (chunk, inf)) - 1
-        return place >= 0 and chunk < sum(self.held[place])
+        index = bisect_right(self.held, (chunk, inf)) - 1
+        return index >= 0 and chunk < sum(self.held[index])
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +76,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     fingerprint: Fingerprint
     """Identifies configuration and weights; stages compare it."""
-    mark: Fingerprint
+    files_digest: Fingerprint
     """Identifies the tokenizer too."""
     revision: Fingerprint = ""
     """The hub's commit, if the model comes from there."""
@@ -91,7 +91,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def identity(self) -> tuple[str, str]:
-        return self.fingerprint, self.mark
+        return self.fingerprint, self.files_digest
 
     def flaw(self) -> str:
         """What is wrong with the manifest beyond its types; empty if nothing is."""
@@ -100,28 +100,28 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
             return "it names a file twice"
         if "config.json" not in names:
             return "it has no config.json"
-        small = sum(file.head for file in self.everything)
+        small = sum(file.header_size for file in self.everything)
         if small > MAX_METADATA_BYTES or sum(f.size for f in self.weights) > MAX_MODEL_BYTES:
             return "it is too large"
-        if any(file.head > file.size for file in self.weights):
+        if any(file.header_size > file.size for file in self.weights):
             return "a header is longer than its file"
         return ""
 
 
-class Label(msgspec.Struct, frozen=True):
+class ModelLabel(msgspec.Struct, frozen=True):
     """Says which model a directory holds that pxd fills. Fields mean the same as in `Manifest`."""
 
     name: Name
     fingerprint: Fingerprint
-    mark: Fingerprint
+    files_digest: Fingerprint = msgspec.field(name="mark")  # its name in existing stores
     revision: Fingerprint = ""
     source: Fingerprint = ""
 
 
-def read_label(directory: Path) -> Label | None:
+def read_label(directory: Path) -> ModelLabel | None:
     """Read a directory's label; None if it has none. Raises `ModelError` if it is unreadable."""
     try:
-        return msgspec.json.decode((directory / LABEL).read_bytes(), type=Label)
+        return msgspec.json.decode((directory / LABEL).read_bytes(), type=ModelLabel)
     except FileNotFoundError:
         return None
     except (*DECODE_ERRORS, OSError) as error:
@@ -129,13 +129,16 @@ def read_label(directory: Path) -> Label | None:
 
 
 def one_revision(
-    manifests: Mapping[str, Manifest], fingerprint: str = "", mark: str = ""
+    manifests: Mapping[str, Manifest], fingerprint: str = "", files_digest: str = ""
 ) -> dict[str, Manifest]:
-    """Choose sources that have the same files: those of `fingerprint` and `mark` if given, else the
-    most common ones; in a tie, those of the first source."""
+    """Choose sources that have the same files: those of `fingerprint` and `files_digest` if given,
+    else the most common ones; in a tie, those of the first source."""
     groups: dict[tuple[str, str], dict[str, Manifest]] = {}
     for source, manifest in manifests.items():
-        if fingerprint in ("", manifest.fingerprint) and mark in ("", manifest.mark):
+        if fingerprint in ("", manifest.fingerprint) and files_digest in (
+            "",
+            manifest.files_digest,
+        ):
             groups.setdefault(manifest.identity, {})[source] = manifest
     return max(groups.values(), key=len, default={})
 
@@ -145,7 +148,7 @@ def layout(manifests: Iterable[Manifest]) -> list[WeightsFile]:
     seen: defaultdict[str, Counter[WeightsFile]] = defaultdict(Counter)
     for manifest in manifests:
         for file in manifest.weights:
-            seen[file.name][WeightsFile(file.name, file.size, file.head, file.digest)] += 1
+            seen[file.name][WeightsFile(file.name, file.size, file.header_size, file.digest)] += 1
     return [counts.most_common(1)[0][0] for _, counts in sorted(seen.items())]
 
 

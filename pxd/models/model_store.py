@@ -16,59 +16,59 @@ import msgspec
 
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, digest_of, journal_path
 from pxd.models.describe import describe_checkpoint
-from pxd.models.errors import ModelError, NoRoom
-from pxd.models.fingerprint import fingerprint
-from pxd.models.integrity import HEADS, Heads
+from pxd.models.errors import DiskFull, ModelError
+from pxd.models.files_digest import digest_files
+from pxd.models.integrity import HEADER_DIGESTS, HeaderDigests
 from pxd.models.manifest import (
     LABEL,
-    Label,
     Manifest,
     MetadataFile,
+    ModelLabel,
     WeightsFile,
     metadata_files,
     read_label,
 )
 
 
-class Store:
+class ModelStore:
     """The models below `root`."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
-    def place(self, name: str, model: "Manifest | Label") -> Path:
+    def directory_of(self, name: str, model: Manifest | ModelLabel) -> Path:
         """The directory for exactly this model, whether it exists or not."""
-        content = msgspec.json.encode((name, model.fingerprint, model.mark))
+        content = msgspec.json.encode((name, model.fingerprint, model.files_digest))
         slug = re.sub(r"[^A-Za-z0-9.-]+", "-", name.rstrip("/").rpartition("/")[2]).strip("-.")
         return self._root / f"{slug[:60] or 'model'}-{hashlib.sha256(content).hexdigest()[:16]}"
 
-    def workplace(self, name: str) -> Path:
+    def staging_directory(self, name: str) -> Path:
         """Where a quantised copy is made before `adopt` stores it."""
         return self._root / f".{hashlib.sha256(name.encode()).hexdigest()[:16]}.part"
 
     def adopt(self, name: str, source: str) -> None:
         """Store the copy in the workplace of `name`; `source` is the original's fingerprint."""
-        directory = self.workplace(name)
+        directory = self.staging_directory(name)
         checkpoint = describe_checkpoint(directory)
-        label = Label(name, checkpoint.fingerprint, fingerprint(directory), source=source)
+        label = ModelLabel(name, checkpoint.fingerprint, digest_files(directory), source=source)
         # Open all files first: once there is a journal, chunks without a digest count as missing.
         for file in open_weights(directory):
             file.digests(0, file.count)
             with file.path.open("rb") as written:
                 os.fsync(written.fileno())
         write_label(directory, label)
-        place = self.place(name, label)
-        shutil.rmtree(place, ignore_errors=True)
-        directory.rename(place)
+        directory_of = self.directory_of(name, label)
+        shutil.rmtree(directory_of, ignore_errors=True)
+        directory.rename(directory_of)
 
-    def find(self, name: str, fingerprint: str = "", mark: str = "") -> Path | None:
+    def find(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path | None:
         """The directory of a model, the latest if there are several. It may be incomplete."""
         found = [
             (changed, directory)
             for changed, directory, label in self._labels()
             if label.name == name
             and fingerprint in ("", label.fingerprint)
-            and mark in ("", label.mark)
+            and files_digest in ("", label.files_digest)
         ]
         return max(found)[1] if found else None
 
@@ -86,10 +86,10 @@ class Store:
 
     def discard_unfinished(self) -> None:
         """Delete what a killed node left of copies. Call this before any copy is made."""
-        for place in self._root.glob(".*.part"):
-            shutil.rmtree(place, ignore_errors=True)
+        for directory_of in self._root.glob(".*.part"):
+            shutil.rmtree(directory_of, ignore_errors=True)
 
-    def _labels(self) -> Iterator[tuple[int, Path, Label]]:
+    def _labels(self) -> Iterator[tuple[int, Path, ModelLabel]]:
         """Yield each label with the time when it was written."""
         for path in sorted(self._root.glob(f"*/{LABEL}")):
             directory = path.parents[1]
@@ -100,10 +100,10 @@ class Store:
                 continue  # from another release, or being deleted now
 
 
-def make_place(directory: Path, size: int) -> None:
+def make_directory(directory: Path, size: int) -> None:
     """Make a directory that pxd fills, with room for `size` bytes. Raises `ModelError`."""
     (directory / SIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
-    check_room(directory, size)
+    check_disk_space(directory, size)
 
 
 def make_empty(directory: Path) -> None:
@@ -118,35 +118,35 @@ def open_weights(directory: Path) -> list[ChunkedFile]:
     return [ChunkedFile(path) for path in sorted(directory.glob("model*.safetensors"))]
 
 
-def write_label(directory: Path, label: Label) -> None:
+def write_label(directory: Path, label: ModelLabel) -> None:
     """Call this last: a directory without a label counts as incomplete. Small files and
     headers count as intact as they are now."""
     content = msgspec.json.encode(label)
-    heads: Heads = {LABEL: (len(content), digest_of(content))}
+    headers: HeaderDigests = {LABEL: (len(content), digest_of(content))}
     for path in metadata_files(directory):
         data = path.read_bytes()
-        heads[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
+        headers[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
     for file in open_weights(directory):
-        heads[file.path.name] = file.head, digest_of(file.read(0, file.head))
-    _replace(directory / HEADS, msgspec.msgpack.encode(heads))
+        headers[file.path.name] = file.header_size, digest_of(file.read(0, file.header_size))
+    _replace(directory / HEADER_DIGESTS, msgspec.msgpack.encode(headers))
     _replace(directory / LABEL, content)
 
 
-def has_head(directory: Path, file: MetadataFile | WeightsFile) -> bool:
+def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
     """Whether a file's header is here, or all of a small file."""
     path = directory / file.name
     if not path.is_file() or path.stat().st_size != file.size:
         return False
     with path.open("rb") as opened:
-        return digest_of(opened.read(file.head)) == file.digest
+        return digest_of(opened.read(file.header_size)) == file.digest
 
 
-def put_head(directory: Path, file: MetadataFile | WeightsFile, head: bytes) -> None:
-    """Make a file that begins with `head`, followed by holes."""
+def write_header(directory: Path, file: MetadataFile | WeightsFile, header_size: bytes) -> None:
+    """Make a file that begins with `header_size`, followed by holes."""
     (directory / file.name).parent.mkdir(exist_ok=True)
     # A journal of an earlier file with this name is no longer valid.
     journal_path(directory / file.name).unlink(missing_ok=True)
-    _replace(directory / file.name, head, file.size)
+    _replace(directory / file.name, header_size, file.size)
 
 
 def _replace(path: Path, data: bytes, size: int = 0) -> None:
@@ -163,15 +163,15 @@ def _replace(path: Path, data: bytes, size: int = 0) -> None:
 def disk_error(name: str, error: OSError) -> ModelError:
     """Explain why the disk could not store a model."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return NoRoom(f"no space left for {name}: free some, and it continues by itself")
+        return DiskFull(f"no space left for {name}: free some, and it continues by itself")
     return ModelError(f"{name} cannot be stored here: {error}")
 
 
-def check_room(directory: Path, wanted: int) -> None:
+def check_disk_space(directory: Path, wanted: int) -> None:
     """Raises `ModelError` if there is no room for `wanted` more bytes."""
     free = shutil.disk_usage(directory).free
     if free < wanted:
-        raise NoRoom(
+        raise DiskFull(
             f"no space left: {wanted / (1 << 30):.2f} GiB are needed and {directory} has "
             f"{free / (1 << 30):.2f} GiB free; free some, and it continues by itself"
         )

@@ -19,20 +19,20 @@ from pxd.models.describe import Checkpoint
 from pxd.weights.dtypes import NUMPY_DTYPES, to_float32
 from pxd.weights.safetensors import TensorInfo, read_header
 
-TIMES = 3.5
+MAX_RATIO = 3.5
 """How many times as large as all its neighbours a tensor has to be to look damaged. Honest ones are
 at most 1.9 times as large."""
-AROUND = 2
+NEIGHBOURS = 2
 """How many layers before and behind it are a layer's neighbours."""
 
 SWAPPED, USUAL = 0.25, -0.5
 """How much more like the others a matrix has to be with rows and columns swapped, to look damaged.
 Most have to be less like them by the second, for that to mean anything. Honest ones are below
 -0.05, damaged ones mostly above 0.5."""
-FEWEST = 4
+MIN_LAYERS = 4
 """How many layers it takes to know what is usual."""
 
-LENGTH, STRETCHES = 1024, 32
+SAMPLE_LENGTH, SAMPLES = 1024, 32
 """How many numbers in a row to read of a tensor, and how often."""
 SIDE = 512
 """How many rows and columns of a matrix to compare."""
@@ -41,7 +41,7 @@ LISTED = 3
 _NORM = re.compile(r"(norm|\bln)\w*\.weight$")
 _EXPERT = re.compile(r"\.experts\.")
 
-Numbers = np.ndarray[Any, np.dtype[np.float32]]
+Floats = np.ndarray[Any, np.dtype[np.float32]]
 
 
 class _Tensor:
@@ -53,31 +53,31 @@ class _Tensor:
 
     def size(self) -> float:
         """The root of the mean square."""
-        step = max(LENGTH, len(self._stored) // STRETCHES)
+        step = max(SAMPLE_LENGTH, len(self._stored) // SAMPLES)
         starts = range(0, len(self._stored), step)
-        parts = [to_float32(self._stored[start : start + LENGTH]) for start in starts]
+        parts = [to_float32(self._stored[start : start + SAMPLE_LENGTH]) for start in starts]
         return float(np.sqrt(np.mean(np.square(np.concatenate(parts), dtype=np.float64))))
 
     @cached_property
-    def profiles(self) -> tuple[Numbers, Numbers]:
+    def profiles(self) -> tuple[Floats, Floats]:
         some = [np.linspace(0, side - 1, min(side, SIDE)).astype(int) for side in self.shape]
         squares = np.square(to_float32(self._stored.reshape(self.shape)[np.ix_(*some)]))
-        rows, columns = (_normal(np.log(squares.mean(axis) + 1e-30)) for axis in (1, 0))
+        rows, columns = (_standardized(np.log(squares.mean(axis) + 1e-30)) for axis in (1, 0))
         return rows, columns
 
 
 def find_odd_weights(directory: Path, checkpoint: Checkpoint, start: int, end: int) -> str:
     """Say what looks damaged in layers [start, end); empty if nothing does. Raises `ModelError` and
     `OSError`."""
-    kinds = _by_kind(directory, checkpoint, range(start - AROUND, end + AROUND))
+    kinds = _by_kind(directory, checkpoint, range(start - NEIGHBOURS, end + NEIGHBOURS))
     found = []
     for kind, layers in kinds.items():
         sizes = {layer: tensor.size() for layer, tensor in layers.items()}
-        times = {layer: _times(sizes, layer) for layer in layers if start <= layer < end}
+        ratios = {layer: _ratio(sizes, layer) for layer in layers if start <= layer < end}
         found += [
-            f"{layers[layer].name} is {times[layer]:.0f} times as large as in the layers around it"
-            for layer in sorted(times)
-            if times[layer] > TIMES
+            f"{layers[layer].name} is {ratios[layer]:.0f} times as large as in the layers around it"
+            for layer in sorted(ratios)
+            if ratios[layer] > MAX_RATIO
         ]
         found += [
             f"{layers[layer].name} has its rows and columns swapped"
@@ -104,7 +104,7 @@ def _by_kind(
             # Norms with biases differ too much from layer to layer.
             norm = _NORM.search(name) and f"{name.removesuffix('weight')}bias" not in header
             # A single scale for a weight depends on its greatest number alone.
-            matrix = len(info.shape) > 1 and math.prod(info.shape) >= LENGTH
+            matrix = len(info.shape) > 1 and math.prod(info.shape) >= SAMPLE_LENGTH
             known = info.dtype in NUMPY_DTYPES and (matrix or norm)
             there = info.nbytes > 0 and name not in checkpoint.absent
             if layer is not None and layer in wanted and known and there:
@@ -114,11 +114,11 @@ def _by_kind(
     return kinds
 
 
-def _times(sizes: dict[int, float], layer: int) -> float:
+def _ratio(sizes: dict[int, float], layer: int) -> float:
     """How many times as large a tensor is as the greatest of its neighbours; 0 if it has none."""
-    around = range(layer - AROUND, layer + AROUND + 1)
+    around = range(layer - NEIGHBOURS, layer + NEIGHBOURS + 1)
     others = [sizes[other] for other in around if other != layer and other in sizes]
-    return sizes[layer] / max(others) if len(others) >= AROUND and max(others) > 0 else 0.0
+    return sizes[layer] / max(others) if len(others) >= NEIGHBOURS and max(others) > 0 else 0.0
 
 
 def _transposed(kind: str, kinds: dict[str, dict[int, _Tensor]]) -> list[int]:
@@ -127,7 +127,7 @@ def _transposed(kind: str, kinds: dict[str, dict[int, _Tensor]]) -> list[int]:
     shapes = {tensor.shape for tensor in layers.values()}
     shape = next(iter(shapes))
     square = len(shapes) == 1 and len(shape) == 2 and shape[0] == shape[1]
-    if len(layers) < FEWEST or not square or _EXPERT.search(kind):
+    if len(layers) < MIN_LAYERS or not square or _EXPERT.search(kind):
         return []
     rows, columns = (
         np.stack(each) for each in zip(*(t.profiles for t in layers.values()), strict=True)
@@ -135,16 +135,16 @@ def _transposed(kind: str, kinds: dict[str, dict[int, _Tensor]]) -> list[int]:
     # One side belongs to the hidden state, as with matrices that are not square.
     hidden = [_hidden(layer, shape[0], kinds) for layer in layers]
     by_rows, by_columns = (
-        np.array([max((_alike(own, other) for other in others), default=0.0)
+        np.array([max((_correlation(own, other) for other in others), default=0.0)
                   for own, others in zip(each, hidden, strict=True)])
         for each in (rows, columns)
     )  # fmt: skip
     facing = by_rows - by_columns
     facing = facing if np.median(facing) > 0 else -facing
-    usual_rows, usual_columns = (_normal(np.median(each, axis=0)) for each in (rows, columns))
+    usual_rows, usual_columns = (_standardized(np.median(each, axis=0)) for each in (rows, columns))
     gains = [
-        _alike(own, usual_columns) - _alike(own, usual_rows)
-        + _alike(other, usual_rows) - _alike(other, usual_columns) - faces
+        _correlation(own, usual_columns) - _correlation(own, usual_rows)
+        + _correlation(other, usual_rows) - _correlation(other, usual_columns) - faces
         for own, other, faces in zip(rows, columns, facing, strict=True)
     ]  # fmt: skip
     if np.median(gains) > USUAL:
@@ -152,7 +152,7 @@ def _transposed(kind: str, kinds: dict[str, dict[int, _Tensor]]) -> list[int]:
     return [layer for layer, gain in zip(layers, gains, strict=True) if gain > SWAPPED]
 
 
-def _hidden(layer: int, size: int, kinds: dict[str, dict[int, _Tensor]]) -> Sequence[Numbers]:
+def _hidden(layer: int, size: int, kinds: dict[str, dict[int, _Tensor]]) -> Sequence[Floats]:
     """Profiles of a layer's other matrices, along the side of this size."""
     found = []
     for kind, layers in kinds.items():
@@ -164,10 +164,10 @@ def _hidden(layer: int, size: int, kinds: dict[str, dict[int, _Tensor]]) -> Sequ
     return found
 
 
-def _alike(one: Numbers, other: Numbers) -> float:
+def _correlation(one: Floats, other: Floats) -> float:
     return abs(float((one * other).mean()))
 
 
-def _normal(values: Numbers) -> Numbers:
+def _standardized(values: Floats) -> Floats:
     """Shift and scale to a mean of 0 and a spread of 1."""
     return np.asarray((values - values.mean()) / (values.std() + 1e-9), np.float32)

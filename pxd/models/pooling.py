@@ -27,7 +27,7 @@ _OLD_NAMES = {
 }
 
 
-class Embedding(msgspec.Struct, frozen=True):
+class EmbeddingConfig(msgspec.Struct, frozen=True):
     """How a model's vectors of `size` numbers are made. With a `flaw`, pxd cannot make them."""
 
     pooling: Pooling = "mean"
@@ -39,9 +39,9 @@ class Embedding(msgspec.Struct, frozen=True):
 
     def finish(self, vector: bytes, dimensions: int | None) -> Sequence[float]:
         """The embedding for a `pxd.wire.Vector`."""
-        numbers = array("f", vector)[:dimensions]
-        length = math.hypot(*numbers) if self.normalizes else 1.0
-        return array("f", (number / (length or 1.0) for number in numbers))
+        values = array("f", vector)[:dimensions]
+        length = math.hypot(*values) if self.normalizes else 1.0
+        return array("f", (value / (length or 1.0) for value in values))
 
 
 class _Module(msgspec.Struct):
@@ -49,20 +49,20 @@ class _Module(msgspec.Struct):
     path: str = ""
 
 
-def read_embedding(directory: Path) -> Embedding:
+def read_embedding(directory: Path) -> EmbeddingConfig:
     """Never raises: what is wrong with the files concerns only requests for embeddings."""
     try:
         return _read(directory)
     except ModelError as error:
-        return Embedding(flaw=str(error))
+        return EmbeddingConfig(flaw=str(error))
 
 
-def _read(directory: Path) -> Embedding:
+def _read(directory: Path) -> EmbeddingConfig:
     config = ModelConfig.read(directory)
     if config.raw.get("is_causal") is False:
         raise ModelError("its tokens attend to later ones, which pxd cannot do")
     shortens = config.raw.get("is_matryoshka") is True
-    plain = Embedding(size=config.hidden_size, shortens=shortens)
+    plain = EmbeddingConfig(size=config.hidden_size, shortens=shortens)
     if not (directory / _FILE).is_file():
         return plain
     pooling, normalizes = None, False

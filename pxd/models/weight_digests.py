@@ -1,7 +1,7 @@
 """Computes digests of a model's weights without reading all of a large file.
 
 Files up to `WHOLE_BYTES` are read whole. From larger ones, only some pages are read: the first, the
-middle and the last one of every tensor, and one in each `PLACES`th part of the file. Training,
+middle and the last one of every tensor, and one in each `SAMPLES`th part of the file. Training,
 merging and quantising change nearly all numbers, so they always show; a change of a few numbers in
 a large file may not. The digests of chunks, which weights travel with, show that too.
 """
@@ -16,7 +16,7 @@ from pxd.models.errors import ModelError
 from pxd.weights.safetensors import TensorInfo, read_header
 
 WHOLE_BYTES = 64 << 20
-PLACES = 512
+SAMPLES = 512
 PAGE_BYTES = 4096
 _AT_ONCE = 1 << 20
 _DIGEST_BYTES = 16
@@ -39,10 +39,10 @@ def tensor_digests(path: Path) -> Mapping[str, bytes]:
 @lru_cache(maxsize=1024)
 def _tensor_digests(path: Path, stamp: Stamp) -> Mapping[str, bytes]:
     header, size = read_header(path), stamp[1]
-    head = size - sum(tensor.nbytes for tensor in header.values())
+    header_size = size - sum(tensor.nbytes for tensor in header.values())
     with path.open("rb", buffering=0) as file:
         return {
-            name: _digest(file.fileno(), head + tensor.data_offsets[0], tensor, size)
+            name: _digest(file.fileno(), header_size + tensor.data_offsets[0], tensor, size)
             for name, tensor in header.items()
         }
 
@@ -55,7 +55,7 @@ def _digest(descriptor: int, begin: int, tensor: TensorInfo, file_size: int) -> 
             digest.update(os.pread(descriptor, size, begin + offset))
     else:
         last = max(0, tensor.nbytes - PAGE_BYTES)
-        steps = max(2, -(-tensor.nbytes * PLACES // file_size))
+        steps = max(2, -(-tensor.nbytes * SAMPLES // file_size))
         for offset in sorted({last * step // steps for step in range(steps + 1)}):
             size = min(PAGE_BYTES, tensor.nbytes - offset)
             digest.update(os.pread(descriptor, size, begin + offset))

@@ -332,7 +332,7 @@ class FakeChoices:
         return ModelChoiceResult(name, list(choice.names), list(choice.outgoing), changed)
 
 
-class FakeAdded:
+class FakeDownloads:
     """Has everything at once, but for `nonsense` and `needed`."""
 
     def __init__(self) -> None:
@@ -367,7 +367,7 @@ class FakeDaemon:
         self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.access)
         self.drains = FakeDrains()
         self.served_models = FakeChoices()
-        self.added = FakeAdded()
+        self.downloads = FakeDownloads()
         self.control_token = TOKEN
         self.ingress = FakeIngress()
         self.cluster = serving_status()

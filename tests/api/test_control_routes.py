@@ -45,7 +45,7 @@ def test_files(server: LiveServer) -> None:
     added = post(server, "models/add", {"model": "other"}).json()
     assert added == {"name": "other", "state": "fetching", "progress": 0.0, "reason": ""}
     post(server, "models/add", {"model": "other", "quantize": 8})
-    assert server.daemon.added.names == ["other", "other-8bit"]
+    assert server.daemon.downloads.names == ["other", "other-8bit"]
     removed = post(server, "models/remove", {"model": "other"}).json()
     assert removed == {"model": "other", "deleted": True, "left": "/hub/cache"}
 

@@ -143,7 +143,7 @@ def test_add_waits_until_it_is_here(server: LiveServer) -> None:
     added(server, state="here", progress=1.0)
     done = pxd("models", "add", "acme/other")
     assert done.exit_code == 0, done.stderr
-    assert server.daemon.added.names == ["acme/other"]
+    assert server.daemon.downloads.names == ["acme/other"]
     assert "acme/other is on this node; `pxd models use acme/other` serves it" in done.stdout
     assert "on its way" in pxd("models", "add", "--no-wait", "acme/other").stdout
 
@@ -180,7 +180,7 @@ def test_a_model_is_used_with_an_adapter(server: LiveServer, tmp_path: Path) -> 
     assert done.exit_code == 0, done.stderr
     assert server.daemon.served_models.choice.names == ("demo", "sql")
     assert pxd("models", "add", "--no-wait", *given).exit_code == 0
-    assert server.daemon.added.names == [with_adapter("acme/other", str(tmp_path))]
+    assert server.daemon.downloads.names == [with_adapter("acme/other", str(tmp_path))]
     assert pxd("models", "use", "acme/other", "--name", "sql").exit_code == 2
     for missing in ("./nowhere", "nowhere"):
         assert pxd("models", "use", "acme/other", "--adapter", missing).exit_code == 2

@@ -157,9 +157,9 @@ def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
     assert only(versions_and_files.versions(facts(ben))).remedy == "update ben to pxd 0.1.0"
 
 
-def holding(who: Peer, mark: str) -> Peer:
+def holding(who: Peer, files_digest: str) -> Peer:
     return msgspec.structs.replace(
-        who, record=record(who.name, models=(HeldModel("demo", mark), HeldModel("other")))
+        who, record=record(who.name, models=(HeldModel("demo", files_digest), HeldModel("other")))
     )
 
 

@@ -9,10 +9,10 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from pxd.engine.blocks import blocks_for
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import NAME, UncachedAttention, attention_backend
-from pxd.executors.torch.cpu.fused import Attention, fuse
-from pxd.executors.torch.cpu.packed_layer import SHORT, PackedLayer
+from pxd.executors.torch.cpu.fused import fuse
+from pxd.executors.torch.cpu.packed_layer import MAX_CONTEXT_LEN, PackedLayer
 from pxd.executors.torch.kv_cache import TorchKVCache
-from pxd.executors.torch.packed import OnCpu
+from pxd.executors.torch.packed import CpuPackedWeight
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.executors.torch.repack import QuantizedTensor
 from pxd.weights.quantized_weight import QuantizedWeight
@@ -36,7 +36,7 @@ def pack(layer: torch.nn.Linear, bits: int) -> None:
     weight = QuantizedWeight(packed, scales.numpy(), bits, 32, -7.5 * scales.numpy())
     in_memory = StoredWeight("gptq", weight.shape, bits, 32, (), lambda: weight)
     stored = QuantizedTensor(in_memory, [], torch.float32)
-    OnCpu(stored, torch.float32, CPU).put_into(layer)
+    CpuPackedWeight(stored, torch.float32, CPU).put_into(layer)
 
 
 @pytest.mark.parametrize(
@@ -68,11 +68,16 @@ def test_results_are_those_of_the_models_own_layers(
             return model(places % 50, position_ids=places, past_key_values=backend).logits[0]
 
     # Packed layers attend in one way in the second of these chunks, and in another in the rest.
-    chunks, blocks = [(0, 12), (12, SHORT + 1), (SHORT + 1, SHORT + 2)], blocks_for(SHORT + 2)
-    wanted = logits(passing := UncachedAttention(), 0, SHORT + 2)
+    chunks, blocks = (
+        [(0, 12), (12, MAX_CONTEXT_LEN + 1), (MAX_CONTEXT_LEN + 1, MAX_CONTEXT_LEN + 2)],
+        blocks_for(MAX_CONTEXT_LEN + 2),
+    )
+    wanted = logits(passing := UncachedAttention(), 0, MAX_CONTEXT_LEN + 2)
     fuse(model)
     for layer in model.model.layers:
-        assert isinstance(layer.forward if packed else layer.self_attn, PackedLayer | Attention)
+        assert isinstance(
+            layer.forward if packed else layer.self_attn, PackedLayer | FusedAttention
+        )
     pool = TorchKVCache(passing.shapes, blocks, torch.float16 if packed else torch.float32, CPU)
     found = [
         logits(

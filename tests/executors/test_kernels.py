@@ -9,8 +9,8 @@ from pxd.engine.blocks import blocks_for
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import kernel
-from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated
-from pxd.executors.torch.cpu.kernels.matmul import Matrix
+from pxd.executors.torch.cpu.kernels.layer_parts import attend, silu_and_mul
+from pxd.executors.torch.cpu.kernels.matmul import QuantizedMatrix
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.wire import Row
@@ -36,7 +36,7 @@ def matrix(rows: int, bits: int = 4, dtype: torch.dtype = torch.float16, group: 
     codes = torch.randint(1 << bits, (rows, 192))
     both = (torch.randn(2, rows, 192 // group) * torch.logspace(1, -6, rows)[:, None]).to(dtype)
     scales, biases = both.double().repeat_interleave(group, dim=2)
-    return Matrix(packed(codes, bits), *both, bits), (codes * scales + biases).numpy()
+    return QuantizedMatrix(packed(codes, bits), *both, bits), (codes * scales + biases).numpy()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
@@ -54,7 +54,7 @@ def test_products_are_exact_and_the_same_in_any_batch(bits, group, dtype) -> Non
 def test_codes_may_stand_for_any_sixteen_numbers() -> None:
     codes, scales, table = torch.randint(16, (70, 96)), torch.randn(70, 6), torch.randn(16)
     inputs, weights = torch.randn(7, 96), table[codes] * scales.repeat_interleave(16, dim=1)
-    found = Matrix(packed(codes, 4), scales, table, 4).times(inputs.numpy())
+    found = QuantizedMatrix(packed(codes, 4), scales, table, 4).times(inputs.numpy())
     np.testing.assert_allclose(found, inputs @ weights.T, atol=1e-4)
 
 
@@ -62,7 +62,7 @@ def test_codes_may_stand_for_any_sixteen_numbers() -> None:
 def test_matrices_are_joined_where_their_formats_allow_it(rows, bits, count) -> None:
     parts, inputs = [matrix(rows, bits)[0], matrix(32)[0]], torch.randn(5, 192).numpy()
     wanted = np.hstack([one.times(inputs) for one in parts])
-    joined = Matrix.joined(*parts)
+    joined = QuantizedMatrix.joined(*parts)
     assert len(joined) == count
     for some in (joined, parts):
         np.testing.assert_array_equal(np.hstack([one.times(inputs) for one in some]), wanted)
@@ -73,13 +73,13 @@ def test_wrong_shapes_never_reach_compiled_code() -> None:
         matrix(32)[0].times(np.zeros((1, 64), np.float32))
     for scales in (torch.ones(7, 2), torch.ones(8, 3)):
         with pytest.raises(ValueError, match="scales"):
-            Matrix(torch.zeros(8, 32, dtype=torch.uint8), scales, scales, 4)
+            QuantizedMatrix(torch.zeros(8, 32, dtype=torch.uint8), scales, scales, 4)
 
 
 def test_swiglu_holds_for_any_gate() -> None:
     gates = torch.cat([torch.linspace(-120, 120, 997), torch.tensor([-1e6, 1e6, torch.nan])])
     gates, inner = gates.view(4, -1), torch.randn(4, 250)
-    found = gated(torch.cat([gates, inner], dim=1).numpy())
+    found = silu_and_mul(torch.cat([gates, inner], dim=1).numpy())
     np.testing.assert_allclose(found, F.silu(gates) * inner, rtol=2e-5, atol=1e-25)
 
 

@@ -5,25 +5,25 @@ import torch
 from torch import nn
 
 from pxd.executors.torch.cpu import linear as module
-from pxd.executors.torch.cpu.linear import FEWEST, PART, use_linear
+from pxd.executors.torch.cpu.linear import CHUNK, MIN_POSITIONS, use_linear
 
 
 @pytest.mark.parametrize("bias", [False, True])
-@pytest.mark.parametrize("outputs", [7, PART // 64 + 5])
+@pytest.mark.parametrize("outputs", [7, CHUNK // 64 + 5])
 def test_results_are_those_of_pytorch_to_rounding_for_any_number_of_positions(
     outputs: int, bias: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_float32_is_faster", lambda _: True)
     torch.manual_seed(0)
     layer = nn.Linear(64, outputs, bias=bias, dtype=torch.bfloat16)
-    inputs = torch.randn(1, 3 * FEWEST, 64, dtype=torch.bfloat16)
+    inputs = torch.randn(1, 3 * MIN_POSITIONS, 64, dtype=torch.bfloat16)
     exact = nn.functional.linear(
         inputs.double(), layer.weight.double(), layer.bias.double() if bias else None
     )
     model = nn.Sequential(layer)
     use_linear(model)
     with torch.inference_mode():
-        for count in (1, FEWEST - 1, FEWEST, 3 * FEWEST):
+        for count in (1, MIN_POSITIONS - 1, MIN_POSITIONS, 3 * MIN_POSITIONS):
             found = model(inputs[:, :count])
             assert found.dtype == torch.bfloat16
             # bfloat16 has 8 bits, so rounding once is off by 1 / 256 at most.

@@ -14,8 +14,8 @@ from pxd.executors.torch.cpu.threads import MAX_WAITING, ThreadCount, waited_for
 BUSY, CALM = 2 * MAX_WAITING, MAX_WAITING / 2
 
 
-def counts(most: int, *windows: float) -> list[int]:
-    count, found = ThreadCount(most), []
+def counts(max_threads: int, *windows: float) -> list[int]:
+    count, found = ThreadCount(max_threads), []
     for seconds, waited in enumerate(itertools.accumulate(windows), 1):
         count.learn(waited, seconds)
         found.append(count.now)

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from pxd.models.files_to_send import ModelFiles
-from pxd.models.library import Library
-from pxd.models.manifest import Label
-from pxd.models.model_store import make_place, open_weights, put_head, write_label
+from pxd.models.library import ModelLibrary
+from pxd.models.manifest import ModelLabel
+from pxd.models.model_store import make_directory, open_weights, write_header, write_label
 
 CONFIG: dict[str, Any] = {
     "model_type": "llama",
@@ -98,18 +98,18 @@ def write_random(directory: Path, *, shards: int = 2, layers: int = 4, seed: int
     rng = random.Random(seed)
     for path in sorted(directory.glob("*.safetensors")):
         data = path.read_bytes()
-        head = 8 + int.from_bytes(data[:8], "little")
-        path.write_bytes(data[:head] + rng.randbytes(len(data) - head))
+        header_size = 8 + int.from_bytes(data[:8], "little")
+        path.write_bytes(data[:header_size] + rng.randbytes(len(data) - header_size))
     return directory
 
 
-def flip(path: Path, place: int, *, secretly: bool = False) -> None:
+def flip(path: Path, directory_of: int, *, secretly: bool = False) -> None:
     """Change one byte of a file; `secretly` as a disk does, without a new time of change."""
     stat = path.stat()
     with path.open("r+b") as file:
-        file.seek(place)
+        file.seek(directory_of)
         [byte] = file.read(1)
-        file.seek(place)
+        file.seek(directory_of)
         file.write(bytes([byte ^ 1]))
     if secretly:
         os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns))
@@ -117,15 +117,15 @@ def flip(path: Path, place: int, *, secretly: bool = False) -> None:
 
 def keep_part(name: str, source: Path, root: Path, tensors: frozenset[str]) -> Path:
     """A directory as one is after `tensors` of `source` have come from another node; `root` is that
-    of a `Library`."""
-    library = Library(root)
+    of a `ModelLibrary`."""
+    library = ModelLibrary(root)
     files = ModelFiles(source, library.digests)
     manifest = files.manifest
-    directory = library.store.place(name, manifest)
-    make_place(directory, 0)
+    directory = library.store.directory_of(name, manifest)
+    make_directory(directory, 0)
     for file in manifest.everything:
-        put_head(directory, file, files.read(file.name, 0, file.head))
-    write_label(directory, Label(name, *manifest.identity))
+        write_header(directory, file, files.read(file.name, 0, file.header_size))
+    write_label(directory, ModelLabel(name, *manifest.identity))
     for weights in open_weights(directory):
         for file_name, number in weights.chunks_of(tensors):
             data = memoryview(files.read(file_name, *weights.span(number, 1)))

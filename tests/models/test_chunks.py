@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pxd.models.chunks import CHUNK_BYTES, DIGEST_BYTES, ChunkedFile, NotHere, digest_of
+from pxd.models.chunks import CHUNK_BYTES, DIGEST_BYTES, ChunkedFile, MissingData, digest_of
 from pxd.models.manifest import WeightsFile
 from tests.models.files import write_safetensors
 
@@ -25,7 +25,7 @@ def write(path: Path, sizes: list[int]) -> Path:
 @given(st.lists(SIZES, min_size=1, max_size=6))
 def test_every_tensor_has_its_own_chunks(tmp_path: Path, sizes: list[int]) -> None:
     file = ChunkedFile(write(tmp_path / "model.safetensors", sizes), tmp_path)
-    numbers, position = [], file.head
+    numbers, position = [], file.header_size
     for place, size in enumerate(sizes):
         chunks = list(file.chunks_of({f"t{place}", "of another file"}))
         for chunk in chunks:
@@ -62,9 +62,9 @@ def test_what_is_written_is_remembered(tmp_path: Path) -> None:
         assert (list(opened.held()), list(opened.absent())) == ([(1, 1)], ["t0", "t1"])
         assert opened.digests(1, 1) == digest_of(data)
         assert opened.read(*opened.span(1, 1)) == data
-        with pytest.raises(NotHere):
+        with pytest.raises(MissingData):
             opened.read(*opened.span(1, 2))
-        with pytest.raises(NotHere):
+        with pytest.raises(MissingData):
             opened.digests(0, 2)
     file.write(0, memoryview(data), digest_of(data))
     assert (list(file.held()), list(file.absent())) == ([(0, 2)], ["t1"])

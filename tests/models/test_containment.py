@@ -11,13 +11,13 @@ import pytest
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
-from pxd.models.chunks import NotHere
+from pxd.models.chunks import MissingData
 from pxd.models.containment import check_directory, model_paths
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
+from pxd.models.files_digest import digest_files
 from pxd.models.files_to_send import ModelFiles
-from pxd.models.fingerprint import fingerprint
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.models.local_models import layers_of, parts_of
 from pxd.models.pooling import read_embedding
 from pxd.models.read_cost import read_cost
@@ -27,7 +27,7 @@ from tests.models.gguf_files import write_ollama
 
 READERS: list[Callable[[Path], object]] = [
     describe_checkpoint,
-    fingerprint,
+    digest_files,
     read_cost,
     ChatTokenizer.load,
     lambda path: ModelFiles(path, path.parent / "digests"),
@@ -80,7 +80,7 @@ def test_links_to_and_within_a_directory_are_fine(model: Path, tmp_path: Path) -
     link(model / "same.json", "config.json")
     link(model / "loop", "loop")
     link(model / "wandb" / "debug.log", "/var/log/never-read")
-    assert fingerprint(link(tmp_path / "alias", model)) == fingerprint(model)
+    assert digest_files(link(tmp_path / "alias", model)) == digest_files(model)
 
 
 def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path)
 def test_a_file_that_has_become_a_link_is_not_sent(model: Path, secret: Path) -> None:
     files = ModelFiles(model, model.parent / "digests")
     link(model / "config.json", secret)
-    with pytest.raises(NotHere):
+    with pytest.raises(MissingData):
         files.read("config.json", 0, 2)
 
 
@@ -148,7 +148,7 @@ def test_a_directory_cannot_pose_as_a_commit(tmp_path: Path) -> None:
         write_random(tmp_path / f"{seed}/models--a--b/snapshots/c0ffee", seed=seed)
         for seed in (1, 2)
     )
-    assert fingerprint(one) != fingerprint(other)
+    assert digest_files(one) != digest_files(other)
 
 
 @pytest.mark.usefixtures("hub_cache")
@@ -157,7 +157,7 @@ def test_a_label_counts_only_in_the_own_store(tmp_path: Path) -> None:
     kept = keep_part("tiny", original, tmp_path / "own", frozenset())
     forged = write_random(tmp_path / "models--a--b" / "snapshots" / "c0ffee", seed=1)
     shutil.copytree(kept / ".pxd", forged / ".pxd")
-    library = Library(tmp_path / "own", lambda _: (str(forged), "a/b"))
-    assert library.find("tiny", revision="c0ffee", mark=fingerprint(original)) == kept
+    library = ModelLibrary(tmp_path / "own", lambda _: (str(forged), "a/b"))
+    assert library.find("tiny", revision="c0ffee", files_digest=digest_files(original)) == kept
     with pytest.raises(ModelError, match=r"has \.pxd"):
         hugging_face.fetch_metadata(str(forged))

@@ -22,7 +22,7 @@ from pxd.models import hugging_face
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.hub_download import BUFFER_BYTES
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from tests.models.files import model_shapes, write_model, write_sharded
 from tests.tiny_models import save_tokenizer
 
@@ -387,7 +387,7 @@ def test_what_the_hub_would_not_call_a_model_is_refused_by_all(name: str) -> Non
     for find in (hugging_face.fetch_metadata, hugging_face.cached_directory):
         with pytest.raises(ModelError, match="is not a hub id"):
             find(name)
-    assert Library(Path("nowhere")).find(name) is None
+    assert ModelLibrary(Path("nowhere")).find(name) is None
 
 
 def test_demo_is_the_bundled_model() -> None:

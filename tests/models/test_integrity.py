@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from pxd.models.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_path
-from pxd.models.errors import Damaged
+from pxd.models.errors import ChecksumError
 from pxd.models.files_to_send import ModelFiles
-from pxd.models.integrity import HEADS, damaged_metadata, verify_weights
-from pxd.models.library import Library
+from pxd.models.integrity import HEADER_DIGESTS, damaged_metadata, verify_weights
+from pxd.models.library import ModelLibrary
 from pxd.models.manifest import LABEL
 from scripts.fault_injection.bit_flips import tensor_in
 from tests.models.files import flip, write_random
@@ -28,14 +28,14 @@ def flip_weight(directory: Path, *, secretly: bool = False) -> Path:
 
 
 @pytest.fixture
-def library(tmp_path: Path) -> Library:
-    library = Library(tmp_path)
-    write_random(library.store.workplace("copy"))
+def library(tmp_path: Path) -> ModelLibrary:
+    library = ModelLibrary(tmp_path)
+    write_random(library.store.staging_directory("copy"))
     library.store.adopt("copy", "original")
     return library
 
 
-def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: Library) -> None:
+def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: ModelLibrary) -> None:
     copy = library.store.find("copy")
     assert copy is not None
     file = flip_weight(copy)
@@ -50,8 +50,8 @@ def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: Library
     assert verify(copy, 2)
 
 
-@pytest.mark.parametrize("name", ["config.json", "*1-of-*.safetensors", LABEL, HEADS])
-def test_a_copy_with_damaged_metadata_is_not_used(library: Library, name: str) -> None:
+@pytest.mark.parametrize("name", ["config.json", "*1-of-*.safetensors", LABEL, HEADER_DIGESTS])
+def test_a_copy_with_damaged_metadata_is_not_used(library: ModelLibrary, name: str) -> None:
     copy = library.find("copy")
     assert copy is not None
     flip(next(copy.glob(name)), 20)
@@ -87,7 +87,7 @@ def test_own_weights_may_change_but_not_behind_the_file_systems_back(tmp_path: P
     own = write_random(tmp_path / "own")
     assert not verify(own)
     file = flip_weight(own, secretly=True)
-    with pytest.raises(Damaged, match=UP):
+    with pytest.raises(ChecksumError, match=UP):
         verify(own)
     file.touch()
     assert not verify(own)

@@ -6,7 +6,7 @@ import pytest
 from huggingface_hub import constants
 
 from pxd.models.describe import describe_checkpoint
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 
 HUB = "acme/tiny"
@@ -27,7 +27,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_revision_that_is_meant_is_found(cache: Path, tmp_path: Path) -> None:
-    library = Library(tmp_path)
+    library = ModelLibrary(tmp_path)
     old = describe_checkpoint(cache / OLD).fingerprint
     assert library.find(HUB) == cache / NEW
     assert library.find(HUB, revision=OLD) == cache / OLD
@@ -40,23 +40,23 @@ def test_the_revision_that_is_meant_is_found(cache: Path, tmp_path: Path) -> Non
 def test_single_files_in_the_cache_are_no_model(cache: Path, tmp_path: Path) -> None:
     """Other programs fetch a configuration alone."""
     (cache / NEW / "tokenizer.json").unlink()
-    assert Library(tmp_path).find(HUB) is None
+    assert ModelLibrary(tmp_path).find(HUB) is None
 
 
 def test_what_came_from_other_nodes_is_found_last_and_can_be_removed(
     cache: Path, tmp_path: Path
 ) -> None:
-    library = Library(tmp_path)
+    library = ModelLibrary(tmp_path)
     source = write_random(tmp_path / "source")
     checkpoint = describe_checkpoint(source)
-    mark = checkpoint.fingerprint
+    files_digest = checkpoint.fingerprint
     part = keep_part(HUB, source, tmp_path, checkpoint.tensors_for(1, 3))
     other = keep_part("acme/other", source, tmp_path, checkpoint.tensors_for(0, 1))
     assert part != other
     assert library.find(HUB) == cache / NEW
-    assert library.find(HUB, mark) == library.find_layers(HUB, mark, 2, 3) == part
-    assert library.find_layers(HUB, mark, 2, 4) is None
-    assert library.find_layers("acme/other", mark, 0, None) is None
+    assert library.find(HUB, files_digest) == library.find_layers(HUB, files_digest, 2, 3) == part
+    assert library.find_layers(HUB, files_digest, 2, 4) is None
+    assert library.find_layers("acme/other", files_digest, 0, None) is None
     assert library.store.names() == ["acme/other", HUB]
     assert library.store.remove(HUB) == 1
     assert library.store.remove(HUB) == 0
@@ -68,13 +68,13 @@ def test_a_directory_that_was_deleted_by_half_is_not_found(tmp_path: Path) -> No
     source = write_random(tmp_path / "source")
     part = keep_part(HUB, source, tmp_path, frozenset())
     (part / ".pxd" / "model.json").write_text("{")
-    library = Library(tmp_path)
+    library = ModelLibrary(tmp_path)
     assert library.store.find(HUB) is None
     assert library.store.names() == []
 
 
 def test_a_copy_whose_making_was_killed_can_be_removed(tmp_path: Path) -> None:
-    store = Library(tmp_path).store
-    place = write_model(store.workplace("acme/tiny-4bit"))
+    store = ModelLibrary(tmp_path).store
+    place = write_model(store.staging_directory("acme/tiny-4bit"))
     store.discard_unfinished()
     assert not place.exists()

@@ -7,7 +7,7 @@ from gguf import GGUFWriter
 
 from pxd.chat.conversation import Message
 from pxd.chat.tokenizer import ChatTokenizer
-from pxd.models.config import Defaults, ModelConfig
+from pxd.models.config import ModelConfig, RequestDefaults
 from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
 from tests.models.gguf_files import write_gguf, write_ollama
@@ -44,7 +44,7 @@ def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
     )
     config = ModelConfig.read(converted(tmp_path, params=params, license="x", tomorrow="x"))
     assert (config.sampling, config.penalties) == ((0.25, 0.9, 40, 0), (1.5, 64))
-    assert config.defaults == Defaults(stop=("5",), max_tokens=9, seed=0)
+    assert config.defaults == RequestDefaults(stop=("5",), max_tokens=9, seed=0)
     assert config.left_out == ("mirostat", "the Modelfile's layer tomorrow")
 
 

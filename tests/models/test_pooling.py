@@ -4,7 +4,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pxd.models.pooling import Embedding, read_embedding
+from pxd.models.pooling import EmbeddingConfig, read_embedding
 
 from .files import write_model
 
@@ -28,7 +28,7 @@ def write(directory: Path, pooling: dict[str, object], *kinds: str) -> Path:
 
 def test_models_that_say_nothing_give_the_mean_with_a_length_of_1(tmp_path: Path) -> None:
     embedding = read_embedding(write_model(tmp_path))
-    assert embedding == Embedding(pooling="mean", normalizes=True, size=8)
+    assert embedding == EmbeddingConfig(pooling="mean", normalizes=True, size=8)
     vector = np.array([3, 4, 12], "<f4").tobytes()
     assert embedding.finish(vector, None) == pytest.approx([3 / 13, 4 / 13, 12 / 13])
     assert embedding.finish(vector, 2) == pytest.approx([0.6, 0.8])

@@ -25,7 +25,7 @@ def test_of_a_large_file_pages_of_every_tensor_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(weight_digests, "WHOLE_BYTES", 0)
-    monkeypatch.setattr(weight_digests, "PLACES", 8)
+    monkeypatch.setattr(weight_digests, "SAMPLES", 8)
     [path, _] = sorted(write_random(tmp_path).glob("*.safetensors"))
     header = read_header(path)
     head = path.stat().st_size - sum(each.nbytes for each in header.values())

@@ -160,7 +160,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_label("Bits per weight").select_option("8 bits")
         page.get_by_role("button", name="Quantise").press("Enter")
         expect(page.locator("#toast")).to_contain_text("is being made")
-        assert server.daemon.added.names == ["big-8bit"]
+        assert server.daemon.downloads.names == ["big-8bit"]
         check_for_all(page)
 
         page.get_by_role("link", name="API keys").press("Enter")

@@ -33,9 +33,9 @@ from pxd.executors.protocol import (
     StepResult,
 )
 from pxd.executors.worker_messages import Checked
-from pxd.models.config import Defaults
+from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
-from pxd.models.pooling import Embedding
+from pxd.models.pooling import EmbeddingConfig
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings
@@ -93,10 +93,10 @@ class FakeTokenizer:
     repetition_penalty = 1.0
     penalty_window = None
     stops = ()
-    defaults = Defaults()
+    defaults = RequestDefaults()
     tool_format = PLAIN
 
-    embedding = Embedding()
+    embedding = EmbeddingConfig()
 
     @property
     def vocabulary(self) -> "FakeTokenizer":

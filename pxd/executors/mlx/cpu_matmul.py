@@ -13,7 +13,7 @@ from typing import Any
 import mlx.core as mx
 import mlx.nn as nn
 
-MOST = 16
+MAX_STREAMS = 16
 ALIGNED = 32
 """Parts begin at multiples of this, so that kernels handle the same remainders as without parts."""
 
@@ -32,13 +32,13 @@ Product = Callable[[mx.array, mx.Stream], mx.array]
 
 
 @functools.cache
-def make_lanes() -> tuple[mx.Stream, ...]:
+def make_streams() -> tuple[mx.Stream, ...]:
     """The streams of the default device that compute in parallel; at least one."""
     device = mx.default_device()
     first = mx.default_stream(device)
     if device.type != mx.DeviceType.cpu:
         return (first,)
-    return first, *(mx.new_stream(device) for _ in range(min(_cores(), MOST) - 1))
+    return first, *(mx.new_stream(device) for _ in range(min(_cores(), MAX_STREAMS) - 1))
 
 
 def _cores() -> int:
@@ -50,50 +50,52 @@ def _cores() -> int:
 class _Parts:
     """A matrix of `size` weights, split into products that each run on one lane."""
 
-    def __init__(self, products: Sequence[Product], lanes: Sequence[mx.Stream], size: int) -> None:
-        self._products = list(zip(products, lanes, strict=False))
-        self._least_rows = -(-len(products) * MIN_PART // size)
+    def __init__(
+        self, products: Sequence[Product], streams: Sequence[mx.Stream], size: int
+    ) -> None:
+        self._products = list(zip(products, streams, strict=False))
+        self._min_rows = -(-len(products) * MIN_PART // size)
 
-    def pay(self, x: mx.array) -> bool:
+    def is_worthwhile(self, x: mx.array) -> bool:
         """Whether ``(..., inputs)`` has enough rows to make dividing the work worthwhile."""
-        return x.size >= self._least_rows * x.shape[-1]
+        return x.size >= self._min_rows * x.shape[-1]
 
     def __call__(self, x: mx.array) -> mx.array:
-        return mx.concatenate([product(x, lane) for product, lane in self._products], axis=-1)
+        return mx.concatenate([product(x, stream) for product, stream in self._products], axis=-1)
 
 
-def _wide(kind: type, product: str) -> type:
+def _parallel(kind: type, product: str) -> type:
     """Subclass `kind` so that the method `product` divides the work where that pays."""
     undivided = getattr(kind, product)
 
     def divided(self: Any, x: mx.array) -> mx.array:
-        return self._parts(x) if self._parts.pay(x) else undivided(self, x)
+        return self._parts(x) if self._parts.is_worthwhile(x) else undivided(self, x)
 
     return type(f"Wide{kind.__name__}", (kind,), {product: divided})
 
 
-_WIDE = {
-    nn.Linear: _wide(nn.Linear, "__call__"),
-    nn.QuantizedLinear: _wide(nn.QuantizedLinear, "__call__"),
-    nn.Embedding: _wide(nn.Embedding, "as_linear"),
-    nn.QuantizedEmbedding: _wide(nn.QuantizedEmbedding, "as_linear"),
+_PARALLEL = {
+    nn.Linear: _parallel(nn.Linear, "__call__"),
+    nn.QuantizedLinear: _parallel(nn.QuantizedLinear, "__call__"),
+    nn.Embedding: _parallel(nn.Embedding, "as_linear"),
+    nn.QuantizedEmbedding: _parallel(nn.QuantizedEmbedding, "as_linear"),
 }
 
 
-def widen(model: nn.Module, lanes: Sequence[mx.Stream]) -> None:
+def parallelize_matmuls(model: nn.Module, streams: Sequence[mx.Stream]) -> None:
     """Divide the model's matrix products among several lanes. No weight is copied."""
     for module in model.modules():
-        wide = _WIDE.get(type(module))
-        if wide is None:
+        parallel = _PARALLEL.get(type(module))
+        if parallel is None:
             continue
         outputs, size = module.weight.shape[0], _size(module)
-        count = min(len(lanes), outputs // ALIGNED, max(2, size // MIN_PART))
+        count = min(len(streams), outputs // ALIGNED, max(2, size // MIN_PART))
         if count < 2:
             continue
         step = -(-outputs // (count * ALIGNED)) * ALIGNED
         products = [_product(module, begin, begin + step) for begin in range(0, outputs, step)]
-        module._parts = _Parts(products, lanes, size)
-        module.__class__ = wide
+        module._parts = _Parts(products, streams, size)
+        module.__class__ = parallel
 
 
 def _size(module: Any) -> int:
@@ -116,16 +118,16 @@ def _product(module: Any, begin: int, end: int) -> Product:
         offsets = offsets[begin:end] if offsets is not None else None
         packing = {"group_size": module.group_size, "bits": module.bits, "mode": module.mode}
 
-        def quantized(x: mx.array, lane: mx.Stream) -> mx.array:
-            y = mx.quantized_matmul(x, weight, scales, offsets, True, **packing, stream=lane)
-            return y if bias is None else mx.add(y, bias, stream=lane)
+        def quantized(x: mx.array, stream: mx.Stream) -> mx.array:
+            y = mx.quantized_matmul(x, weight, scales, offsets, True, **packing, stream=stream)
+            return y if bias is None else mx.add(y, bias, stream=stream)
 
         return quantized
     weight = weight.T
 
-    def plain(x: mx.array, lane: mx.Stream) -> mx.array:
+    def plain(x: mx.array, stream: mx.Stream) -> mx.array:
         if bias is None:
-            return mx.matmul(x, weight, stream=lane)
-        return mx.addmm(bias, x, weight, stream=lane)
+            return mx.matmul(x, weight, stream=stream)
+        return mx.addmm(bias, x, weight, stream=stream)
 
     return plain

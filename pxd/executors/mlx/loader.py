@@ -21,7 +21,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.checkpoints import check_cuts, check_tensors, explained, listed, read_checkpoint
 from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_speculation
 from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.cpu_matmul import make_lanes, widen
+from pxd.executors.mlx.cpu_matmul import make_streams, parallelize_matmuls
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
 from pxd.executors.mlx.layers import CannotSplit
@@ -107,7 +107,7 @@ def load_stage(
     gc.collect()
     loading = _Loading(directory, checkpoint, start, end)
     model = loading.run()
-    widen(model, make_lanes())
+    parallelize_matmuls(model, make_streams())
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
     elif loading.mixed:
@@ -143,7 +143,7 @@ def check_weights(directory: Path, checkpoint: Checkpoint) -> nn.Module:
     return _Loading(directory, checkpoint, 0, checkpoint.layers).run()
 
 
-def first_numbers(
+def first_values(
     directory: Path, checkpoint: Checkpoint, names: Collection[str], count: int
 ) -> dict[str, np.ndarray]:
     """The first `count` numbers of each parameter in `names`, as mlx-lm computes with them. Raises

@@ -27,8 +27,8 @@ from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.protocol import ExecutorError, Progress
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
-from pxd.models.errors import ModelError, NoRoom
-from pxd.models.model_store import check_room, make_empty
+from pxd.models.errors import DiskFull, ModelError
+from pxd.models.model_store import check_disk_space, make_empty
 from pxd.models.template_files import read_templates, write_templates
 
 NICENESS = 10
@@ -65,10 +65,10 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
     make_empty(target)
     try:
         _save_weights(target, model, progress)
-    except NoRoom as error:
+    except DiskFull as error:
         raise ExecutorError(str(error)) from error
-    sees = "vision_tower" in getattr(model, "model", {})
-    save_config(config, target / "config.json", keep_vision_config=sees)
+    has_vision = "vision_tower" in getattr(model, "model", {})
+    save_config(config, target / "config.json", keep_vision_config=has_vision)
     tokenizer.save_pretrained(target)
     write_templates(target, templates)
     if (generation := source / "generation_config.json").is_file():
@@ -90,13 +90,13 @@ def _cast(model: nn.Module, config: dict[str, Any]) -> None:
 
 
 def _save_weights(target: Path, model: nn.Module, progress: Progress) -> None:
-    """Save weights like `mlx_lm.utils.save_model`. Raises `NoRoom`."""
+    """Save weights like `mlx_lm.utils.save_model`. Raises `DiskFull`."""
     weights = dict(tree_flatten(model.parameters()))
     total, done = sum(value.nbytes for value in weights.values()), 0
     metadata = {"total_size": total, "total_parameters": get_total_parameters(model)}
-    check_room(target, total)
+    check_disk_space(target, total)
     shards = make_shards(weights)
-    count, places = len(shards), {}
+    count, weight_map = len(shards), {}
     # Drop all other references, or written weights would stay in memory.
     model.update(tree_map(lambda _: mx.array([]), model.parameters()))
     weights.clear()
@@ -108,9 +108,9 @@ def _save_weights(target: Path, model: nn.Module, progress: Progress) -> None:
             done += value.nbytes
             progress(done / total)
         _write(target / file, shard)
-        places.update(dict.fromkeys(shard, file))
+        weight_map.update(dict.fromkeys(shard, file))
         del shard
-    index = {"metadata": metadata, "weight_map": dict(sorted(places.items()))}
+    index = {"metadata": metadata, "weight_map": dict(sorted(weight_map.items()))}
     (target / INDEX_NAME).write_text(json.dumps(index, indent=4))
 
 
@@ -119,5 +119,5 @@ def _write(path: Path, shard: dict[str, mx.array]) -> None:
         mx.save_safetensors(str(path), shard, metadata={"format": "mlx"})
     except RuntimeError:
         # MLX does not say why writing failed.
-        check_room(path.parent, sum(value.nbytes for value in shard.values()))
+        check_disk_space(path.parent, sum(value.nbytes for value in shard.values()))
         raise

@@ -60,18 +60,18 @@ class PackedWeight(ABC):
     def load(self) -> None:
         """Read the weight, if it was not used before."""
         if self.multiplies:
-            self.times(torch.zeros(1, self.shape[1], device=self.device))
+            self.matmul(torch.zeros(1, self.shape[1], device=self.device))
 
     def linear(self, inputs: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
         """Compute the same as `torch.nn.functional.linear`."""
         rows = inputs.reshape(-1, self.shape[1])
         # The last stage projects no position of most prompts, and kernels refuse to compute none.
-        found = self.times(rows).to(inputs.dtype) if len(rows) else inputs.new_empty(0)
+        found = self.matmul(rows).to(inputs.dtype) if len(rows) else inputs.new_empty(0)
         found = found.view(*inputs.shape[:-1], self.shape[0])
         return found if bias is None else found + bias
 
     @abstractmethod
-    def times(self, rows: torch.Tensor) -> torch.Tensor:
+    def matmul(self, rows: torch.Tensor) -> torch.Tensor:
         """Multiply ``(n, in)`` by the weight."""
 
     def embedding(self, tokens: torch.Tensor) -> torch.Tensor:
@@ -90,7 +90,7 @@ class PackedWeight(ABC):
         return NotImplemented
 
 
-class OnCpu(PackedWeight):
+class CpuPackedWeight(PackedWeight):
     """Multiplies in float32, by the very numbers of the checkpoint."""
 
     @property
@@ -102,19 +102,19 @@ class OnCpu(PackedWeight):
 
     @cached_property
     def matrix(self) -> Any:
-        """The `Matrix`, which is read when it is first used."""
-        from pxd.executors.torch.cpu.kernels.matmul import Matrix
+        """The `QuantizedMatrix`, which is read when it is first used."""
+        from pxd.executors.torch.cpu.kernels.matmul import QuantizedMatrix
 
-        return Matrix(*self.stored.for_kernel(self._bits), self._bits, self.stored.order)
+        return QuantizedMatrix(*self.stored.for_kernel(self._bits), self._bits, self.stored.order)
 
     def in_memory(self) -> list[torch.Tensor]:
         return list(map(torch.from_numpy, self.matrix.arrays)) if self.multiplies else []
 
-    def times(self, rows: torch.Tensor) -> torch.Tensor:
+    def matmul(self, rows: torch.Tensor) -> torch.Tensor:
         return torch.from_numpy(self.matrix.times(rows.float().contiguous().numpy()))
 
 
-class OnGpu(PackedWeight):
+class GpuPackedWeight(PackedWeight):
     """Multiplies by 4 bits. A weight with more becomes two numbers, of which the upper one has 16
     times the scale, and both are multiplied by the same input."""
 
@@ -126,31 +126,29 @@ class OnGpu(PackedWeight):
         return math.gcd(self.stored.group_size, MAX_GROUP)
 
     @property
-    def _times(self) -> int:
+    def _copies(self) -> int:
         return 1 + (self.stored.bits > 4)
 
     def bits_each(self) -> float:
-        return self._times * (4 + 32 / self.group)
+        return self._copies * (4 + 32 / self.group)
 
     def in_memory(self) -> list[torch.Tensor]:
         return [] if self._tiles is None else [self._tiles, self._scales]
 
-    def times(self, rows: torch.Tensor) -> torch.Tensor:
+    def matmul(self, rows: torch.Tensor) -> torch.Tensor:
         if self._tiles is None:
             self._tiles, self._scales = self._made()
         if self.stored.order is not None:
             rows = rows[:, self.stored.order]
-        given = torch.cat([rows.bfloat16()] * self._times, dim=1)
+        inputs = torch.cat([rows.bfloat16()] * self._copies, dim=1)
         found: torch.Tensor = torch.ops.aten._weight_int4pack_mm(
-            given, self._tiles, self.group, self._scales
+            inputs, self._tiles, self.group, self._scales
         )
         return found[:, : self.shape[0]]
 
     def _made(self) -> tuple[torch.Tensor, torch.Tensor]:
         missing = -self.shape[0] % ROWS
-        numbers, scale, bias = (
-            F.pad(part, (0, 0, 0, missing)) for part in self.stored.for_kernel(8)
-        )
+        codes, scale, bias = (F.pad(part, (0, 0, 0, missing)) for part in self.stored.for_kernel(8))
         scale, bias = (
             part.float().repeat_interleave(self.stored.group_size // self.group, dim=1)
             for part in (scale, bias)
@@ -159,14 +157,14 @@ class OnGpu(PackedWeight):
         # small, so that rounding it does little harm.
         middle = 1 << self.stored.bits - 1
         bias = bias + middle * scale
-        if self._times == 2:
-            numbers = torch.cat([(numbers >> 4) + (8 - middle // 16), numbers & 15], dim=1)
+        if self._copies == 2:
+            codes = torch.cat([(codes >> 4) + (8 - middle // 16), codes & 15], dim=1)
             scale, bias = torch.cat([16 * scale, scale], dim=1), torch.cat([bias, 8 * scale], dim=1)
         else:
-            numbers = numbers + (8 - middle)
+            codes = codes + (8 - middle)
         scales = torch.stack([scale.t(), bias.t()], dim=-1).bfloat16().to(self.device)
-        numbers = numbers.to(self.device)
-        pairs = numbers[:, ::2] << 4 | numbers[:, 1::2]
+        codes = codes.to(self.device)
+        pairs = codes[:, ::2] << 4 | codes[:, 1::2]
         # GPTQ stores columns one after the other, which the kernel refuses.
         return torch.ops.aten._convert_weight_to_int4pack(pairs.contiguous(), TILES), scales
 
@@ -211,7 +209,7 @@ def can_pack(
 
 def pack(stored: QuantizedTensor, dtype: torch.dtype, device: torch.device) -> PackedWeight:
     """Make the packed form of a weight that `can_pack` allows."""
-    return (OnCpu if device.type == "cpu" else OnGpu)(stored, dtype, device)
+    return (CpuPackedWeight if device.type == "cpu" else GpuPackedWeight)(stored, dtype, device)
 
 
 def packed_in(model: nn.Module) -> set[PackedWeight]:
@@ -237,7 +235,9 @@ def packs(device: torch.device) -> bool:
     in_memory = StoredWeight("gptq", weight.shape, 4, 32, (), lambda: weight)
     stored = QuantizedTensor(in_memory, [], torch.bfloat16)
     try:
-        found = OnGpu(stored, torch.bfloat16, device).linear(torch.eye(ROWS, device=device))
+        found = GpuPackedWeight(stored, torch.bfloat16, device).linear(
+            torch.eye(ROWS, device=device)
+        )
     except (AttributeError, RuntimeError):  # no such kernel in this release or for this device
         return False
     return torch.allclose(found.t().cpu(), torch.from_numpy(weight.dequantize()), atol=0.01)

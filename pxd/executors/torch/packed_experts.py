@@ -16,7 +16,7 @@ from pxd.executors.torch.packed import PackedWeight, can_pack, pack
 from pxd.executors.torch.repack import LazyTensors, QuantizedTensor
 
 _PARTS = {"gate_up_proj": ("gate_proj", "up_proj"), "down_proj": ("down_proj",)}
-_OLDER_PARTS = {"gate_up_proj": ("w1", "w3"), "down_proj": ("w2",)}
+_MIXTRAL_PARTS = {"gate_up_proj": ("w1", "w3"), "down_proj": ("w2",)}
 
 
 class _Expert:
@@ -41,8 +41,8 @@ class PackedExperts:
     def __init__(self, experts: Sequence[Sequence[PackedWeight]], names: Sequence[str]) -> None:
         self._experts, self.names = [_Expert(parts) for parts in experts], names
 
-    def __getitem__(self, number: Any) -> _Expert:
-        return self._experts[int(number)]
+    def __getitem__(self, index: Any) -> _Expert:
+        return self._experts[int(index)]
 
     def put_into(self, module: Any, name: str) -> None:
         """Replace a tensor of transformers' module for experts."""
@@ -60,27 +60,27 @@ def packable_experts(
 ) -> dict[str, PackedExperts]:
     """The experts that can stay small, by the names of their tensors in `model`."""
     found = {}
-    for place, module in model.named_modules():
+    for path, module in model.named_modules():
         for kind in _PARTS if getattr(module, "has_gate", False) else ():
-            for experts, names in _stored(module, place, kind, tensors):
+            for experts, names in _stored(module, path, kind, tensors):
                 if all(can_pack(part, dtype, device) for parts in experts for part in parts):
                     packed = [[pack(part, dtype, device) for part in parts] for parts in experts]
-                    found[f"{place}.{kind}"] = PackedExperts(packed, names)
+                    found[f"{path}.{kind}"] = PackedExperts(packed, names)
     return found
 
 
 def _stored(
-    module: Any, place: str, kind: str, tensors: LazyTensors
+    module: Any, path: str, kind: str, tensors: LazyTensors
 ) -> Iterator[tuple[list[list[Any]], list[str]]]:
     """Yield each expert's weights and their names, if the checkpoint has all in a known layout."""
     count, rows, columns = shape = [*getattr(module, kind).shape]
-    whole = tensors.get(f"{place}.{kind}")
+    whole = tensors.get(f"{path}.{kind}")
     if module.is_transposed:
         if isinstance(whole, QuantizedTensor) and whole.transposed and whole.get_shape() == shape:
-            yield [[whole.expert(n)] for n in range(count)], [f"{place}.{kind}"]
+            yield [[whole.expert(n)] for n in range(count)], [f"{path}.{kind}"]
         return
-    older = place.replace(".mlp.", ".block_sparse_moe.")
-    for prefix, parts in ((place, _PARTS[kind]), (older, _OLDER_PARTS[kind])):
+    mixtral = path.replace(".mlp.", ".block_sparse_moe.")
+    for prefix, parts in ((path, _PARTS[kind]), (mixtral, _MIXTRAL_PARTS[kind])):
         names = [[f"{prefix}.{n}.{part}.weight" for part in parts] for n in range(count)]
         flat, each = [name for own in names for name in own], [rows // len(parts), columns]
         fit = all(name in tensors and tensors[name].get_shape() == each for name in flat)

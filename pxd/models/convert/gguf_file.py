@@ -23,12 +23,12 @@ from pxd.models.convert.copy_process import make_copy
 from pxd.models.convert.modelfile import generation_config
 from pxd.models.errors import ModelError
 from pxd.models.local_models import gguf_of, layers_of, parts_of
-from pxd.models.model_store import check_room, make_empty
+from pxd.models.model_store import check_disk_space, make_empty
 from pxd.models.template_files import DEFAULT, write_templates
 from pxd.weights.dtypes import to_bfloat16
 from pxd.weights.gguf_blocks import GROUP_SIZE, bits_of, read_blocks
 
-PIECE = 1 << 22
+CHUNK = 1 << 22
 """Weights that are converted at a time."""
 MEMORY = 6 << 30
 """The address space that converting may take beside the file."""
@@ -162,7 +162,7 @@ def convert(file: Path, target: Path) -> Iterator[float]:
             if each.bits not in (0, usual)
         }
     generation, templates = generation_config(file, values, _templates(values))
-    generation["eos_token_id"] = _mark_endings(values, f"{templates} {generation}")
+    generation["eos_token_id"] = _eos_tokens(values, f"{templates} {generation}")
     make_empty(target)
     _write_tokenizer(name, values, target)
     write_templates(target, templates)
@@ -236,14 +236,14 @@ def _scaling(
         factors = np.array(stored.data, np.float32)
         half = config["head_dim"] // 2
         wavelengths = 2 * np.pi * config["rope_theta"] ** (np.arange(half) / half)
-        most, original = float(factors.max()), 8192
+        factor_max, original = float(factors.max()), 8192
         smooth = np.clip((original / wavelengths - 1) / 3, 0, 1)
-        expected = 1 / ((1 - smooth) / most + smooth)
+        expected = 1 / ((1 - smooth) / factor_max + smooth)
         if kind != "none" or factors.shape != (half,) or not np.allclose(factors, expected, 1e-3):
             raise ModelError("its rotary embedding has factors that are not Llama 3's")
         return {
             "rope_type": "llama3",
-            "factor": most,
+            "factor": factor_max,
             "low_freq_factor": 1.0,
             "high_freq_factor": 4.0,
             "original_max_position_embeddings": original,
@@ -337,39 +337,39 @@ def _write_weights(layout: list[_Planned], target: Path) -> Iterator[float]:
         starts[name], end = end, end + size
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
-    check_room(target, end)
+    check_disk_space(target, end)
     done, total = 0, sum(tensor.tensor.n_elements for tensor in layout)
     with (target / "model.safetensors").open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
         for each in layout:
-            places = [8 + len(text) + starts[name] for name, _, _ in each.parts]
-            for count in _write(each, file, places):
+            offsets = [8 + len(text) + starts[name] for name, _, _ in each.parts]
+            for count in _write(each, file, offsets):
                 done += count
                 yield done / total
 
 
-def _write(planned: _Planned, file: BinaryIO, places: list[int]) -> Iterator[int]:
+def _write(planned: _Planned, file: BinaryIO, offsets: list[int]) -> Iterator[int]:
     """Write a tensor in pieces of whole rows, each part from its own place on."""
     kind, size = planned.tensor.tensor_type, planned.shape[-1]
     rows = planned.tensor.data.reshape(-1, planned.tensor.data.shape[-1])
     order = np.arange(len(rows))
     if planned.heads:
         order = order.reshape(planned.heads, -1, 2).swapaxes(1, 2).reshape(-1)
-    step = max(1, PIECE // size)
+    step = max(1, CHUNK // size)
     for start in range(0, len(rows), step):
-        piece = np.ascontiguousarray(rows[order[start : start + step]])
-        numbers = dequantize(piece, kind).reshape(len(piece), size) - planned.offset
-        if not np.isfinite(numbers).all():
+        chunk = np.ascontiguousarray(rows[order[start : start + step]])
+        values = dequantize(chunk, kind).reshape(len(chunk), size) - planned.offset
+        if not np.isfinite(values).all():
             raise ModelError(f"{planned.tensor.name} has weights that are no numbers")
         if planned.bits:
-            weight = read_blocks(piece, numbers, kind)
+            weight = read_blocks(chunk, values, kind)
             made = [weight.codes, *(a.astype(np.float16) for a in (weight.scales, weight.biases))]
         else:
-            made = [to_bfloat16(numbers)]
+            made = [to_bfloat16(values)]
         for index, part in enumerate(made):
-            file.seek(places[index])
-            places[index] += file.write(part.tobytes())
-        yield numbers.size
+            file.seek(offsets[index])
+            offsets[index] += file.write(part.tobytes())
+        yield values.size
 
 
 def _templates(values: dict[str, Any]) -> dict[str, str]:
@@ -378,17 +378,17 @@ def _templates(values: dict[str, Any]) -> dict[str, str]:
     return named | ({DEFAULT: values[key]} if values.get(key) else {})
 
 
-def _mark_endings(values: dict[str, Any], templates: str) -> list[int]:
+def _eos_tokens(values: dict[str, Any], templates: str) -> list[int]:
     """Return the tokens that end an answer, and mark those that are known as control tokens."""
     tokens = values["tokenizer.ggml.tokens"]
     kinds = values.setdefault("tokenizer.ggml.token_type", [1] * len(tokens))
-    known = {text: place for place, text in enumerate(tokens) if text in _END_OF_GENERATION}
+    known = {text: index for index, text in enumerate(tokens) if text in _END_OF_GENERATION}
     if known.keys() >= {"<|return|>", "<|call|>"} or known.keys() >= {"<|calls|>", "<|flush|>"}:
         known.pop("<|end|>", None)  # There it ends only one part of an answer.
     if "</s>" in known and kinds[known["</s>"]] != _CONTROL and "</s>" not in templates:
         del known["</s>"]  # Gemma and Qwen have it as a tag of HTML.
-    for place in known.values():
-        kinds[place] = _CONTROL
+    for index in known.values():
+        kinds[index] = _CONTROL
     keys = ("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
     named = [values.get(f"tokenizer.ggml.{key}_token_id") for key in keys]
     return list(dict.fromkeys(token for token in (*named, *known.values()) if token is not None))
@@ -413,16 +413,16 @@ def _write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
         if name == "phi3" or own.get("add_space_prefix", True) == (name == "gemma3"):
             raise ModelError("its tokenizer treats spaces in a way that pxd cannot convert")
         # Llama's, for which transformers would lose a space where a text begins with spaces.
-        cut = name if name == "gemma3" else "phi3"
-        tokenizer, _ = convert_gguf_tokenizer(cut, own | {"tokenizer_type": kind})
+        pre = name if name == "gemma3" else "phi3"
+        tokenizer, _ = convert_gguf_tokenizer(pre, own | {"tokenizer_type": kind})
     else:
         raise ModelError(f"its tokenizer is of the kind {kind!r}, which pxd cannot convert")
     if tokenizer.get_vocab_size() != len(tokens):
         raise ModelError("its tokenizer has tokens twice, or some that cannot be written")
     special = {
-        f"{key}_token": tokens[place]
+        f"{key}_token": tokens[index]
         for key, long in (("bos", "bos"), ("eos", "eos"), ("unk", "unknown"), ("pad", "padding"))
-        if (place := own.get(f"{long}_token_id")) is not None
+        if (index := own.get(f"{long}_token_id")) is not None
     }
     begins = own.get("add_bos_token", kind == "llama" or own.get("pre") in _WHOLE_WORDS)
     if begins and (first := special.get("bos_token")):
@@ -444,28 +444,28 @@ def _byte_level(own: dict[str, Any]) -> Any:
     from tokenizers.pre_tokenizers import ByteLevel, Digits, Sequence, Split
     from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
-    tokens, cut = own["tokens"], own.get("pre")
+    tokens, pre = own["tokens"], own.get("pre")
     merges = [tuple(merge.split(" ", 1)) for merge in own["merges"]]
-    vocabulary = {token: place for place, token in enumerate(tokens)}
-    tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=cut in _WHOLE_WORDS))
-    if cut in _DIGITS_APART:
+    vocabulary = {token: index for index, token in enumerate(tokens)}
+    tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=pre in _WHOLE_WORDS))
+    if pre in _DIGITS_APART:
         tokenizer.pre_tokenizer = Sequence([Digits(True), ByteLevel(add_prefix_space=False)])
-    elif cut in _PLAIN_SPLIT:
+    elif pre in _PLAIN_SPLIT:
         tokenizer.pre_tokenizer = ByteLevel(add_prefix_space=False)
-    elif split := GGUF_PRE_TOKENIZER_SPLITS.get(cut):
+    elif split := GGUF_PRE_TOKENIZER_SPLITS.get(pre):
         words = Split(Regex(split), "isolated")
         tokenizer.pre_tokenizer = Sequence(
             [words, ByteLevel(add_prefix_space=False, use_regex=False)]
         )
     else:
-        raise ModelError(f"its tokenizer cuts text in the way {cut!r}, which pxd does not know")
-    if cut == "qwen2":
+        raise ModelError(f"its tokenizer cuts text in the way {pre!r}, which pxd does not know")
+    if pre == "qwen2":
         tokenizer.normalizer = normalizers.NFC()
     tokenizer.decoder = decoders.ByteLevel()
     kinds = list(zip(tokens, own["token_type"], strict=True))
     adders = {_CONTROL: tokenizer.add_special_tokens, _USER_DEFINED: tokenizer.add_tokens}
-    for number, add in adders.items():
-        add([AddedToken(text, normalized=False) for text, kind in kinds if kind == number])
+    for token_type, add in adders.items():
+        add([AddedToken(text, normalized=False) for text, kind in kinds if kind == token_type])
     return tokenizer
 
 

@@ -22,13 +22,13 @@ from pxd.models.containment import check_directory
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.manifest import TOKENIZERS, metadata_files
-from pxd.models.model_store import check_room, make_empty
+from pxd.models.model_store import check_disk_space, make_empty
 from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
 from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
 from pxd.weights.safetensors import TensorInfo, read_header
 
-PIECE = 1 << 24
+CHUNK = 1 << 24
 """Weights that are merged at a time."""
 SAMPLE = 1 << 16
 LISTED = 4
@@ -46,35 +46,35 @@ _TRAINING = {
     "task_type",
 }  # fmt: skip
 """Settings of PEFT that matter while an adapter is trained; its tensors show the outcome."""
-_HARMLESS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nora")
+_PLAIN_INITS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nora")
 """Ways to begin training that leave the model's own weights as they are."""
 
-Numbers = np.ndarray[Any, Any]
+StoredArray = np.ndarray[Any, Any]
 """Numbers as they are stored: bfloat16 is words of 16 bits."""
 MlxLoader = Callable[[Path, Checkpoint, Collection[str], int], Mapping[str, np.ndarray]]
 """Returns the first values of some of a model's parameters, as mlx-lm loads them."""
 
 
-class Change(NamedTuple):
+class WeightDelta(NamedTuple):
     """What becomes of a matrix: `whole` takes its place, `scale` · `left` · `right` is added to it,
-    and each row is stretched to its length in `lengths`."""
+    and each row is stretched to its length in `magnitudes`."""
 
-    whole: Numbers | None = None
-    left: Numbers | None = None
-    right: Numbers | None = None
+    whole: StoredArray | None = None
+    left: StoredArray | None = None
+    right: StoredArray | None = None
     scale: float = 0.0
-    lengths: Numbers | None = None
+    magnitudes: StoredArray | None = None
 
     def fits(self, shape: tuple[int, ...]) -> bool:
         found = [] if self.whole is None else [self.whole.shape]
         if self.left is not None and self.right is not None:
             found.append((*self.left.shape[:-1], self.right.shape[-1]))
-        if self.lengths is not None:
-            found.append((*self.lengths.shape, shape[-1]))
+        if self.magnitudes is not None:
+            found.append((*self.magnitudes.shape, shape[-1]))
         return set(found) == {shape}
 
 
-Changes = dict[str, Change]
+Deltas = dict[str, WeightDelta]
 """The names are those of the library that trained the adapter."""
 
 
@@ -121,7 +121,7 @@ def merge(model: Path, adapter: Path, target: Path, load: MlxLoader) -> Iterator
         _check_loaded(model, changes, fitted, checkpoint, load)
     total = sum((model / file).stat().st_size for file in files)
     make_empty(target)
-    check_room(target, total)
+    check_disk_space(target, total)
     _copy_metadata(model, adapter, target)
     done = 0
     for file in files:
@@ -135,7 +135,7 @@ def merge(model: Path, adapter: Path, target: Path, load: MlxLoader) -> Iterator
         yield done / total
 
 
-def _open(path: Path, mode: Literal["r", "r+"] = "r") -> dict[str, Numbers]:
+def _open(path: Path, mode: Literal["r", "r+"] = "r") -> dict[str, StoredArray]:
     """The plain tensors of a file, of which nothing is read yet."""
     header, data = read_header(path), np.memmap(path, np.uint8, mode)
     tensors = data[data.size - sum(info.nbytes for info in header.values()) :]
@@ -153,32 +153,32 @@ def _converted(config: Config, kind: type[Any]) -> Any:
         raise ModelError(f"its {CONFIG} is damaged: {error}") from error
 
 
-def _read_peft(raw: Config, adapter: Path) -> Changes:
+def _read_peft(raw: Config, adapter: Path) -> Deltas:
     config: _PeftConfig = _converted(raw, _PeftConfig)
     if config.peft_type != "LORA":
         raise ModelError(f"it is of the kind {config.peft_type!r}; pxd merges LoRA and DoRA")
     known = {*_TRAINING, *_PeftConfig.__struct_fields__}
     if unknown := [key for key, value in raw.items() if value and key not in known]:
         raise ModelError(f"its {CONFIG} asks for what pxd cannot merge: {_listed(unknown)}")
-    if config.init_lora_weights not in _HARMLESS:
+    if config.init_lora_weights not in _PLAIN_INITS:
         raise ModelError(
             f"`init_lora_weights` {config.init_lora_weights!r} changed the model's own weights "
             "before the training: save the adapter with `path_initial_model_for_weight_conversion`"
         )
-    changes: Changes = {}
-    parts: defaultdict[str, dict[str, Numbers]] = defaultdict(dict)
-    for name, numbers in _read_tensors(adapter / PEFT).items():
+    changes: Deltas = {}
+    parts: defaultdict[str, dict[str, StoredArray]] = defaultdict(dict)
+    for name, values in _read_tensors(adapter / PEFT).items():
         if found := _PEFT_PART.fullmatch(name):
-            parts[found[1]][found[2]] = numbers
+            parts[found[1]][found[2]] = values
         else:
-            changes[name] = Change(whole=numbers)
+            changes[name] = WeightDelta(whole=values)
     for module, tensors in parts.items():
         name = module.removeprefix("base_model.model.")
         rank = _matching(config.rank_pattern, name, config.r)
         alpha = _matching(config.alpha_pattern, name, config.lora_alpha)
         embeds = "lora_embedding_A" in tensors
         names = ("lora_embedding_A", "lora_embedding_B") if embeds else ("lora_B", "lora_A")
-        change = _change(module, tensors, (*names, "lora_magnitude_vector"), turned=embeds)
+        change = _change(module, tensors, (*names, "lora_magnitude_vector"), transposed=embeds)
         _check(module, change, rank, is_dora=config.use_dora)
         scale = alpha / (rank**0.5 if config.use_rslora else rank)
         changes[f"{module}.weight"] = change._replace(scale=scale)
@@ -195,7 +195,7 @@ def _matching(patterns: Mapping[str, Any] | None, module: str, usual: Any) -> An
     return next(found, usual)
 
 
-def _read_mlx(raw: Config, adapter: Path) -> Changes:
+def _read_mlx(raw: Config, adapter: Path) -> Deltas:
     config: _MlxConfig = _converted(raw, _MlxConfig)
     parameters = config.lora_parameters
     if config.fine_tune_type not in ("lora", "dora") or parameters is None:
@@ -203,23 +203,23 @@ def _read_mlx(raw: Config, adapter: Path) -> Changes:
             f"its {CONFIG} tells of neither LoRA nor DoRA: merge it with `mlx_lm.fuse`, and use "
             "the result as a model"
         )
-    parts: defaultdict[str, dict[str, Numbers]] = defaultdict(dict)
-    for name, numbers in _read_tensors(adapter / MLX).items():
+    parts: defaultdict[str, dict[str, StoredArray]] = defaultdict(dict)
+    for name, values in _read_tensors(adapter / MLX).items():
         module, _, part = name.rpartition(".")
-        parts[module][part] = numbers
-    changes: Changes = {}
+        parts[module][part] = values
+    changes: Deltas = {}
     for module, tensors in parts.items():
         embeds = EMBEDDING.search(f"{module}.")
         names = ("lora_a", "lora_b") if embeds else ("lora_b", "lora_a")
         # The matrices of experts are stored the other way round.
-        turned = not embeds and all(tensor.ndim < 3 for tensor in tensors.values())
-        change = _change(module, tensors, (*names, "m"), turned=turned)
+        transposed = not embeds and all(tensor.ndim < 3 for tensor in tensors.values())
+        change = _change(module, tensors, (*names, "m"), transposed=transposed)
         _check(module, change, parameters.rank, is_dora=config.fine_tune_type == "dora")
         changes[f"{module}.weight"] = change._replace(scale=parameters.scale)
     return changes
 
 
-def _read_tensors(path: Path) -> dict[str, Numbers]:
+def _read_tensors(path: Path) -> dict[str, StoredArray]:
     if not path.is_file():
         raise ModelError(f"it has no {path.name}; pxd reads no pickle files, which can run code")
     found = _open(path)
@@ -229,44 +229,46 @@ def _read_tensors(path: Path) -> dict[str, Numbers]:
 
 
 def _change(
-    module: str, tensors: Mapping[str, Numbers], names: tuple[str, str, str], *, turned: bool
-) -> Change:
+    module: str,
+    tensors: Mapping[str, StoredArray],
+    names: tuple[str, str, str],
+    *,
+    transposed: bool,
+) -> WeightDelta:
     """`names` are those of the left and the right matrix, and of the lengths."""
-    left, right, lengths = map(tensors.get, names)
+    left, right, magnitudes = map(tensors.get, names)
     if left is None or right is None or tensors.keys() - {*names}:
         raise ModelError(f"{module} has {_listed(tensors)}, which pxd cannot merge")
-    if turned:
+    if transposed:
         left, right = left.T, right.T
-    return Change(None, left, right, 0.0, lengths)
+    return WeightDelta(None, left, right, 0.0, magnitudes)
 
 
-def _check(module: str, change: Change, rank: int, *, is_dora: bool) -> None:
+def _check(module: str, change: WeightDelta, rank: int, *, is_dora: bool) -> None:
     for matrix, axis in ((change.left, -1), (change.right, -2)):
         if matrix is None or matrix.ndim < 2 or matrix.shape[axis] != rank:
             raise ModelError(f"{module} does not have the rank {rank} that its {CONFIG} says")
-    if (change.lengths is not None) != is_dora:
+    if (change.magnitudes is not None) != is_dora:
         raise ModelError(f"{module} {'lacks' if is_dora else 'has'} magnitudes for DoRA")
 
 
 def _fitted(
-    changes: Changes, checkpoint: Checkpoint, stored: Mapping[str, TensorInfo], config: Config
-) -> Changes:
+    changes: Deltas, checkpoint: Checkpoint, stored: Mapping[str, TensorInfo], config: Config
+) -> Deltas:
     """The changes by the names in the model's files. Raises `ModelError` for those that do not fit
     the model."""
-    places: defaultdict[str, list[str]] = defaultdict(list)
+    keys: defaultdict[str, list[str]] = defaultdict(list)
     for name in checkpoint.shards:
-        places[_short(name)].append(name)
-    fitted: Changes = {}
+        keys[_short(name)].append(name)
+    fitted: Deltas = {}
     odd = []
     for name, change in changes.items():
-        for short, part in _apart(_short(name), change, places):
-            match places.get(short, []):
-                case [place] if stored[place].dtype in NUMPY_DTYPES and part.fits(
-                    stored[place].shape
-                ):
-                    fitted[place] = _joined(place, fitted.get(place, Change()), part)
-                case [place]:
-                    odd.append(f"{place}, which has the shape {stored[place].shape}")
+        for short, part in _per_expert(_short(name), change, keys):
+            match keys.get(short, []):
+                case [key] if stored[key].dtype in NUMPY_DTYPES and part.fits(stored[key].shape):
+                    fitted[key] = _joined(key, fitted.get(key, WeightDelta()), part)
+                case [key]:
+                    odd.append(f"{key}, which has the shape {stored[key].shape}")
                 case _:
                     odd.append(name)
     if odd or not fitted:
@@ -276,7 +278,7 @@ def _fitted(
     return fitted
 
 
-def _joined(name: str, one: Change, other: Change) -> Change:
+def _joined(name: str, one: WeightDelta, other: WeightDelta) -> WeightDelta:
     """PEFT may store a matrix whole, and what is added to it."""
     if (one.whole is not None and other.whole is not None) or (
         one.left is not None and other.left is not None
@@ -287,18 +289,20 @@ def _joined(name: str, one: Change, other: Change) -> Change:
     )
 
 
-def _apart(name: str, change: Change, places: Mapping[str, object]) -> Iterator[tuple[str, Change]]:
+def _per_expert(
+    name: str, change: WeightDelta, keys: Mapping[str, object]
+) -> Iterator[tuple[str, WeightDelta]]:
     """Divide a change of mlx-lm's stacked experts if the files have each expert on its own."""
     left, right = change.left, change.right
-    if name in places or left is None or right is None or left.ndim < 3:
+    if name in keys or left is None or right is None or left.ndim < 3:
         yield name, change
         return
-    for number, (own_left, own_right) in enumerate(zip(left, right, strict=True)):
-        own = name.replace(".switch_mlp.", f".experts.{number}.")
+    for index, (own_left, own_right) in enumerate(zip(left, right, strict=True)):
+        own = name.replace(".switch_mlp.", f".experts.{index}.")
         yield own, change._replace(left=own_left, right=own_right)
 
 
-def _check_tied(fitted: Changes, checkpoint: Checkpoint) -> None:
+def _check_tied(fitted: Deltas, checkpoint: Checkpoint) -> None:
     """Raises `ModelError` if the model projects with its embedding: PEFT changes only one of the
     two."""
     if checkpoint.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
@@ -306,28 +310,28 @@ def _check_tied(fitted: Changes, checkpoint: Checkpoint) -> None:
 
 
 def _check_loaded(
-    model: Path, changes: Changes, fitted: Changes, checkpoint: Checkpoint, load: MlxLoader
+    model: Path, changes: Deltas, fitted: Deltas, checkpoint: Checkpoint, load: MlxLoader
 ) -> None:
     """Raises `ModelError` if mlx-lm computes with other weights than those in the files: for some
     architectures it scales or turns them."""
     # Layers are alike.
     kinds = {re.sub(r"\d+", "", name): name for name in changes}
     loaded = load(model, checkpoint, [*kinds.values()], SAMPLE)
-    places = {_short(name): name for name in fitted}
+    keys = {_short(name): name for name in fitted}
     for name in kinds.values():
-        short, numbers = _short(name), loaded[name]
-        place = places.get(short) or places[short.replace(".switch_mlp.", ".experts.0.")]
-        tensor = _open(model / checkpoint.shards[place])[place]
+        short, values = _short(name), loaded[name]
+        key = keys.get(short) or keys[short.replace(".switch_mlp.", ".experts.0.")]
+        tensor = _open(model / checkpoint.shards[key])[key]
         found = to_float32(tensor.reshape(-1)[:SAMPLE])
-        if not np.array_equal(found, numbers[: found.size]):
-            raise ModelError(f"mlx-lm changes {place} when it loads the model")
+        if not np.array_equal(found, values[: found.size]):
+            raise ModelError(f"mlx-lm changes {key} when it loads the model")
 
 
 def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
     for path in metadata_files(model):
-        place = target / path.relative_to(model)
-        place.parent.mkdir(exist_ok=True)
-        shutil.copyfile(path, place)
+        key = target / path.relative_to(model)
+        key.parent.mkdir(exist_ok=True)
+        shutil.copyfile(path, key)
     if any(any(adapter.glob(pattern)) for pattern in TOKENIZERS):
         for path in [path for pattern in BESIDE for path in target.glob(pattern)]:
             path.unlink(missing_ok=True)
@@ -337,29 +341,29 @@ def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
     write_templates(target, read_templates(adapter) or read_templates(model))
 
 
-def _apply(name: str, tensor: Numbers, change: Change, *, rounds: bool) -> None:
+def _apply(name: str, tensor: StoredArray, change: WeightDelta, *, rounds: bool) -> None:
     """Change a tensor in its file. With `rounds`, round what is added first, as mlx-lm does."""
-    _, left, right, scale, lengths = change
+    _, left, right, scale, magnitudes = change
     right = None if right is None else to_float32(right)
     before = tensor if change.whole is None else change.whole
-    step = max(1, PIECE * len(tensor) // tensor.size)
+    step = max(1, CHUNK * len(tensor) // tensor.size)
     # Seeded, so that every node makes the same copy.
     random = np.random.default_rng(zlib.crc32(name.encode()))
     for start in range(0, len(tensor), step):
         rows = slice(start, start + step)
-        numbers = to_float32(before[rows])
+        values = to_float32(before[rows])
         if left is not None and right is not None:
             factor = right[rows] if right.ndim == 3 else right
             added = (np.float32(scale) * to_float32(left[rows])) @ factor
-            numbers += to_float32(_rounded(added, tensor.dtype)) if rounds else added
-        if lengths is not None:
-            numbers *= (to_float32(lengths[rows]) / np.linalg.norm(numbers, axis=-1))[..., None]
-        tensor[rows] = _merged(tensor[rows], numbers, random)
+            values += to_float32(_rounded(added, tensor.dtype)) if rounds else added
+        if magnitudes is not None:
+            values *= (to_float32(magnitudes[rows]) / np.linalg.norm(values, axis=-1))[..., None]
+        tensor[rows] = _merged(tensor[rows], values, random)
         if not np.isfinite(to_float32(tensor[rows])).all():
             raise ModelError(f"{name} would get weights that are no numbers")
 
 
-def _merged(old: Numbers, exact: Numbers, random: np.random.Generator) -> Numbers:
+def _merged(old: StoredArray, exact: StoredArray, random: np.random.Generator) -> StoredArray:
     """Round the new weights to the type of the `old` ones.
 
     Adapters from DPO or GRPO move most weights by less than half a step of 16 bits, so the nearest
@@ -379,8 +383,8 @@ def _merged(old: Numbers, exact: Numbers, random: np.random.Generator) -> Number
     return np.where(distance < np.abs(exact - near), other, nearest)
 
 
-def _rounded(numbers: Numbers, kind: Any) -> Numbers:
-    return to_bfloat16(numbers) if kind == NUMPY_DTYPES["BF16"] else numbers.astype(kind)
+def _rounded(values: StoredArray, kind: Any) -> StoredArray:
+    return to_bfloat16(values) if kind == NUMPY_DTYPES["BF16"] else values.astype(kind)
 
 
 def _short(name: str) -> str:

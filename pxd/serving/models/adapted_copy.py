@@ -8,36 +8,36 @@ from pathlib import Path
 import trio
 
 from pxd.models.adapter_files import files_of
-from pxd.models.model_store import Store, disk_error
-from pxd.serving.models.new_copy import Look, have_copy, run_copier
+from pxd.models.model_store import ModelStore, disk_error
+from pxd.serving.models.new_copy import ReportStep, ensure_copy, run_converter
 
 log = logging.getLogger("pxd.serving.models")
 
 
 async def adapted(
-    store: Store,
+    store: ModelStore,
     name: str,
     fingerprint: str,
     adapter: Path,
     fetch: Callable[[], Awaitable[Path]],
-    look: Look,
+    report: ReportStep,
 ) -> str:
     """Return the mark of the copy of a model that has `adapter`; make it if there is none.
     `fingerprint` is the model's, and `fetch` gets all of its files. Raises `ModelError`."""
 
-    async def make(place: Path) -> None:
+    async def make(target: Path) -> None:
         model, doing = await fetch(), "merging its adapter"
-        look(doing)
-        await run_copier(
-            "pxd.executors.merge_worker", model, adapter, place, doing=doing, look=look
+        report(doing)
+        await run_converter(
+            "pxd.executors.merge_worker", model, adapter, target, doing=doing, report=report
         )
-        look(f"storing {name}")
+        report(f"storing {name}")
         log.info("%s is made with %s", name, adapter)
 
     try:
         source = await trio.to_thread.run_sync(_digest, fingerprint, adapter)
         instead = "; or use it beside the old one, with another `--name`"
-        return await have_copy(store, name, source, adapter, make, instead=instead)
+        return await ensure_copy(store, name, source, adapter, make, instead=instead)
     except OSError as error:
         raise disk_error(name, error) from error
 

@@ -7,41 +7,46 @@ from pathlib import Path
 
 import trio
 
-from pxd.models.errors import Damaged
+from pxd.models.errors import ChecksumError
 from pxd.models.integrity import is_damaged_blob
 from pxd.models.local_models import layers_of, parts_of
-from pxd.models.model_store import Store, disk_error
-from pxd.serving.models.new_copy import Look, have_copy, run_copier
+from pxd.models.model_store import ModelStore, disk_error
+from pxd.serving.models.new_copy import ReportStep, ensure_copy, run_converter
 
 log = logging.getLogger("pxd.serving.models")
 
 HEAD_BYTES, SAMPLES, SAMPLE_BYTES = 16 << 20, 64, 64 << 10
 
 
-async def converted(store: Store, name: str, file: Path, look: Look) -> str:
+async def converted(store: ModelStore, name: str, file: Path, report: ReportStep) -> str:
     """Return the mark of the copy that was made from `file`, a GGUF file or Ollama's manifest of
     one; make it if there is none. Raises `ModelError`."""
 
-    async def make(place: Path) -> None:
+    async def make(target: Path) -> None:
         doing = "converting its GGUF file"
-        look(f"{doing}: checking it")
+        report(f"{doing}: checking it")
         await trio.to_thread.run_sync(_check, file, abandon_on_cancel=True)
-        look(f"{doing}: reading its settings and its tokenizer")
-        await run_copier("pxd.models.convert.gguf_file", file, place, doing=doing, look=look)
-        look("storing the copy of its GGUF file")
+        report(f"{doing}: reading its settings and its tokenizer")
+        await run_converter(
+            "pxd.models.convert.gguf_file", file, target, doing=doing, report=report
+        )
+        report("storing the copy of its GGUF file")
         log.info("%s is converted from %s", name, file)
 
     try:
         source = await trio.to_thread.run_sync(_identify, file, abandon_on_cancel=True)
-        return await have_copy(store, name, source, file, make)
+        return await ensure_copy(store, name, source, file, make)
     except OSError as error:
         raise disk_error(name, error) from error
 
 
 def _check(file: Path) -> None:
-    """Raises `Damaged` if the file is in the hub's cache and differs from its digest there."""
+    """Raises `ChecksumError` if the file is in the hub's cache and differs from its digest
+    there."""
     for part in filter(is_damaged_blob, parts_of(file)):
-        raise Damaged(f"{part} does not match its digest: delete {part.resolve()} and ask again")
+        raise ChecksumError(
+            f"{part} does not match its digest: delete {part.resolve()} and ask again"
+        )
 
 
 def _identify(file: Path) -> str:
@@ -60,7 +65,7 @@ def _digest(file: Path, size: int, _changed: int) -> str:
     digest = hashlib.sha256(str(size).encode())
     with file.open("rb") as opened:
         digest.update(opened.read(HEAD_BYTES))
-        for place in range(0, size, max(SAMPLE_BYTES, size // SAMPLES)):
-            opened.seek(place)
+        for target in range(0, size, max(SAMPLE_BYTES, size // SAMPLES)):
+            opened.seek(target)
             digest.update(opened.read(SAMPLE_BYTES))
     return digest.hexdigest()

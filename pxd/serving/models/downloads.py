@@ -12,11 +12,11 @@ from pxd.cluster.records import MAX_MODELS
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalogue import asked_for
 from pxd.models.errors import ModelError
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.serving.cluster import ChangeSignal, Cluster
-from pxd.serving.models.given_names import known_sources, named
 from pxd.serving.models.inventory import Inventory
-from pxd.serving.models.quantized_copies import Quantize, Quantizing, Recipe
+from pxd.serving.models.name_resolution import known_sources, named
+from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe
 from pxd.serving.models.source import ModelSource
 from pxd.serving.status_types import AddedView, Removed
 
@@ -37,20 +37,22 @@ class Downloads:
         self,
         cluster: Cluster,
         models: ModelSource,
-        library: Library,
-        held: Inventory,
+        library: ModelLibrary,
+        inventory: Inventory,
         quantize: Quantize | None,
     ) -> None:
         self._cluster = cluster
         self._models = models
         self._library = library
-        self._held = held
-        self._quantizing = Quantizing(models, library, quantize)
-        self._recipes = {name: Recipe(*recipe) for name, recipe in cluster.state.quantized.items()}
+        self._inventory = inventory
+        self._quantizer = Quantizer(models, library, quantize)
+        self._recipes = {
+            name: QuantRecipe(*recipe) for name, recipe in cluster.state.quantized.items()
+        }
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
         self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
         self._wanted, self._retry, self._shown = ChangeSignal(), ChangeSignal(), ChangeSignal()
-        self._deciding = trio.Lock()
+        self._lock = trio.Lock()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -68,19 +70,19 @@ class Downloads:
                 for name, view in self._views.items():
                     if view.state == "fetching" and name not in self._fetching:
                         self._fetching[name] = trio.CancelScope(), trio.Event()
-                        nursery.start_soon(self._have, name)
+                        nursery.start_soon(self._download, name)
                 await event.wait()
 
     async def add(self, asked: str, bits: int | None = None, wanted: str = "") -> AddedView:
         """Start to fetch all of a model, or to make a copy of it quantised to `bits` bits. `named`
         explains `wanted`."""
         try:
-            place = await self._models.located(asked)
-            async with named(self._cluster, place, wanted) as name:
-                recipe = Recipe(name, bits) if bits is not None else None
+            source = await self._models.located(asked)
+            async with named(self._cluster, source, wanted) as name:
+                recipe = QuantRecipe(name, bits) if bits is not None else None
                 await self._models.describe(name, asked=True)
                 if recipe is not None:
-                    await self._quantizing.check(recipe)
+                    await self._quantizer.check(recipe)
                     known = known_sources(self._cluster)
                     other = known.get(recipe.name, recipe.name)
                     # Older releases called a copy by its model's source.
@@ -89,10 +91,10 @@ class Downloads:
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             message = f"{name_for(asked)} is not available: {error}"
             raise ChoiceError("bad_model", message) from error
-        async with self._deciding:
+        async with self._lock:
             return await self._begin(recipe.name if recipe else name, recipe)
 
-    async def _begin(self, name: str, recipe: Recipe | None) -> AddedView:
+    async def _begin(self, name: str, recipe: QuantRecipe | None) -> AddedView:
         if name not in self._views:
             if len(self._views) >= MAX_ADDED:
                 message = (
@@ -102,7 +104,7 @@ class Downloads:
             recipes = self._recipes | ({name: recipe} if recipe else {})
             await self._remember({*self.names, name}, recipes)
             self._views[name] = AddedView(name=name, state="fetching")
-            self._held.forget()
+            self._inventory.forget()
         elif self._views[name].state != "fetching":
             # Also if all files were here before: people delete files.
             self._show(name, state="fetching", reason="")
@@ -120,7 +122,7 @@ class Downloads:
 
     async def remove(self, name: str) -> Removed:
         """Remove a model from this node. Raises `ChoiceError`."""
-        async with self._deciding:
+        async with self._lock:
             return await self._remove(name)
 
     async def _remove(self, name: str) -> Removed:
@@ -148,13 +150,13 @@ class Downloads:
             count = await trio.to_thread.run_sync(self._library.remove, full)
         except OSError as error:
             raise ChoiceError("storage", f"its files cannot be deleted: {error}") from error
-        self._held.forget()
+        self._inventory.forget()
         # Only now: deleting the files may be what makes room on a full disk.
         await self._remember({*self.names}, recipes)
         left = await trio.to_thread.run_sync(self._library.elsewhere, full)
         return Removed(full, count > 0, str(left or ""))
 
-    async def _remember(self, names: set[str], recipes: dict[str, Recipe]) -> None:
+    async def _remember(self, names: set[str], recipes: dict[str, QuantRecipe]) -> None:
         try:
             sources = dict(self._cluster.local_sources)
             await self._cluster.save(
@@ -164,7 +166,7 @@ class Downloads:
             raise ChoiceError("storage", f"this node cannot save that: {error}") from error
         self._recipes = recipes
 
-    async def _have(self, name: str) -> None:
+    async def _download(self, name: str) -> None:
         scope, ended = self._fetching[name]
         with scope:
             while pause := await self._fetch(name):
@@ -182,7 +184,7 @@ class Downloads:
 
         try:
             if recipe := self._recipes.get(name):
-                await self._quantizing.have(recipe, progress)
+                await self._quantizer.ensure(recipe, progress)
             else:
                 await self._models.directory(name, "", 0, None, progress)
         except (ModelError, OSError) as error:
@@ -194,7 +196,7 @@ class Downloads:
             self._show(name, state="failed", reason=str(error))
             return QUANTIZE_AGAIN_S
         self._show(name, state="here", progress=1.0, reason="")
-        self._held.forget()
+        self._inventory.forget()
         return 0.0
 
     def _show(self, name: str, **changes: object) -> None:

@@ -12,15 +12,15 @@ from pxd.cluster.model_choice import AUTO
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import MAX_MODELS, HeldModel
 from pxd.models.errors import ModelError
+from pxd.models.files_digest import digest_files
 from pxd.models.files_to_send import Stamp, stamp_of
-from pxd.models.fingerprint import fingerprint
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.serving.cluster import Cluster
 from pxd.serving.readiness import Members
 
 log = logging.getLogger("pxd.serving")
 
-LOOK_AGAIN_S = 10.0
+RESCAN_S = 10.0
 """How often to look on disk: people add models and replace their files."""
 
 
@@ -29,7 +29,7 @@ class _Found(NamedTuple):
 
     directory: Path
     stamp: Stamp
-    mark: str
+    files_digest: str
     own: bool
 
 
@@ -37,21 +37,21 @@ class Inventory:
     """Finds files of the models that the cluster serves, of their drafts, and of those added
     here."""
 
-    def __init__(self, cluster: Cluster, library: Library) -> None:
+    def __init__(self, cluster: Cluster, library: ModelLibrary) -> None:
         self._cluster = cluster
         self._library = library
         self._found: dict[str, _Found] = {}
-        self._looked: dict[str, float] = {}
+        self._scanned: dict[str, float] = {}
         self._chosen: dict[str, str] = {}
 
     def forget(self) -> None:
         """Look at the disk again, because files were added or deleted."""
-        self._found, self._looked = {}, {}
+        self._found, self._scanned = {}, {}
         self._cluster.changed.notify()
 
-    def choose(self, name: str, mark: str) -> None:
-        """Note that people asked for a model whose files `mark` identifies now."""
-        self._chosen[name] = mark
+    def choose(self, name: str, files_digest: str) -> None:
+        """Note that people asked for a model whose files `files_digest` identifies now."""
+        self._chosen[name] = files_digest
         self.forget()
 
     async def run(self) -> None:
@@ -61,34 +61,34 @@ class Inventory:
             choice = self._cluster.choice
             drafts = dict(choice.drafts).values()
             names = {*choice.names, *drafts, *self._cluster.state.added} - {AUTO}
-            await self._look(tuple(sorted(names))[:MAX_MODELS])
-            with trio.move_on_after(LOOK_AGAIN_S):
+            await self._scan(tuple(sorted(names))[:MAX_MODELS])
+            with trio.move_on_after(RESCAN_S):
                 await event.wait()
 
-    async def _look(self, names: tuple[str, ...]) -> None:
+    async def _scan(self, names: tuple[str, ...]) -> None:
         # Read a model again when it comes back: its files may have changed.
-        found = self._found = {n: held for n, held in self._found.items() if n in names}
-        looked = self._looked = {n: at for n, at in self._looked.items() if n in names}
+        found = self._found = {n: each for n, each in self._found.items() if n in names}
+        scanned = self._scanned = {n: at for n, at in self._scanned.items() if n in names}
         for name in names:
             now = trio.current_time()
-            if looked.get(name, -math.inf) <= now - LOOK_AGAIN_S:
-                looked[name] = now
+            if scanned.get(name, -math.inf) <= now - RESCAN_S:
+                scanned[name] = now
                 read = partial(self._read, name, found.pop(name, None))
                 here = await trio.to_thread.run_sync(read, abandon_on_cancel=True)
                 if here is not None:
                     found[name] = here
-        told = tuple(sorted(self._told_of(name, here) for name, here in found.items()))
+        models = tuple(sorted(self._record_of(name, here) for name, here in found.items()))
         # If `forget` was called meanwhile, another look follows.
         if found is self._found:
-            self._cluster.update(models=told)
+            self._cluster.update(models=models)
 
-    def _told_of(self, name: str, here: _Found) -> HeldModel:
+    def _record_of(self, name: str, here: _Found) -> HeldModel:
         [source, *_] = self._cluster.sources_of(name)
         source = source if source != name else ""
         if not here.own:
-            return HeldModel(name, here.mark, source=source)
-        chosen = self._chosen.setdefault(name, here.mark) == here.mark
-        return HeldModel(name, here.mark, "chosen" if chosen else "changed", source)
+            return HeldModel(name, here.files_digest, source=source)
+        chosen = self._chosen.setdefault(name, here.files_digest) == here.files_digest
+        return HeldModel(name, here.files_digest, "chosen" if chosen else "changed", source)
 
     def _read(self, name: str, before: _Found | None) -> _Found | None:
         """Read a model's mark, which is empty for unreadable files. None if there are no files."""
@@ -99,7 +99,7 @@ class Inventory:
             if directory is None:
                 return None
             stamp, own = stamp_of(directory), directory == self._library.own(name)
-            return _Found(directory, stamp, fingerprint(directory), own)
+            return _Found(directory, stamp, digest_files(directory), own)
         except ModelError as error:
             log.info("cannot tell the revision of %s: %s", name, error)
             return _Found(Path(), (), "", False)
@@ -109,13 +109,18 @@ def are_replaced(model: ModelPlan, members: Members) -> bool:
     """Whether people deliberately replaced the files of a served model: all nodes with a directory
     of the model have the same new files, and one of them has since restarted or was asked to serve
     the model."""
-    kept = [
-        held
+    own_models = [
+        each
         for member in members.values()
         if member.state in ("alive", "suspect")
-        for held in member.record.models
-        if held.name == model.name and held.origin != "copy" and held.fingerprint
+        for each in member.record.models
+        if each.name == model.name and each.origin != "copy" and each.fingerprint
     ]
-    marks = {held.fingerprint for held in kept}
-    chosen = any(held.origin == "chosen" for held in kept)
-    return chosen and bool(model.mark) and len(marks) == 1 and model.mark not in marks
+    digests = {each.fingerprint for each in own_models}
+    chosen = any(each.origin == "chosen" for each in own_models)
+    return (
+        chosen
+        and bool(model.files_digest)
+        and len(digests) == 1
+        and model.files_digest not in digests
+    )

@@ -14,37 +14,37 @@ import trio
 
 from pxd.models.errors import ModelError
 from pxd.models.manifest import read_label
-from pxd.models.model_store import Store
+from pxd.models.model_store import ModelStore
 from pxd.process.child_process import worker_environment
 
-Look = Callable[[str], None]
+ReportStep = Callable[[str], None]
 """Gets what is being done."""
 
-SILENT_S = 1800.0
+STALL_TIMEOUT_S = 1800.0
 """The longest wait for progress; the process limits its processor time, as machines may be busy."""
 LINE_BYTES = 4096
-_SHARE = re.compile(rb"[01]\.\d{3}")
+_PROGRESS = re.compile(rb"[01]\.\d{3}")
 
 
 @asynccontextmanager
-async def new_copy(store: Store, name: str, source: str) -> AsyncIterator[Path]:
+async def new_copy(store: ModelStore, name: str, source: str) -> AsyncIterator[Path]:
     """Provide the place for a copy called `name`, and store it unless the block fails. `source`
     identifies what it is made from. Raises `OSError`."""
-    place = store.workplace(name)
+    target = store.staging_directory(name)
     # Threads run to their end even if the caller is cancelled, as they write and delete files.
-    remove = partial(shutil.rmtree, place, ignore_errors=True)
+    remove = partial(shutil.rmtree, target, ignore_errors=True)
     # A killed process may have left files.
     await trio.to_thread.run_sync(remove)
     try:
-        yield place
+        yield target
         await trio.to_thread.run_sync(store.adopt, name, source)
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(remove)
 
 
-async def have_copy(
-    store: Store,
+async def ensure_copy(
+    store: ModelStore,
     name: str,
     source: str,
     original: Path,
@@ -57,8 +57,8 @@ async def have_copy(
     Raises `ModelError` and `OSError`."""
     copy = await trio.to_thread.run_sync(store.find, name)
     if copy is None:
-        async with new_copy(store, name, source) as place:
-            await make(place)
+        async with new_copy(store, name, source) as target:
+            await make(target)
         copy = await trio.to_thread.run_sync(store.find, name)
     label = read_label(copy) if copy else None
     if label is None or label.source != source:
@@ -66,10 +66,10 @@ async def have_copy(
             f"this node's copy of {name} was made from something else than {original} is now: "
             f"`pxd models remove {name}` on all nodes that have it, then ask again{instead}"
         )
-    return label.mark
+    return label.files_digest
 
 
-async def run_copier(module: str, *paths: Path, doing: str, look: Look) -> None:
+async def run_converter(module: str, *paths: Path, doing: str, report: ReportStep) -> None:
     """Run `module` with `paths`; it uses `pxd.models.convert.copy_process`. Raises `ModelError`
     with its reason."""
     # -P keeps the daemon's working directory out of the module search path.
@@ -82,22 +82,22 @@ async def run_copier(module: str, *paths: Path, doing: str, look: Look) -> None:
         check=False,
         env=worker_environment(),
     )
-    words, rest = b"", b""
-    with trio.CancelScope(deadline=trio.current_time() + SILENT_S) as scope:
+    last_line, rest = b"", b""
+    with trio.CancelScope(deadline=trio.current_time() + STALL_TIMEOUT_S) as scope:
         async with trio.open_nursery() as nursery:
             process = await nursery.start(run)
             async for data in process.stdout:
                 *lines, rest = (rest + data).split(b"\n")
                 rest = rest[-LINE_BYTES:]
                 for line in lines:
-                    if _SHARE.fullmatch(line):
-                        scope.deadline = trio.current_time() + SILENT_S
-                        look(f"{doing}: {math.floor(100 * float(line))}% done")
+                    if _PROGRESS.fullmatch(line):
+                        scope.deadline = trio.current_time() + STALL_TIMEOUT_S
+                        report(f"{doing}: {math.floor(100 * float(line))}% done")
                     elif line.strip():
-                        words = line[-LINE_BYTES:]
+                        last_line = line[-LINE_BYTES:]
     if scope.cancelled_caught:
-        raise ModelError(f"{doing} failed: nothing happened for {SILENT_S:g} s")
+        raise ModelError(f"{doing} failed: nothing happened for {STALL_TIMEOUT_S:g} s")
     if process.returncode:
-        reason = words.decode(errors="replace") if process.returncode > 0 else ""
+        reason = last_line.decode(errors="replace") if process.returncode > 0 else ""
         limits = f"it took too much time or memory (signal {-process.returncode})"
         raise ModelError(f"{doing} failed: {reason or limits}")

@@ -10,7 +10,7 @@ import trio
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.models.manifest import read_label
 from pxd.models.model_store import disk_error
 from pxd.serving.models.new_copy import new_copy
@@ -38,7 +38,7 @@ Quantize = Callable[[Path, Path, int, Callable[[float], None]], Awaitable[None]]
 """Writes a copy of the model in the first directory into the second, with the given bits."""
 
 
-class Recipe(NamedTuple):
+class QuantRecipe(NamedTuple):
     """Describes a quantised copy. `source` is the name of the model that it is made from."""
 
     source: str
@@ -49,22 +49,24 @@ class Recipe(NamedTuple):
         return f"{self.source}-{self.bits}bit"
 
 
-class Quantizing:
+class Quantizer:
     """Makes one copy at a time, since each uses the whole machine. `quantize` is None on nodes that
     could not serve a copy."""
 
-    def __init__(self, models: ModelSource, library: Library, quantize: Quantize | None) -> None:
+    def __init__(
+        self, models: ModelSource, library: ModelLibrary, quantize: Quantize | None
+    ) -> None:
         self._models = models
         self._library = library
         self._quantize = quantize
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
-    async def check(self, recipe: Recipe) -> None:
+    async def check(self, recipe: QuantRecipe) -> None:
         """Check that a described model can be quantised as the recipe says. Raises `ModelError`."""
-        self._quantizer()
+        self._backend()
         await trio.to_thread.run_sync(self._check, recipe)
 
-    def _quantizer(self) -> Quantize:
+    def _backend(self) -> Quantize:
         if self._quantize is None:
             raise ModelError(
                 "this node's executor cannot serve MLX's quantisation: `pxd start --executor mlx`, "
@@ -72,20 +74,20 @@ class Quantizing:
             )
         return self._quantize
 
-    def _check(self, recipe: Recipe) -> None:
+    def _check(self, recipe: QuantRecipe) -> None:
         directory = self._library.find(recipe.source)
         if directory is not None:
             check_unquantized(recipe.source, directory)
         if other := self._library.elsewhere(recipe.name):
             raise ModelError(f"this node already has another {recipe.name}: {other}")
 
-    async def have(self, recipe: Recipe, progress: Progress) -> None:
+    async def ensure(self, recipe: QuantRecipe, progress: Progress) -> None:
         """Fetch or make a copy, and return when it is complete. Raises `ModelError`,
         `ExecutorError` and `ExecutorDied`, and then deletes a partial copy."""
-        if await self._is_here(recipe.name) or await self._is_lent(recipe.name, progress):
+        if await self._is_here(recipe.name) or await self._fetch_from_peers(recipe.name, progress):
             await trio.to_thread.run_sync(self._check_source, recipe)
             return
-        quantize = self._quantizer()
+        quantize = self._backend()
         source = await self._models.verified(recipe.source, "", 0, None, progress)
         await trio.to_thread.run_sync(check_unquantized, recipe.source, source)
         made_of = (await trio.to_thread.run_sync(describe_checkpoint, source)).fingerprint
@@ -93,13 +95,13 @@ class Quantizing:
         progress(0.0, words)
         store = self._library.store
         try:
-            async with self._turn, new_copy(store, recipe.name, made_of) as place:
-                await quantize(source, place, recipe.bits, lambda done: progress(done, words))
+            async with self._lock, new_copy(store, recipe.name, made_of) as target:
+                await quantize(source, target, recipe.bits, lambda done: progress(done, words))
         except OSError as error:
             raise disk_error(recipe.name, error) from error
         log.info("%s is quantised", recipe.name)
 
-    def _check_source(self, recipe: Recipe) -> None:
+    def _check_source(self, recipe: QuantRecipe) -> None:
         """Raises `ModelError` if the source's weights have changed since the copy was made."""
         source, copy = self._library.find(recipe.source), self._library.find(recipe.name)
         label = read_label(copy) if copy else None
@@ -115,7 +117,7 @@ class Quantizing:
         find = self._library.find_layers
         return await trio.to_thread.run_sync(find, name, "", 0, None) is not None
 
-    async def _is_lent(self, name: str, progress: Progress) -> bool:
+    async def _fetch_from_peers(self, name: str, progress: Progress) -> bool:
         """Fetch the copy if a member has it: two nodes do not always quantise to the same bytes."""
         if not self._models.holders(name):
             return False

@@ -22,10 +22,10 @@ from pxd.models.adapter_files import find_adapter
 from pxd.models.catalogue import repository_of
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_checkpoint, revision_of
-from pxd.models.errors import CodeRefused, Damaged, ModelError, NoRoom
-from pxd.models.fingerprint import fingerprint
+from pxd.models.errors import ChecksumError, CodeRefused, DiskFull, ModelError
+from pxd.models.files_digest import digest_files
 from pxd.models.integrity import verify_weights
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
@@ -34,9 +34,9 @@ from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
 from pxd.serving.models.converted_gguf import converted
-from pxd.serving.models.given_names import known_sources
+from pxd.serving.models.name_resolution import known_sources
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
-from pxd.serving.models.peers.fetch_model import WeightsFetch
+from pxd.serving.models.peers.fetch_model import PeerFetcher
 
 log = logging.getLogger("pxd.serving.models")
 
@@ -46,13 +46,13 @@ MAX_REPAIRS = 2
 NOBODY = "no other node offers it (`pxd models add` on a node that has it makes it offer it)"
 
 
-class Pin(msgspec.Struct, frozen=True):
+class PinnedFiles(msgspec.Struct, frozen=True):
     """Identifies the files that a name stands for: fingerprint and mark from the plan in force, and
     the hub's commit. Empty fields match any files."""
 
     fingerprint: str = ""
     revision: str = ""
-    mark: str = ""
+    files_digest: str = ""
 
 
 class ModelSource:
@@ -65,27 +65,27 @@ class ModelSource:
     def __init__(
         self,
         cluster: Cluster,
-        library: Library,
-        lending: WeightsFetch,
+        library: ModelLibrary,
+        fetcher: PeerFetcher,
         describe: Callable[[Path], Awaitable[ModelDescription]],
         nursery: trio.Nursery,
     ) -> None:
         """The tokenizers' processes run in `nursery`."""
         self._describe = describe
         self._library = library
-        self._lending = lending
+        self._fetcher = fetcher
         self._cluster = cluster
         self._descriptions: dict[str, ModelDescription] = {}
         self._described: dict[str, tuple[Path, str]] = {}
         self._completed: set[Path] = set()
         self._revisions: dict[str, str] = {}
         self._costs: dict[str, ModelCost] = {}
-        self._tokenizers: dict[tuple[str, Pin], TokenizerProcess] = {}
+        self._tokenizers: dict[tuple[str, PinnedFiles], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._describing, self._converting = trio.Lock(), trio.Lock()
         self._nursery = nursery
-        self._looks: list[_Look] = []
+        self._inspections: list[_Inspection] = []
 
     async def run(self) -> None:
         """Stop a model's tokenizer process when the plan uses other files for that name."""
@@ -97,29 +97,37 @@ class ModelSource:
             await change.wait()
 
     @property
-    def looking(self) -> str:
+    def inspecting(self) -> str:
         """The model being examined and the current step; empty if there is none."""
-        return f"{self._looks[-1].name}: {self._looks[-1].words}" if self._looks else ""
+        return (
+            f"{self._inspections[-1].name}: {self._inspections[-1].words}"
+            if self._inspections
+            else ""
+        )
 
     @contextmanager
-    def _looking(self, name: str) -> "Iterator[_Look]":
-        look = _Look(name)
-        self._looks.append(look)
+    def _inspecting(self, name: str) -> "Iterator[_Inspection]":
+        inspection = _Inspection(name)
+        self._inspections.append(inspection)
         try:
-            yield look
+            yield inspection
         finally:
-            self._looks.remove(look)
+            self._inspections.remove(inspection)
 
     @property
-    def thinkers(self) -> frozenset[str]:
+    def reasoning_models(self) -> frozenset[str]:
         """The served models that think before they answer."""
         loaded = self._tokenizers.items()
         return frozenset(name for (name, _), chat in loaded if chat.vocabulary.markers)
 
-    def _pin(self, name: str) -> Pin:
+    def _pin(self, name: str) -> PinnedFiles:
         """The files that the plan in force means by a model's name."""
         model = self._cluster.planned(name)
-        return Pin(model.fingerprint, model.revision, model.mark) if model else Pin()
+        return (
+            PinnedFiles(model.fingerprint, model.revision, model.files_digest)
+            if model
+            else PinnedFiles()
+        )
 
     async def describe(self, name: str, *, asked: bool = False) -> ModelDescription:
         """Describe a model, and check that its tokenizer and template can handle chats; otherwise
@@ -130,12 +138,12 @@ class ModelSource:
         if asked or await _in_thread(store.find, name) is None:
             copied = await self._converted(name) or await self._adapted(name)
         async with self._describing:
-            with self._looking(name) as look:
-                path = await self._metadata(name, look, copied or await self._meant(name))
+            with self._inspecting(name) as inspection:
+                path = await self._metadata(name, inspection, copied or await self._meant(name))
                 # Once a model is no longer served, people may put other files in the same place.
-                files = path, await _in_thread(fingerprint, path)
+                files = path, await _in_thread(digest_files, path)
                 if self._described.get(name) != files:
-                    self._descriptions[name] = await self._examine(name, path, look)
+                    self._descriptions[name] = await self._inspect(name, path, inspection)
                     self._described[name] = files
             return self._descriptions[name]
 
@@ -156,12 +164,12 @@ class ModelSource:
         if (repository := repository_of(asked)) != asked or not may_be_gguf(asked):
             return repository
         async with self._converting:
-            with self._looking(asked) as look:
+            with self._inspecting(asked) as inspection:
 
-                def came(done: float) -> None:
-                    look(f"fetching it from the hub, {done:.0%} here")
+                def downloaded(done: float) -> None:
+                    inspection(f"fetching it from the hub, {done:.0%} here")
 
-                file = await _in_thread(hugging_face.fetch_gguf, asked, came)
+                file = await _in_thread(hugging_face.fetch_gguf, asked, downloaded)
                 return str(file) if file else asked
 
     async def _has_files(self, name: str) -> bool:
@@ -171,7 +179,7 @@ class ModelSource:
         )
         return here is not None or bool(self.holders(name))
 
-    async def _converted(self, name: str) -> Pin | None:
+    async def _converted(self, name: str) -> PinnedFiles | None:
         """Convert the GGUF file that people gave for a model here, if any. That may take long, so
         other models can be described meanwhile."""
         file = await _in_thread(self._library.gguf, name)
@@ -179,21 +187,23 @@ class ModelSource:
         if file is None or name not in self._cluster.local_sources:
             return None
         async with self._converting:
-            with self._looking(name) as look:
-                return Pin(mark=await converted(self._library.store, name, file, look))
+            with self._inspecting(name) as inspection:
+                return PinnedFiles(
+                    files_digest=await converted(self._library.store, name, file, inspection)
+                )
 
-    async def _adapted(self, name: str) -> Pin | None:
+    async def _adapted(self, name: str) -> PinnedFiles | None:
         """Merge the adapter that people gave for a model here, if any, into a copy of it."""
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
             return None
         store = self._library.store
-        with self._looking(name) as look:
-            if self._lending.holders(name) and await _in_thread(store.find, name) is None:
-                look("fetching configuration and tokenizer from other nodes")
-                await self._lending.metadata(name)
+        with self._inspecting(name) as inspection:
+            if self._fetcher.holders(name) and await _in_thread(store.find, name) is None:
+                inspection("fetching configuration and tokenizer from other nodes")
+                await self._fetcher.metadata(name)
             try:
-                look(f"looking for the adapter {adapter}")
+                inspection(f"looking for the adapter {adapter}")
                 directory = await _in_thread(find_adapter, adapter)
                 described = await self.describe(model)
             except (ModelError, ExecutorError) as error:
@@ -202,19 +212,21 @@ class ModelSource:
                 log.warning("%s is used as it was made: %s", name, error)
                 return None
 
-            def tell(done: float, words: str = "") -> None:
-                look(f"{model} {done:.0%} here{words and f', {words}'}")
+            def report(done: float, words: str = "") -> None:
+                inspection(f"{model} {done:.0%} here{words and f', {words}'}")
 
             async def fetch() -> Path:
-                return await self.verified(model, "", 0, None, tell)
+                return await self.verified(model, "", 0, None, report)
 
             async with self._converting:
-                mark = await adapted(store, name, described.fingerprint, directory, fetch, look)
-                return Pin(mark=mark)
+                files_digest = await adapted(
+                    store, name, described.fingerprint, directory, fetch, inspection
+                )
+                return PinnedFiles(files_digest=files_digest)
 
-    async def _examine(self, name: str, path: Path, look: "_Look") -> ModelDescription:
+    async def _inspect(self, name: str, path: Path, inspection: "_Inspection") -> ModelDescription:
         await _in_thread(check_tokenizer, path)
-        look("testing its chat template, and how its layers can be split")
+        inspection("testing its chat template, and how its layers can be split")
         description = await self._describe(path)
         if left_out := (await _in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd leaves out: %s", name, ", ".join(left_out))
@@ -222,14 +234,14 @@ class ModelSource:
         self._costs[name] = merged_cost(description, await _in_thread(_read_cost, path))
         return description
 
-    async def _meant(self, name: str) -> Pin:
+    async def _meant(self, name: str) -> PinnedFiles:
         """The files that people mean by a name now, whatever is served: their directory here, else
         those on other nodes. Copies fetched from there may be old."""
         if await _in_thread(self._library.own, name):
-            return Pin()
-        marks = {held.fingerprint for held in self._lending.kept_by_people(name).values()}
-        if marks:
-            return Pin(mark=min(marks))
+            return PinnedFiles()
+        digests = {model_.fingerprint for model_ in self._fetcher.user_directories(name).values()}
+        if digests:
+            return PinnedFiles(files_digest=min(digests))
         return self._pin(name)
 
     async def cost(self, name: str) -> ModelCost:
@@ -239,15 +251,15 @@ class ModelSource:
 
     async def shares_vocabulary(self, name: str, draft: str) -> bool:
         """Whether the model `draft` can guess tokens for the model `name`."""
-        own = await self._metadata(name, _Look(name), self._pin(name))
-        other = await self._metadata(draft, _Look(draft), self._pin(draft))
+        own = await self._metadata(name, _Inspection(name), self._pin(name))
+        other = await self._metadata(draft, _Inspection(draft), self._pin(draft))
         return await _in_thread(shares_vocabulary, own, other)
 
     def revision(self, name: str) -> str:
         """The hub's commit of a described model; empty if it does not come from the hub."""
         return self._revisions.get(name, "")
 
-    def mark(self, name: str) -> str:
+    def files_digest(self, name: str) -> str:
         """Identifies the files of a described model, including its tokenizer."""
         return self._described[name][1] if name in self._described else ""
 
@@ -257,14 +269,14 @@ class ModelSource:
 
     def holders(self, name: str) -> list[str]:
         """The members that have files of a model."""
-        return self._lending.holders(name)
+        return self._fetcher.holders(name)
 
     async def tokenizer(self, name: str) -> TokenizerProcess:
         async with self._tokenizing[name]:
             pin = self._pin(name)
             key = name, pin
             if key not in self._tokenizers:
-                path = await self._metadata(name, _Look(name), pin)
+                path = await self._metadata(name, _Inspection(name), pin)
                 is_code = await _in_thread(has_code, path)
                 allowed = await self._allowed_code(name, path, pin) if is_code else None
                 process = TokenizerProcess(name, allowed or path, run_code=allowed is not None)
@@ -289,14 +301,14 @@ class ModelSource:
                 self._tokenizers.pop(key).stop()
             await (await self.tokenizer(name)).probes()
 
-    async def _allowed_code(self, name: str, path: Path, pin: Pin) -> Path | None:
+    async def _allowed_code(self, name: str, path: Path, pin: PinnedFiles) -> Path | None:
         """A directory with the files of `path` and the makers' code, if people of this node trust
         its source. Other nodes' code is never used."""
         trusted = self._cluster.state.trusted
         for source in self._cluster.sources_of(name):
             if source not in trusted:
                 continue
-            if hugging_face.is_hub_id(source) and (pin.revision or not pin.mark):
+            if hugging_face.is_hub_id(source) and (pin.revision or not pin.files_digest):
                 fetch = partial(hugging_face.fetch_metadata, source, revision=pin.revision)
                 return await _in_thread(partial(fetch, code=True))
             # Another node may have named another directory here for the same model.
@@ -305,26 +317,28 @@ class ModelSource:
                 return path
         return None
 
-    async def _metadata(self, name: str, look: "_Look", pin: Pin) -> Path:
+    async def _metadata(self, name: str, inspection: "_Inspection", pin: PinnedFiles) -> Path:
         """Return a directory with everything but the weights."""
         find = self._library.find
-        found = await _in_thread(find, name, pin.fingerprint, pin.revision, pin.mark)
+        found = await _in_thread(find, name, pin.fingerprint, pin.revision, pin.files_digest)
         if found is not None:
             await self._complete(name, found)
             return found
-        lent = NOBODY
-        if self._lending.holders(name):
-            look("fetching configuration and tokenizer from other nodes")
+        from_peers = NOBODY
+        if self._fetcher.holders(name):
+            inspection("fetching configuration and tokenizer from other nodes")
             try:
-                return await self._lending.metadata(name, pin.fingerprint, pin.mark)
+                return await self._fetcher.metadata(name, pin.fingerprint, pin.files_digest)
             except ModelError as error:
-                lent = await self._instead_of(name, error)
-        look("fetching configuration and tokenizer")
+                from_peers = await self._instead_of(name, error)
+        inspection("fetching configuration and tokenizer")
         try:
             source = await _in_thread(self._library.source, name)
-            return await _in_thread(hugging_face.fetch_metadata, source, look.came, pin.revision)
+            return await _in_thread(
+                hugging_face.fetch_metadata, source, inspection.downloaded, pin.revision
+            )
         except ModelError as error:
-            raise await self._explained(name, f"{error}; {lent}") from error
+            raise await self._explained(name, f"{error}; {from_peers}") from error
 
     async def _explained(self, name: str, reason: str) -> ModelError:
         return ModelError(await _in_thread(self._library.advice, name) + reason)
@@ -347,7 +361,7 @@ class ModelSource:
         """Return `error` as text; raise it instead if neither the hub nor local files can help."""
         here = await _in_thread(self._library.elsewhere, name)
         source = await _in_thread(self._library.source, name)
-        if isinstance(error, NoRoom):
+        if isinstance(error, DiskFull):
             raise error
         if here is None and not hugging_face.is_hub_id(source):
             raise await self._explained(name, str(error)) from error
@@ -370,16 +384,16 @@ class ModelSource:
                 f"{own} has other weights than the cluster serves: copy the same files to "
                 f"all nodes that have this directory, then `pxd models use {name}`"
             )
-        lent = NOBODY
-        if self._lending.holders(name):
+        from_peers = NOBODY
+        if self._fetcher.holders(name):
             try:
-                return await self._lending.layers(name, fingerprint, start, end, progress)
+                return await self._fetcher.layers(name, fingerprint, start, end, progress)
             except ModelError as error:
-                lent = await self._instead_of(name, error)
+                from_peers = await self._instead_of(name, error)
         try:
             return await self._elsewhere(name, start, end, revision, progress)
         except ModelError as error:
-            raise await self._explained(name, f"{error}; {lent}") from error
+            raise await self._explained(name, f"{error}; {from_peers}") from error
 
     async def verified(
         self, name: str, fingerprint: str, start: int, end: int | None, progress: FetchProgress
@@ -395,7 +409,7 @@ class ModelSource:
                     damaged = await _in_thread(
                         verify_weights, found, start, end, library.digests, report
                     )
-            except Damaged as error:
+            except ChecksumError as error:
                 self._cluster.faults.add(name, "model-file", str(error))
                 raise
             if not damaged:
@@ -433,7 +447,7 @@ def _from_threads(
         wanted = False
 
 
-class _Look:
+class _Inspection:
     """Holds the current step of an examination."""
 
     def __init__(self, name: str) -> None:
@@ -443,7 +457,7 @@ class _Look:
     def __call__(self, words: str) -> None:
         self.words = words
 
-    def came(self, done: float) -> None:
+    def downloaded(self, done: float) -> None:
         """Note the progress of weights without an index. May be called from any thread."""
         self.words = f"fetching its weights, which have no index; {done:.0%} are here"
 

@@ -25,8 +25,8 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalogue import asked_for
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.given_names import known_name, known_sources, named, put_down
 from pxd.serving.models.manager import ModelManager
+from pxd.serving.models.name_resolution import known_name, known_sources, named, remember_source
 from pxd.serving.operations.types import ModelChoiceResult, not_stored, nothing_changed
 from pxd.settings import DEFAULT_MODEL
 
@@ -44,9 +44,9 @@ class ServedModels:
     """Changes the set of served models, and adopts other nodes' changes. `asked` is the model named
     when this node started."""
 
-    def __init__(self, cluster: Cluster, shelf: ModelManager, asked: str | None) -> None:
+    def __init__(self, cluster: Cluster, manager: ModelManager, asked: str | None) -> None:
         self._cluster = cluster
-        self._shelf = shelf
+        self._model_manager = manager
         self._asked = asked or cluster.state.asked
         """None once it is part of the choice, or people have chosen something else."""
         self._settled = trio.Event()
@@ -97,7 +97,7 @@ class ServedModels:
 
     def _with_asked(self, name: str, asked: str) -> ModelChoice:
         """The choice with the model that was asked for when this node started."""
-        put_down(self._cluster, name, asked)
+        remember_source(self._cluster, name, asked)
         choice = self._cluster.choice
         # Restarting with the same option must not stop models chosen since.
         if name in choice.names and choice.by:
@@ -123,20 +123,20 @@ class ServedModels:
         nothing. `drafter` is its draft model, `auto` or `off`; empty changes nothing.
         `located` explains `hub_only`. Raises `ChoiceError`, also if there is no such model."""
         await self._settle()
-        cluster, shelf = self._cluster, self._shelf
+        cluster, manager = self._cluster, self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
         is_here = bits is None and (asked == DEFAULT_MODEL or os.path.isdir(asked))
         with self._without_demo(wanted=only and not is_here):
             if bits is not None:
-                asked, wanted = (await shelf.added.add(asked, bits, wanted)).name, ""
-                await shelf.added.completed(asked)
+                asked, wanted = (await manager.downloads.add(asked, bits, wanted)).name, ""
+                await manager.downloads.completed(asked)
             try:
-                source = await shelf.models.located(asked, hub_only=hub_only)
+                source = await manager.models.located(asked, hub_only=hub_only)
                 if trust_code is not None:
                     await self._trust(source, trust=trust_code)
                 async with named(cluster, source, wanted) as name:
-                    await shelf.choose(name)
-                    left_out = await shelf.models.left_out(name)
+                    await manager.choose(name)
+                    left_out = await manager.models.left_out(name)
                     if drafter not in ("", AUTO, OFF):
                         drafter = await self._drafter(name, drafter)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
@@ -151,12 +151,12 @@ class ServedModels:
 
     async def _drafter(self, model: str, asked: str) -> str:
         """Find and check the draft model of `model`; return its name. Raises what `use` expects."""
-        source = await self._shelf.models.located(asked)
+        source = await self._model_manager.models.located(asked)
         async with named(self._cluster, source) as name:
-            await self._shelf.choose(name)
+            await self._model_manager.choose(name)
             if name == model:
                 raise ModelError("it cannot be its own draft")
-            if not await self._shelf.models.shares_vocabulary(model, name):
+            if not await self._model_manager.models.shares_vocabulary(model, name):
                 raise ModelError(f"{name} cannot be its draft, since it has another vocabulary")
             return name
 
@@ -215,10 +215,10 @@ class ServedModels:
             while (asked := self._asked) is not None:
                 before = self._cluster.choice
                 try:
-                    source = await self._shelf.models.located(asked)
+                    source = await self._model_manager.models.located(asked)
                     async with named(self._cluster, source) as name:
                         if _is_copied(source):
-                            await self._shelf.choose(name)
+                            await self._model_manager.choose(name)
                         self._cluster.update(choice=self._with_asked(name, source))
                     break
                 except (ModelError, ExecutorError, ExecutorDied, OSError) as error:

@@ -232,7 +232,7 @@ class Planner:
             name=name,
             fingerprint=description.fingerprint,
             revision=self._models.revision(name),
-            mark=self._models.mark(name),
+            files_digest=self._models.files_digest(name),
             layers=description.layers,
             context=description.context,
         )
@@ -339,7 +339,7 @@ def _from_plan(current: ModelPlan) -> _Known | None:
         name=current.name,
         fingerprint=current.fingerprint,
         revision=current.revision,
-        mark=current.mark,
+        files_digest=current.files_digest,
         layers=current.layers,
         context=current.context,
     )

@@ -13,7 +13,7 @@ from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
-from pxd.models.pooling import Embedding
+from pxd.models.pooling import EmbeddingConfig
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
@@ -270,7 +270,7 @@ def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterab
             )
 
 
-def _check_embedding(model: str, embedding: Embedding, dimensions: int | None) -> None:
+def _check_embedding(model: str, embedding: EmbeddingConfig, dimensions: int | None) -> None:
     """Raises `InvalidRequest` for embeddings that cannot be had."""
     if embedding.flaw:
         raise InvalidRequest(f"{model} gives no embeddings here: {embedding.flaw}", param="model")

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.models.config import Defaults
+from pxd.models.config import RequestDefaults
 from pxd.serving.requests.generation import (
     Generation,
 )
@@ -18,7 +18,7 @@ from pxd.wire import (
 Number = TypeVar("Number", int, float)
 
 
-def with_defaults(generation: Generation, defaults: Defaults) -> Generation:
+def with_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
     unset = (name for name in defaults.__struct_fields__ if getattr(generation, name) in (None, ()))
     return msgspec.structs.replace(generation, **{name: getattr(defaults, name) for name in unset})
 

@@ -2,7 +2,7 @@
 
 import math
 
-from pxd.models.catalogue import Known, catalogue
+from pxd.models.catalogue import CatalogueEntry, catalogue
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.planner import plan_cluster
@@ -25,7 +25,7 @@ def _order(recommendation: Recommendation) -> tuple[int, float]:
     return recommendation.missing, -recommendation.tokens_per_s if slow else -math.inf
 
 
-def _recommendation(known: Known, members: Members) -> Recommendation:
+def _recommendation(known: CatalogueEntry, members: Members) -> Recommendation:
     cost = cost_from_config(known.config)
     inputs = inputs_of(known.repository, cost, members)
     plan = plan_cluster(inputs)

@@ -5,7 +5,7 @@ import pytest
 
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.models.model_store import Store
+from pxd.models.model_store import ModelStore
 from pxd.serving.models.adapted_copy import adapted
 from tests.models.adapters import write_peft
 
@@ -18,12 +18,12 @@ async def fetch() -> Path:
 
 
 async def test_a_copy_is_made_once_of_one_model_and_one_adapter(tmp_path: Path) -> None:
-    store, adapter, said = Store(tmp_path / "models"), tmp_path / "sql", list[str]()
+    store, adapter, said = ModelStore(tmp_path / "models"), tmp_path / "sql", list[str]()
     write_peft(adapter, NAMES)
-    mark = await adapted(store, "sql", "first", adapter, fetch, said.append)
+    files_digest = await adapted(store, "sql", "first", adapter, fetch, said.append)
     assert "merging its adapter: 100% done" in said
     said.clear()
-    assert await adapted(store, "sql", "first", adapter, fetch, said.append) == mark
+    assert await adapted(store, "sql", "first", adapter, fetch, said.append) == files_digest
     assert not said
     with pytest.raises(ModelError, match="pxd models remove sql"):
         await adapted(store, "sql", "second", adapter, fetch, said.append)
@@ -33,7 +33,7 @@ async def test_a_copy_is_made_once_of_one_model_and_one_adapter(tmp_path: Path) 
 
 
 async def test_a_hostile_adapter_costs_an_error(tmp_path: Path) -> None:
-    store, adapter = Store(tmp_path / "models"), tmp_path / "sql"
+    store, adapter = ModelStore(tmp_path / "models"), tmp_path / "sql"
     write_peft(adapter, NAMES)
     file = adapter / "adapter_model.safetensors"
     entry = {"dtype": "F32", "shape": [1 << 40, 0], "data_offsets": [0, 1 << 40]}

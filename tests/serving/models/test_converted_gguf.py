@@ -5,23 +5,23 @@ from pathlib import Path
 import pytest
 
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint
-from pxd.models.model_store import Store
+from pxd.models.files_digest import digest_files
+from pxd.models.model_store import ModelStore
 from pxd.serving.models.converted_gguf import _identify, converted
 from tests.models.gguf_files import write_gguf, write_ollama
 
 
 async def test_a_file_is_converted_once(tmp_path: Path) -> None:
-    file, store = tmp_path / "a.gguf", Store(tmp_path / "models")
+    file, store = tmp_path / "a.gguf", ModelStore(tmp_path / "models")
     write_gguf(file)
     said: list[str] = []
-    mark = await converted(store, "a", file, said.append)
+    files_digest = await converted(store, "a", file, said.append)
     assert "converting its GGUF file: 100% done" in said
     copy = store.find("a")
     assert copy is not None
-    assert fingerprint(copy) == mark
+    assert digest_files(copy) == files_digest
     said.clear()
-    assert await converted(store, "a", file, said.append) == mark
+    assert await converted(store, "a", file, said.append) == files_digest
     assert not said
     os.truncate(file, file.stat().st_size - 1)
     with pytest.raises(ModelError, match="pxd models remove a"):
@@ -29,7 +29,7 @@ async def test_a_file_is_converted_once(tmp_path: Path) -> None:
 
 
 async def test_a_hostile_file_costs_an_error(tmp_path: Path) -> None:
-    file, store = tmp_path / "a.gguf", Store(tmp_path / "models")
+    file, store = tmp_path / "a.gguf", ModelStore(tmp_path / "models")
     # A list of 2**60 numbers.
     entry = struct.pack("<Q1sIIQ", 1, b"a", 9, 0, 1 << 60)
     file.write_bytes(struct.pack("<4sIQQ", b"GGUF", 3, 0, 1) + entry)

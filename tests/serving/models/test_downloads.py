@@ -18,7 +18,7 @@ from pxd.identity import NodeState
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.serving.models.downloads import MAX_ADDED, QUANTIZE_AGAIN_S, RETRY_S, Downloads
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.quantized_copies import Quantize
@@ -74,13 +74,13 @@ class Node:
         self.disk = Remembered(with_given_names(NodeState(added=names, quantized=recipes)))
         self.described = Described("a")
         self.view = view("a", gossip=self.described, saved=self.disk)
-        self.library = Library(root, self.view.sources_of)
-        self.held = Inventory(self.view, self.library)
+        self.library = ModelLibrary(root, self.view.sources_of)
+        self.inventory = Inventory(self.view, self.library)
         self.added = Downloads(
             self.view,
             self.models,  # type: ignore[arg-type]
             self.library,
-            self.held,
+            self.inventory,
             quantize,
         )
 
@@ -240,13 +240,13 @@ async def test_after_a_restart_a_copy_is_still_made(
     clock: MockClock, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     node = Making(tmp_path, COPY, recipes={COPY: (str(tmp_path / "source"), 4)})
-    half = node.library.store.workplace(COPY)
+    half = node.library.store.staging_directory(COPY)
     write_random(half, layers=1)
     await nursery.start(node.added.run)
     await trio.sleep(3)
     assert node.states() == {COPY: "here"}
     assert len(node.left()) == 1
-    again = Downloads(node.view, node.models, node.library, node.held, None)  # type: ignore[arg-type]
+    again = Downloads(node.view, node.models, node.library, node.inventory, None)  # type: ignore[arg-type]
     await nursery.start(again.run)
     await trio.testing.wait_all_tasks_blocked()
     await trio.sleep(1)

@@ -11,9 +11,9 @@ from trio.testing import MockClock
 from pxd.cluster.model_choice import with_names
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
-from pxd.models.fingerprint import fingerprint
-from pxd.models.library import Library
-from pxd.serving.models.inventory import LOOK_AGAIN_S, Inventory, are_replaced
+from pxd.models.files_digest import digest_files
+from pxd.models.library import ModelLibrary
+from pxd.serving.models.inventory import RESCAN_S, Inventory, are_replaced
 from tests.models.files import flip, keep_part, write_model
 from tests.serving.views import Member, view
 
@@ -24,11 +24,11 @@ class Record:
     def __init__(self, root: Path, nursery: trio.Nursery) -> None:
         self.root = root
         self.view = view("a")
-        self.held = Inventory(self.view, Library(root / "cache", self.view.sources_of))
-        nursery.start_soon(self.held.run)
+        self.inventory = Inventory(self.view, ModelLibrary(root / "cache", self.view.sources_of))
+        nursery.start_soon(self.inventory.run)
 
     @property
-    def told(self) -> dict[str, HeldModel]:
+    def published(self) -> dict[str, HeldModel]:
         return {model.name: model for model in self.view.record.models}
 
     async def now(self, *names: str) -> dict[str, HeldModel]:
@@ -36,7 +36,7 @@ class Record:
         self.view.update(choice=with_names(ModelChoice(1, "a", wanted)))
         self.view.changed.notify()
         await trio.sleep(1)
-        return self.told
+        return self.published
 
 
 async def test_the_record_follows_what_is_here(
@@ -45,13 +45,13 @@ async def test_the_record_follows_what_is_here(
     record = Record(tmp_path, nursery)
     tiny = write_model(tmp_path / "tiny")
     tiny.with_name("broken").mkdir()
-    held = HeldModel("tiny", fingerprint(tiny), "chosen", str(tiny))
+    held = HeldModel("tiny", digest_files(tiny), "chosen", str(tiny))
     assert await record.now("tiny", "tiny", "broken", "absent") == {"tiny": held}
     write_model(tmp_path / "absent")
-    await trio.sleep(LOOK_AGAIN_S)
-    assert record.told.keys() == {"absent", "tiny"}
+    await trio.sleep(RESCAN_S)
+    assert record.published.keys() == {"absent", "tiny"}
     shutil.rmtree(tiny)
-    record.held.forget()
+    record.inventory.forget()
     assert (await record.now("tiny", "absent")).keys() == {"absent"}
     assert await record.now() == {}
 
@@ -63,11 +63,11 @@ async def test_weights_that_are_replaced_are_told(
     tiny = write_model(tmp_path / "tiny")
     before = (await record.now("tiny"))["tiny"]
     flip(tiny / "model.safetensors", 1200, secretly=True)
-    await trio.sleep(LOOK_AGAIN_S)
-    after = record.told["tiny"]
+    await trio.sleep(RESCAN_S)
+    after = record.published["tiny"]
     assert after.origin == "changed"
-    assert after.fingerprint == fingerprint(tiny) != before.fingerprint
-    record.held.choose("tiny", after.fingerprint)
+    assert after.fingerprint == digest_files(tiny) != before.fingerprint
+    record.inventory.choose("tiny", after.fingerprint)
     assert (await record.now("tiny"))["tiny"].origin == "chosen"
 
 
@@ -77,8 +77,8 @@ async def test_what_came_from_other_nodes_is_a_copy(
     source = write_model(tmp_path / "elsewhere")
     name = str(tmp_path / "tiny")  # as earlier releases called it
     keep_part(name, source, tmp_path / "cache", frozenset())
-    told = await Record(tmp_path, nursery).now("tiny")
-    assert told == {"tiny": HeldModel("tiny", fingerprint(source), source=name)}
+    published = await Record(tmp_path, nursery).now("tiny")
+    assert published == {"tiny": HeldModel("tiny", digest_files(source), source=name)}
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,9 @@ def test_when_the_files_that_are_served_are_replaced(
     held: list[tuple[str, Any]], replaced: bool
 ) -> None:
     members = {
-        f"{i}": Member(NodeRecord(id=f"{i}", name="n", models=(HeldModel("m", mark, origin),)))
-        for i, (mark, origin) in enumerate(held)
+        f"{i}": Member(
+            NodeRecord(id=f"{i}", name="n", models=(HeldModel("m", files_digest, origin),))
+        )
+        for i, (files_digest, origin) in enumerate(held)
     }
-    assert are_replaced(ModelPlan(name="m", mark="old"), members) is replaced
+    assert are_replaced(ModelPlan(name="m", files_digest="old"), members) is replaced

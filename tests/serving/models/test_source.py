@@ -16,11 +16,11 @@ from pxd.executors.protocol import ModelDescription
 from pxd.identity import NodeState
 from pxd.models import hugging_face
 from pxd.models.describe import describe_checkpoint
-from pxd.models.errors import CodeRefused, ModelError, NoRoom
-from pxd.models.fingerprint import fingerprint
-from pxd.models.library import Library
+from pxd.models.errors import CodeRefused, DiskFull, ModelError
+from pxd.models.files_digest import digest_files
+from pxd.models.library import ModelLibrary
 from pxd.models.manifest import METADATA
-from pxd.serving.models.source import ModelSource, Pin
+from pxd.serving.models.source import ModelSource, PinnedFiles
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 from tests.serving.plan.leader import description
@@ -30,7 +30,7 @@ from tests.tiny_models import save_code_tokenizer, save_tokenizer
 HUB = "acme/tiny"
 
 
-class Lending:
+class FakeFetcher:
     """Other nodes, which have what is in `directory`, if anything."""
 
     def __init__(self, directory: Path | None) -> None:
@@ -42,11 +42,11 @@ class Lending:
     def holders(self, name: str) -> list[str]:
         return ["anna"] if self.directory else []
 
-    def kept_by_people(self, name: str) -> dict[str, HeldModel]:
+    def user_directories(self, name: str) -> dict[str, HeldModel]:
         return self.own
 
-    async def metadata(self, name: str, fingerprint: str = "", mark: str = "") -> Path:
-        return self._give(name, fingerprint, *([mark] if mark else []))
+    async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
+        return self._give(name, fingerprint, *([files_digest] if files_digest else []))
 
     async def layers(
         self, name: str, fingerprint: str, start: int, end: int | None, progress: Any
@@ -101,19 +101,22 @@ class Source:
         self,
         nursery: trio.Nursery,
         root: Path,
-        lending: Lending,
-        pin: Pin = Pin(),  # noqa: B008
+        fetcher: FakeFetcher,
+        pin: PinnedFiles = PinnedFiles(),  # noqa: B008
         trusted: tuple[str, ...] = (),
     ) -> None:
         self.described: list[Path] = []
         seen = view("a", saved=Remembered(NodeState(trusted=trusted)))
-        self.library = Library(root / "cache", seen.sources_of)
+        self.library = ModelLibrary(root / "cache", seen.sources_of)
         planned = ModelPlan(
-            name=HUB, fingerprint=pin.fingerprint, revision=pin.revision, mark=pin.mark
+            name=HUB,
+            fingerprint=pin.fingerprint,
+            revision=pin.revision,
+            files_digest=pin.files_digest,
         )
         seen.plan = Plan(Epoch(1, "a", 1), (planned,))
         self.cluster = seen
-        self.models = ModelSource(seen, self.library, lending, self.describe, nursery)  # type: ignore[arg-type]
+        self.models = ModelSource(seen, self.library, fetcher, self.describe, nursery)  # type: ignore[arg-type]
 
     async def describe(self, path: Path) -> ModelDescription:
         self.described.append(path)
@@ -133,7 +136,7 @@ async def test_a_snapshot_without_a_template_is_completed_once(
     asked: list[tuple[Any, ...]] = []
     monkeypatch.setattr(hugging_face, "fetch_files", lambda *given: asked.append(given))
     hub.cached = write_random(tmp_path / "tiny/snapshots/c0ffee")
-    source = Source(nursery, tmp_path, Lending(None))
+    source = Source(nursery, tmp_path, FakeFetcher(None))
     for _ in range(2):
         await source.models.describe(HUB)
     assert asked == [(HUB, METADATA, "c0ffee")]
@@ -142,37 +145,38 @@ async def test_a_snapshot_without_a_template_is_completed_once(
 async def test_what_is_here_needs_nobody(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    lending = Lending(there)
+    fetcher = FakeFetcher(there)
     hub.cached = there
-    source = Source(nursery, tmp_path, lending)
+    source = Source(nursery, tmp_path, fetcher)
     await source.models.describe(HUB)
     await source.models.cost(HUB)
     assert source.described == [there]
     assert await source.directory(0, 4) == there
-    assert (lending.asked, hub.asked) == ([], [])
+    assert (fetcher.asked, hub.asked) == ([], [])
 
 
 async def test_other_nodes_are_asked_before_the_hub(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    lending = Lending(there)
-    source = Source(nursery, tmp_path, lending, Pin("f", "c0ffee"))
+    fetcher = FakeFetcher(there)
+    source = Source(nursery, tmp_path, fetcher, PinnedFiles("f", "c0ffee"))
     await source.models.describe(HUB)
     assert await source.directory(1, 3, "f") == there
-    assert lending.asked == [(HUB, "f"), (HUB, "f", 1, 3)]
+    assert fetcher.asked == [(HUB, "f"), (HUB, "f", 1, 3)]
     assert hub.asked == []
 
 
 async def test_the_hub_is_asked_for_the_revision_of_the_plan(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    source = Source(nursery, tmp_path, Lending(None), Pin("f", "c0ffee"))
+    source = Source(nursery, tmp_path, FakeFetcher(None), PinnedFiles("f", "c0ffee"))
     await source.models.describe(HUB)
     assert await source.directory(1, 3, "f") == there
-    lending = Lending(there)
-    lending.refuses = ModelError("nobody can")
+    fetcher = FakeFetcher(there)
+    fetcher.refuses = ModelError("nobody can")
     assert (
-        await Source(nursery, tmp_path, lending, Pin("f", "c0ffee")).directory(1, 3, "f") == there
+        await Source(nursery, tmp_path, fetcher, PinnedFiles("f", "c0ffee")).directory(1, 3, "f")
+        == there
     )
     assert hub.asked == [(HUB, "c0ffee"), (HUB, 1, 3, "c0ffee"), (HUB, 1, 3, "c0ffee")]
 
@@ -182,35 +186,35 @@ async def test_another_model_at_the_same_place_is_not_taken(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
     hub.cached = write_model(tmp_path / "tiny/snapshots/another", model_shapes(tied=True))
-    lending = Lending(there)
+    fetcher = FakeFetcher(there)
     fingerprint = describe_checkpoint(there).fingerprint
-    assert await Source(nursery, tmp_path, lending).directory(0, 4, fingerprint) == there
-    assert lending.asked == [(HUB, fingerprint, 0, 4)]
+    assert await Source(nursery, tmp_path, fetcher).directory(0, 4, fingerprint) == there
+    assert fetcher.asked == [(HUB, fingerprint, 0, 4)]
 
 
 async def test_what_came_before_is_taken_again(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    lending = Lending(there)
-    source = Source(nursery, tmp_path, lending)
+    fetcher = FakeFetcher(there)
+    source = Source(nursery, tmp_path, fetcher)
     checkpoint = describe_checkpoint(there)
     part = keep_part(HUB, there, tmp_path / "cache", checkpoint.tensors_for(1, 3))
     await source.models.describe(HUB)
     assert source.described == [part]
     assert await source.directory(1, 3, checkpoint.fingerprint) == part
     assert await source.directory(1, 3) == part
-    assert lending.asked == []
+    assert fetcher.asked == []
     assert await source.directory(0, 3, checkpoint.fingerprint) == there
     assert await source.directory(1, 3, "of another") == there
-    assert len(lending.asked) == 2
+    assert len(fetcher.asked) == 2
 
 
 async def test_a_model_that_nobody_has(nursery: trio.Nursery, tmp_path: Path) -> None:
-    lending = Lending(None)
-    source = Source(nursery, tmp_path, lending)
+    fetcher = FakeFetcher(None)
+    source = Source(nursery, tmp_path, fetcher)
     with pytest.raises(ModelError, match=r"there is no model '/gone'.*; no other node offers it"):
         await source.models.describe("/gone")
-    lending.directory, lending.refuses = tmp_path, ModelError("anna sent damaged bytes")
+    fetcher.directory, fetcher.refuses = tmp_path, ModelError("anna sent damaged bytes")
     with pytest.raises(ModelError, match=r"^anna sent damaged bytes$"):
         await source.models.directory("/gone", "", 0, 1, lambda done, words="": None)
 
@@ -218,9 +222,9 @@ async def test_a_model_that_nobody_has(nursery: trio.Nursery, tmp_path: Path) ->
 async def test_with_a_full_disk_the_hub_is_not_asked(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    lending = Lending(there)
-    lending.refuses = NoRoom("no space left")
-    source = Source(nursery, tmp_path, lending)
+    fetcher = FakeFetcher(there)
+    fetcher.refuses = DiskFull("no space left")
+    source = Source(nursery, tmp_path, fetcher)
     with pytest.raises(ModelError, match=r"^no space left$"):
         await source.directory(0, 1)
     with pytest.raises(ModelError, match=r"^no space left$"):
@@ -247,7 +251,7 @@ async def test_what_is_not_wanted_any_more_does_not_go_on_coming(
     monkeypatch.setattr(hugging_face, "fetch_layers", fetch_layers)
     with trio.CancelScope() as scope:
         stop = lambda done, words="": scope.cancel()  # noqa: E731
-        await Source(nursery, tmp_path, Lending(None)).models.directory(HUB, "", 0, 1, stop)
+        await Source(nursery, tmp_path, FakeFetcher(None)).models.directory(HUB, "", 0, 1, stop)
     await trio.to_thread.run_sync(over.wait, 30)
     assert ended == [True]
 
@@ -255,7 +259,7 @@ async def test_what_is_not_wanted_any_more_does_not_go_on_coming(
 async def test_a_model_without_a_tokenizer_is_refused_until_it_has_one(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    source = Source(nursery, tmp_path, Lending(None))
+    source = Source(nursery, tmp_path, FakeFetcher(None))
     path = write_model(tmp_path / "model")
     with pytest.raises(ModelError, match="has no tokenizer"):
         await source.models.describe(str(path))
@@ -267,17 +271,17 @@ async def test_a_model_without_a_tokenizer_is_refused_until_it_has_one(
 
 async def test_a_tokenizer_that_is_code_needs_leave(nursery: trio.Nursery, tmp_path: Path) -> None:
     path = save_code_tokenizer(write_model(tmp_path / "model"))
-    stranger = Source(nursery, tmp_path, Lending(None), trusted=("acme/other",))
+    stranger = Source(nursery, tmp_path, FakeFetcher(None), trusted=("acme/other",))
     await stranger.models.describe(str(path))
     with pytest.raises(CodeRefused, match=f"pxd models use {path} --trust-remote-code"):
         await stranger.models.check_code(str(path))
     gone = str(tmp_path / "gone")
-    misled = Source(nursery, tmp_path, Lending(None), trusted=(gone,))
+    misled = Source(nursery, tmp_path, FakeFetcher(None), trusted=(gone,))
     misled.cluster.local_sources[str(path)] = gone
     with pytest.raises(CodeRefused):
         await misled.models.tokenizer(str(path))
     assert not (path / "ran").exists()
-    friend = Source(nursery, tmp_path, Lending(None), trusted=(str(path),))
+    friend = Source(nursery, tmp_path, FakeFetcher(None), trusted=(str(path),))
     await friend.models.describe(str(path))
     await friend.models.check_code(str(path))
     assert (path / "ran").exists()
@@ -288,12 +292,14 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
 ) -> None:
     lent = save_code_tokenizer(write_model(tmp_path / "lent"))
     hub.directory = save_code_tokenizer(write_model(tmp_path / "makers"))
-    source = Source(nursery, tmp_path, Lending(lent), trusted=(HUB,))
+    source = Source(nursery, tmp_path, FakeFetcher(lent), trusted=(HUB,))
     await source.models.tokenizer(HUB)
     assert hub.asked == [(HUB, "", "code")]
     assert (hub.directory / "ran").exists()
     # What the cluster serves is a directory of another node, though it has the name.
-    source = Source(nursery, tmp_path, Lending(lent), Pin("f", mark="m"), (HUB,))
+    source = Source(
+        nursery, tmp_path, FakeFetcher(lent), PinnedFiles("f", files_digest="m"), (HUB,)
+    )
     with pytest.raises(CodeRefused):
         await source.models.tokenizer(HUB)
     assert not (lent / "ran").exists()
@@ -303,7 +309,7 @@ async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.serving.models.source.find_local", lambda _, **__: None)
-    source = Source(nursery, tmp_path, Lending(tmp_path))
+    source = Source(nursery, tmp_path, FakeFetcher(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
     assert await source.models.located("qwen3:8b") == repository
     source.cluster.local_sources["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
@@ -323,7 +329,7 @@ async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
         return file
 
     monkeypatch.setattr(hugging_face, "fetch_gguf", fetch)
-    source = Source(nursery, tmp_path, Lending(None))
+    source = Source(nursery, tmp_path, FakeFetcher(None))
     for _ in range(2):
         assert await source.models.located(asked) == str(file)
         source.cluster.local_sources["tiny-GGUF:Q4_K_M"] = str(file)
@@ -334,7 +340,7 @@ async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(
 async def test_what_was_put_in_the_place_of_a_model_is_described_anew(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    source = Source(nursery, tmp_path, Lending(None))
+    source = Source(nursery, tmp_path, FakeFetcher(None))
     path = write_model(tmp_path / "model")
     save_tokenizer(path)
     await source.models.describe(str(path))
@@ -357,16 +363,16 @@ async def test_the_directory_of_another_node_counts_more_than_what_came_from_it(
     save_tokenizer(there)
     name = str(tmp_path / "there on anna")
     old = keep_old(tmp_path, name)
-    lending = Lending(there)
-    source = Source(nursery, tmp_path, lending)
+    fetcher = FakeFetcher(there)
+    source = Source(nursery, tmp_path, fetcher)
     await source.models.describe(name)
-    lending.own = {"anna": HeldModel(name, fingerprint(there), "chosen")}
+    fetcher.own = {"anna": HeldModel(name, digest_files(there), "chosen")}
     found = await source.models.describe(name)
     assert source.described == [old, there]
-    assert lending.asked == [(name, "", fingerprint(there))]
+    assert fetcher.asked == [(name, "", digest_files(there))]
     layers = await source.models.directory(name, "", 0, 2, lambda done, words="": None)
     assert layers == there
-    assert lending.asked[1:] == [(name, found.fingerprint, 0, 2)]
+    assert fetcher.asked[1:] == [(name, found.fingerprint, 0, 2)]
 
 
 async def test_a_directory_with_other_weights_than_are_served_is_refused(
@@ -374,7 +380,7 @@ async def test_a_directory_with_other_weights_than_are_served_is_refused(
 ) -> None:
     own = write_random(tmp_path / "own", seed=1)
     served = describe_checkpoint(there).fingerprint
-    source = Source(nursery, tmp_path, Lending(there))
+    source = Source(nursery, tmp_path, FakeFetcher(there))
     with pytest.raises(ModelError, match="own has other weights than the cluster serves"):
         await source.models.directory(str(own), served, 0, 2, lambda done, words="": None)
 
@@ -386,7 +392,7 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     shapes = {"lora_A.weight": (4, 128), "lora_B.weight": (128, 4)}
     names = {f"model.layers.0.self_attn.q_proj.{part}": size for part, size in shapes.items()}
     write_peft(adapter, names)
-    source = Source(nursery, tmp_path, Lending(None))
+    source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.local_sources["sql"] = with_adapter("demo", str(adapter))
     made = await source.models.describe("sql", asked=True)
     [_, copy] = source.described

@@ -12,7 +12,7 @@ from pxd import identity
 from pxd.cluster.model_choice import OFF, ChoiceError, draft, stop, use
 from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint
+from pxd.models.files_digest import digest_files
 from pxd.serving.default_model import latest_choice
 from pxd.serving.operations.served_models import (
     RETRY_S,
@@ -200,7 +200,7 @@ async def test_the_option_names_a_directory_that_another_machine_has_elsewhere(
     here = write_random(tmp_path / "ben" / "tiny", seed=seed)
     choice = ModelChoice(3, "b", ("tiny",), (), (("tiny", str(there)),))
     node = Node(choice, asked=str(here))
-    node.records.update(models=(HeldModel("tiny", fingerprint(there)),))
+    node.records.update(models=(HeldModel("tiny", digest_files(there)),))
     node.served_models.on_change()
     assert node.chosen == choice
     nursery.start_soon(node.served_models.run)

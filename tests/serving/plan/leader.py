@@ -58,7 +58,7 @@ class Models:
     def revision(self, name: str) -> str:
         return "" if "/" not in name else "c0ffee"
 
-    def mark(self, name: str) -> str:
+    def files_digest(self, name: str) -> str:
         return "m"
 
     async def cost(self, name: str) -> ModelCost:

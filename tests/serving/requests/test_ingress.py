@@ -11,7 +11,7 @@ import jsonschema
 import msgspec
 import pytest
 
-from pxd.models.config import Defaults
+from pxd.models.config import RequestDefaults
 from tests.serving.requests.http_harness import BOTH, Babbler, demo, serving
 
 PLACE = {
@@ -120,7 +120,7 @@ async def test_a_model_may_think_although_its_files_do_not_say_so() -> None:
 async def test_a_request_overrides_the_defaults_of_its_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    own = msgspec.structs.replace(demo().vocabulary, defaults=Defaults(stop=("3",)))
+    own = msgspec.structs.replace(demo().vocabulary, defaults=RequestDefaults(stop=("3",)))
     monkeypatch.setattr(demo(), "vocabulary", own)
     async with serving("1 2 3 4 5") as client:
         assert (await client.answer(stream=False)).text == "1 2 "

@@ -11,7 +11,7 @@ from torch import nn
 
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.linear import linear
-from pxd.executors.torch.packed import OnCpu, PackedWeight
+from pxd.executors.torch.packed import CpuPackedWeight, PackedWeight
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
 """Their layers compute the same, but for norms of queries and keys, and for windows."""
@@ -22,7 +22,12 @@ def fuse(model: nn.Module) -> None:
     kind = type(model).__name__.removesuffix("ForCausalLM")
     if kind not in FAMILIES:
         return
-    parts = {"RMSNorm": Norm, "RotaryEmbedding": Rotation, "Attention": Attention, "MLP": Mlp}
+    parts = {
+        "RMSNorm": FusedRMSNorm,
+        "RotaryEmbedding": FusedRotaryEmbedding,
+        "Attention": FusedAttention,
+        "MLP": FusedMLP,
+    }
     makers = {f"{kind}{part}": make for part, make in parts.items()}
     packed: set[nn.Module] = set()
     for layer in model.model.layers:
@@ -31,9 +36,9 @@ def fuse(model: nn.Module) -> None:
 
             layer.forward = PackedLayer(layer, attention_params(layer.self_attn))
             packed.update(layer.modules())
-    if isinstance(getattr(model.lm_head, "weight", None), OnCpu):
+    if isinstance(getattr(model.lm_head, "weight", None), CpuPackedWeight):
         model.model.norm.float()  # Logits in bfloat16 would have steps of up to an eighth.
-    # Only their names: the modules themselves would keep memory that `Joined` gives back.
+    # Only their names: the modules themselves would keep memory that `MergedLinear` gives back.
     known = [
         name
         for name, part in model.named_modules()
@@ -50,7 +55,7 @@ def _is_packed(layer: Any) -> bool:
     return (
         layer.mlp.config.hidden_act == "silu"
         and layer.self_attn.head_dim in range(16, 513, 16)
-        and all(isinstance(one, OnCpu) for one in weights)
+        and all(isinstance(one, CpuPackedWeight) for one in weights)
     )
 
 
@@ -61,26 +66,26 @@ def attention_params(attention: Any) -> AttentionParams:
     return AttentionParams(attention.scaling, getattr(has_window, "sliding_window", None) or None)
 
 
-class Norm(nn.Module):
+class FusedRMSNorm(nn.Module):
     """Divides numbers by their root mean square."""
 
     def __init__(self, own: Any) -> None:
         super().__init__()
         self.weight = own.weight
-        self._twice = _fixed(torch.cat([own.weight, own.weight]))
+        self._twice = _frozen(torch.cat([own.weight, own.weight]))
         self._epsilon = own.variance_epsilon
 
-    def forward(self, numbers: torch.Tensor) -> torch.Tensor:
-        numbers = numbers.to(self.weight.dtype)
+    def forward(self, hidden: torch.Tensor) -> torch.Tensor:
+        hidden = hidden.to(self.weight.dtype)
         # PyTorch has one operation only for norms that take the mean away first. With the negative
         # numbers beside them, it is 0.
-        size = numbers.shape[-1]
-        both = torch.cat([numbers, -numbers], dim=-1)
+        size = hidden.shape[-1]
+        both = torch.cat([hidden, -hidden], dim=-1)
         return F.layer_norm(both, (2 * size,), self._twice, None, self._epsilon)[..., :size]
 
 
-class Rotation(nn.Module):
-    """Makes cosines and sines for `Attention`, once for all layers."""
+class FusedRotaryEmbedding(nn.Module):
+    """Makes cosines and sines for `FusedAttention`, once for all layers."""
 
     def __init__(self, own: nn.Module) -> None:
         super().__init__()
@@ -92,7 +97,7 @@ class Rotation(nn.Module):
         return cosines[:, :, None], torch.cat([-left, right], dim=-1)[:, :, None]
 
 
-class Joined(nn.Module):
+class MergedLinear(nn.Module):
     """Linear layers with the same input, as one where their weights allow that."""
 
     def __init__(self, *layers: nn.Linear) -> None:
@@ -103,8 +108,8 @@ class Joined(nn.Module):
         kinds = {isinstance(weight, PackedWeight) or weight.dtype for weight in weights}
         if len(kinds) == 1 and True not in kinds and len({bias is None for bias in biases}) == 1:
             layers = layers[:1]
-            layers[0].weight = _fixed(torch.cat(weights))
-            layers[0].bias = None if biases[0] is None else _fixed(torch.cat(biases))
+            layers[0].weight = _frozen(torch.cat(weights))
+            layers[0].bias = None if biases[0] is None else _frozen(torch.cat(biases))
         self.parts = nn.ModuleList(layers)
         self._weights = [(layer.weight, layer.bias) for layer in layers]
 
@@ -113,19 +118,19 @@ class Joined(nn.Module):
         return parts[0] if len(parts) == 1 else torch.cat(parts, dim=-1)
 
 
-def _fixed(numbers: torch.Tensor) -> nn.Parameter:
-    return nn.Parameter(numbers, requires_grad=False)
+def _frozen(hidden: torch.Tensor) -> nn.Parameter:
+    return nn.Parameter(hidden, requires_grad=False)
 
 
-class Attention(nn.Module):
+class FusedAttention(nn.Module):
     """Attention of queries and keys that are rotated by their positions."""
 
     def __init__(self, own: Any) -> None:
         super().__init__()
-        self._layer, self._numbers = own.layer_idx, own.head_dim
+        self._layer, self._head_dim = own.layer_idx, own.head_dim
         self._queries = own.q_proj.weight.shape[0] // own.head_dim
         self._keys = own.k_proj.weight.shape[0] // own.head_dim
-        self._project = Joined(own.q_proj, own.k_proj, own.v_proj)
+        self._project = MergedLinear(own.q_proj, own.k_proj, own.v_proj)
         self.o_proj = own.o_proj
         self.q_norm: nn.Module | None = getattr(own, "q_norm", None)
         self.k_norm: nn.Module | None = getattr(own, "k_norm", None)
@@ -135,28 +140,28 @@ class Attention(nn.Module):
         self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Any, **_: Any
     ) -> tuple[torch.Tensor, None]:
         cosines, sines = position_embeddings
-        heads = self._project(hidden_states).view(1, hidden_states.shape[1], -1, self._numbers)
+        heads = self._project(hidden_states).view(1, hidden_states.shape[1], -1, self._head_dim)
         end = self._queries + self._keys
-        turned = heads[:, :, :end]
+        rotated = heads[:, :, :end]
         if self.q_norm is not None and self.k_norm is not None:
-            queries, keys = turned.split((self._queries, self._keys), dim=2)
-            turned = torch.cat([self.q_norm(queries), self.k_norm(keys)], dim=2)
-        turned = torch.addcmul(turned * cosines, turned.roll(self._numbers // 2, -1), sines)
-        turned, values = turned.transpose(1, 2), heads[:, :, end:].transpose(1, 2)
-        past_key_values.update(turned[:, self._queries :], values, self._layer)
-        found = past_key_values.attend(self._layer, turned[:, : self._queries], self._params)
+            queries, keys = rotated.split((self._queries, self._keys), dim=2)
+            rotated = torch.cat([self.q_norm(queries), self.k_norm(keys)], dim=2)
+        rotated = torch.addcmul(rotated * cosines, rotated.roll(self._head_dim // 2, -1), sines)
+        rotated, values = rotated.transpose(1, 2), heads[:, :, end:].transpose(1, 2)
+        past_key_values.update(rotated[:, self._queries :], values, self._layer)
+        found = past_key_values.attend(self._layer, rotated[:, : self._queries], self._params)
         return linear(found.reshape(1, len(found), -1), self.o_proj.weight, self.o_proj.bias), None
 
 
-class Mlp(nn.Module):
+class FusedMLP(nn.Module):
     """A network whose gate scales its inner numbers."""
 
     def __init__(self, own: Any) -> None:
         super().__init__()
-        self._project = Joined(own.gate_proj, own.up_proj)
+        self._project = MergedLinear(own.gate_proj, own.up_proj)
         self.act_fn, self.down_proj = own.act_fn, own.down_proj
 
-    def forward(self, numbers: torch.Tensor) -> torch.Tensor:
-        both = self._project(numbers)
+    def forward(self, hidden: torch.Tensor) -> torch.Tensor:
+        both = self._project(hidden)
         gate, inner = both.view(*both.shape[:-1], 2, -1).unbind(-2)
         return linear(self.act_fn(gate) * inner, self.down_proj.weight, self.down_proj.bias)

@@ -13,9 +13,9 @@ from torch import nn
 from pxd.executors.device_speed import seconds
 from pxd.executors.torch.packed import PackedWeight
 
-FEWEST = 8
+MIN_POSITIONS = 8
 """For fewer positions, converting the weights takes longer than it saves."""
-PART = 1 << 18
+CHUNK = 1 << 18
 """How many weights to convert at a time, so that they stay in the processor's cache."""
 
 
@@ -35,7 +35,7 @@ def _in_float32(
 ) -> torch.Tensor:
     wide = inputs.float()
     outputs = inputs.new_empty(*inputs.shape[:-1], len(weight))
-    rows = max(1, PART // weight.shape[1])
+    rows = max(1, CHUNK // weight.shape[1])
     for begin in range(0, len(weight), rows):
         part = slice(begin, begin + rows)
         added = None if bias is None else bias[part].float()
@@ -43,17 +43,17 @@ def _in_float32(
     return outputs
 
 
-def is_slow(numbers: torch.Tensor, positions: int) -> bool:
-    """Whether it pays to convert `numbers` to float32 before multiplying `positions` by them."""
-    if positions < FEWEST or numbers.dtype == torch.float32 or numbers.device.type != "cpu":
+def is_slow(tensor: torch.Tensor, positions: int) -> bool:
+    """Whether it pays to convert `tensor` to float32 before multiplying `positions` by them."""
+    if positions < MIN_POSITIONS or tensor.dtype == torch.float32 or tensor.device.type != "cpu":
         return False
-    return _float32_is_faster(numbers.dtype)
+    return _float32_is_faster(tensor.dtype)
 
 
 @cache
 def _float32_is_faster(dtype: torch.dtype) -> bool:
     """Measure both with a small matrix."""
-    inputs, weight = (torch.ones(rows, 1024, dtype=dtype) for rows in (4 * FEWEST, 1024))
+    inputs, weight = (torch.ones(rows, 1024, dtype=dtype) for rows in (4 * MIN_POSITIONS, 1024))
     wide, own = (partial(times, inputs, weight) for times in (_in_float32, F.linear))
     return min(map(seconds, [wide] * 3)) < min(map(seconds, [own] * 3))
 

@@ -7,13 +7,13 @@ import numpy as np
 import torch
 
 from pxd.executors.torch.attention import AttentionParams
-from pxd.executors.torch.cpu.kernels.layer_parts import attend, gated, normed, rotate
-from pxd.executors.torch.cpu.kernels.matmul import Matrix
+from pxd.executors.torch.cpu.kernels.layer_parts import attend, rms_norm, rotate, silu_and_mul
+from pxd.executors.torch.cpu.kernels.matmul import QuantizedMatrix
 from pxd.executors.torch.paged_attention import PagedAttention
 
-FEW, SHORT = 8, 192
-"""PyTorch's attention reads each key once, but is slow to start. It pays for more than `FEW` new
-positions of a request that is longer than `SHORT`."""
+MAX_QUERY_LEN, MAX_CONTEXT_LEN = 8, 192
+"""PyTorch's attention reads each key once, but is slow to start. It pays for more than
+`MAX_QUERY_LEN` new positions of a request that is longer than `MAX_CONTEXT_LEN`."""
 
 
 class PackedLayer:
@@ -21,7 +21,7 @@ class PackedLayer:
 
     def __init__(self, layer: Any, params: AttentionParams) -> None:
         own, mlp = layer.self_attn, layer.mlp
-        self._layer, self._numbers, self._params = own.layer_idx, own.head_dim, params
+        self._layer, self._head_dim, self._params = own.layer_idx, own.head_dim, params
         self._first_norm = _norm(layer.input_layernorm)
         self._second_norm = _norm(layer.post_attention_layernorm)
         queries, keys = (part.out_features // own.head_dim for part in (own.q_proj, own.k_proj))
@@ -40,17 +40,17 @@ class PackedLayer:
         **_: Any,
     ) -> torch.Tensor:
         hidden = hidden_states.float().numpy()[0]
-        heads = self._project(self._first_norm(hidden)).reshape(len(hidden), -1, self._numbers)
+        heads = self._project(self._first_norm(hidden)).reshape(len(hidden), -1, self._head_dim)
         for some, norm in self._head_norms:
             heads[:, some] = norm(heads[:, some])
-        rotate(heads, self._keys.stop, *_angles(*position_embeddings, self._numbers))
+        rotate(heads, self._keys.stop, *_angles(*position_embeddings, self._head_dim))
         hidden = hidden + self._out(self._attend(heads, past_key_values).reshape(len(hidden), -1))
-        hidden += self._down(gated(self._up(self._second_norm(hidden))))
+        hidden += self._down(silu_and_mul(self._up(self._second_norm(hidden))))
         return torch.from_numpy(hidden[None])
 
     def _attend(self, heads: np.ndarray, rows: PagedAttention) -> Any:
         if rows.kv_cache.dtype.itemsize == 2 and (
-            rows.max_query_len <= FEW or rows.max_seq_len <= SHORT
+            rows.max_query_len <= MAX_QUERY_LEN or rows.max_seq_len <= MAX_CONTEXT_LEN
         ):
             return attend(heads, rows, self._layer, self._params)
         new = torch.from_numpy(heads[None]).to(rows.kv_cache.dtype).transpose(1, 2)
@@ -60,20 +60,21 @@ class PackedLayer:
 
 
 @lru_cache(maxsize=1)
-def _angles(cosines: torch.Tensor, sines: torch.Tensor, numbers: int) -> list[np.ndarray]:
-    """Convert the result of `fused.Rotation` for `rotate`, once for all layers of a pass."""
+def _angles(cosines: torch.Tensor, sines: torch.Tensor, head_dim: int) -> list[np.ndarray]:
+    """Convert the result of `fused.FusedRotaryEmbedding` for `rotate`, once for all layers of a
+    pass."""
     # The halves are alike, but for the sign of the first one.
-    halves = (part.view(part.shape[1], 2, numbers // 2)[:, 1] for part in (cosines, sines))
+    halves = (part.view(part.shape[1], 2, head_dim // 2)[:, 1] for part in (cosines, sines))
     return [half.float().contiguous().numpy() for half in halves]
 
 
 def _norm(own: Any) -> Any:
-    return partial(normed, weight=own.weight.float().numpy(), epsilon=own.variance_epsilon)
+    return partial(rms_norm, weight=own.weight.float().numpy(), epsilon=own.variance_epsilon)
 
 
 def _linear(*layers: Any) -> Any:
     """Make one function of linear layers with the same input; all have a bias, or none."""
-    parts = Matrix.joined(*(layer.weight.matrix for layer in layers))
+    parts = QuantizedMatrix.joined(*(layer.weight.matrix for layer in layers))
     if len(parts) == 1 and layers[0].bias is None:
         return parts[0].times
     biases = [layer.bias for layer in layers if layer.bias is not None]

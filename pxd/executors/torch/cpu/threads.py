@@ -15,22 +15,22 @@ MAX_WAITING = 0.25
 """How long threads may wait for a core, per second of processor time, on a calm machine."""
 WINDOW_S = 0.1
 """The processor time per thread after which to judge."""
-MAX_PATIENCE = 256
+MAX_BACKOFF = 256
 
 
 class ThreadCount:
     """Begins with one thread, tries twice as many after a calm time, and halves them when they are
     disturbed."""
 
-    def __init__(self, most: int) -> None:
-        self.now, self._most = 1, most
-        self._patience, self._calm = 1, 0
+    def __init__(self, max_threads: int) -> None:
+        self.now, self._max_threads = 1, max_threads
+        self._backoff, self._calm = 1, 0
         self.seconds = self._waited = 0.0
 
     def half(self) -> "ThreadCount":
         """A new count that begins with half of all threads, which a busy machine can spare."""
-        count = ThreadCount(self._most)
-        count.now = max(1, self._most // 2)
+        count = ThreadCount(self._max_threads)
+        count.now = max(1, self._max_threads // 2)
         return count
 
     def learn(self, waited: float, seconds: float) -> None:
@@ -40,13 +40,13 @@ class ThreadCount:
         self._calm = 0 if disturbed else self._calm + 1
         if disturbed and self.now > 1:
             # The more often more threads were too many, the later they are tried again.
-            self._patience = min(2 * self._patience, MAX_PATIENCE)
+            self._backoff = min(2 * self._backoff, MAX_BACKOFF)
             self.now //= 2
-        elif self._calm >= self._patience:
+        elif self._calm >= self._backoff:
             self._calm = 0
-            if self.now == self._most:
-                self._patience = 1
-            self.now = min(2 * self.now, self._most)
+            if self.now == self._max_threads:
+                self._backoff = 1
+            self.now = min(2 * self.now, self._max_threads)
 
 
 @contextmanager

@@ -16,9 +16,9 @@ from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.integrity import damaged_metadata
 from pxd.models.manifest import (
-    Label,
     Manifest,
     MetadataFile,
+    ModelLabel,
     WeightsFile,
     layout,
     one_revision,
@@ -27,8 +27,8 @@ from pxd.models.manifest import (
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.inventory import Inventory
-from pxd.serving.models.peers.fetch_chunks import Arrivals, Progress, Transfer
-from pxd.serving.models.peers.protocol import OPEN, Open, Which
+from pxd.serving.models.peers.fetch_chunks import ChunkReceiver, ChunkTransfer, Progress
+from pxd.serving.models.peers.protocol import OPEN, FileRef, ManifestRequest
 from pxd.wire import MAX_WEIGHTS_BYTES
 
 log = logging.getLogger("pxd.serving.weights")
@@ -38,19 +38,23 @@ OPEN_TIMEOUT_S = 30.0
 ResultT = TypeVar("ResultT")
 
 
-class WeightsFetch:
+class PeerFetcher:
     """Fetches models from members. If equally many members have different files with the same time
     of change, the leader's count. Requests on this node take priority."""
 
     def __init__(
-        self, network: Network, cluster: Cluster, store: model_store.Store, held: Inventory
+        self,
+        network: Network,
+        cluster: Cluster,
+        store: model_store.ModelStore,
+        inventory: Inventory,
     ) -> None:
         self._network = network
         self._cluster = cluster
         self._store = store
-        self._held = held
+        self._inventory = inventory
         self._locks: dict[str, trio.Lock] = {}
-        self.arrivals = Arrivals(network)
+        self.receiver = ChunkReceiver(network)
 
     def holders(self, name: str) -> list[str]:
         """The members that have files of a model, the leader first."""
@@ -64,7 +68,7 @@ class WeightsFetch:
         ]
         return sorted(found, key=lambda peer: (peer != leader, peer))
 
-    def kept_by_people(self, name: str) -> dict[str, HeldModel]:
+    def user_directories(self, name: str) -> dict[str, HeldModel]:
         """The other members on which people keep a directory of that name, with its contents."""
         return {
             peer: model
@@ -73,11 +77,11 @@ class WeightsFetch:
             if model.name == name and model.origin != "copy"
         }
 
-    async def metadata(self, name: str, fingerprint: str = "", mark: str = "") -> Path:
+    async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
         """Return a directory with everything of a model except its weights. Raises `ModelError`."""
         with _disk_errors(name):
-            async with self._turn(name):
-                return await self._metadata(name, fingerprint, mark)
+            async with self._lock(name):
+                return await self._metadata(name, fingerprint, files_digest)
 
     async def layers(
         self, name: str, fingerprint: str, start: int, end: int | None, progress: Progress
@@ -87,40 +91,40 @@ class WeightsFetch:
         Fetches only what is missing here. Raises `ModelError`.
         """
         with _disk_errors(name):
-            async with self._turn(name):
+            async with self._lock(name):
                 return await self._layers(name, fingerprint, start, end, progress)
 
-    def _turn(self, name: str) -> trio.Lock:
+    def _lock(self, name: str) -> trio.Lock:
         return self._locks.setdefault(name, trio.Lock())
 
-    async def _found(self, name: str) -> dict[str, Manifest]:
+    async def _manifests(self, name: str) -> dict[str, Manifest]:
         """What members have of a model, in any revision; the leader first."""
-        answers: dict[str, Manifest] = {}
+        responses: dict[str, Manifest] = {}
 
-        async def look(peer: str) -> None:
+        async def find(peer: str) -> None:
             try:
                 call = self._network.call
-                manifest = await call(peer, OPEN, Open(name), timeout=OPEN_TIMEOUT_S)
+                manifest = await call(peer, OPEN, ManifestRequest(name), timeout=OPEN_TIMEOUT_S)
             except NetworkError as error:
                 log.info("%s cannot lend %s: %s", self._cluster.name_of(peer), name, error)
                 return
             if flaw := manifest.flaw():
                 log.warning("%s cannot lend %s: %s", self._cluster.name_of(peer), name, flaw)
             else:
-                answers[peer] = manifest
+                responses[peer] = manifest
 
         holders = self.holders(name)
         async with trio.open_nursery() as nursery:
             for peer in holders:
-                nursery.start_soon(look, peer)
-        return {peer: answers[peer] for peer in holders if peer in answers}
+                nursery.start_soon(find, peer)
+        return {peer: responses[peer] for peer in holders if peer in responses}
 
-    async def _metadata(self, name: str, fingerprint: str, mark: str = "") -> Path:
-        found = await self._found(name)
-        while sources := one_revision(found, fingerprint, mark):
+    async def _metadata(self, name: str, fingerprint: str, files_digest: str = "") -> Path:
+        found = await self._manifests(name)
+        while sources := one_revision(found, fingerprint, files_digest):
             directory = await self._fetch_metadata(name, sources)
             if directory is not None:
-                self._held.forget()
+                self._inventory.forget()
                 return directory
             # These members announced other files than they sent.
             found = {peer: each for peer, each in found.items() if peer not in sources}
@@ -129,24 +133,26 @@ class WeightsFetch:
     async def _fetch_metadata(self, name: str, sources: Mapping[str, Manifest]) -> Path | None:
         """Return None if the files that arrived differ from those announced."""
         manifest = next(iter(sources.values()))
-        directory = self._store.place(name, manifest)
+        directory = self._store.directory_of(name, manifest)
         files: list[MetadataFile | WeightsFile] = [*manifest.files, *layout(sources.values())]
-        await _in_thread(model_store.make_place, directory, sum(file.head for file in files))
+        await _in_thread(
+            model_store.make_directory, directory, sum(file.header_size for file in files)
+        )
         for file in files:
-            if not await _in_thread(model_store.has_head, directory, file):
-                head = await self._fetch_head(name, sources, file)
-                await _in_thread(model_store.put_head, directory, file, head)
+            if not await _in_thread(model_store.has_header, directory, file):
+                header_size = await self._fetch_header(name, sources, file)
+                await _in_thread(model_store.write_header, directory, file, header_size)
         found = await _in_thread(describe_checkpoint, directory)
         if found.layout != manifest.fingerprint[: len(found.layout)]:
             names = ", ".join(map(self._cluster.name_of, sources))
             log.error("%s: the fetched files are not those that %s announced", name, names)
             await _in_thread(shutil.rmtree, directory)
             return None
-        label = Label(name, *manifest.identity, manifest.revision, manifest.source)
+        label = ModelLabel(name, *manifest.identity, manifest.revision, manifest.source)
         await _in_thread(model_store.write_label, directory, label)
         return directory
 
-    async def _fetch_head(
+    async def _fetch_header(
         self, name: str, sources: Mapping[str, Manifest], file: MetadataFile | WeightsFile
     ) -> bytes:
         """Fetch a small file, or the header of weights, from the first source whose data has the
@@ -155,12 +161,12 @@ class WeightsFetch:
         for peer, manifest in sources.items():
             if all(file.digest != each.digest for each in manifest.everything):
                 continue
-            which = Which(name, *manifest.identity, file.name)
+            ref = FileRef(name, *manifest.identity, file.name)
             data = bytearray()
             try:
-                while len(data) < file.head:
-                    size = min(file.head - len(data), MAX_WEIGHTS_BYTES)
-                    data += (await self.arrivals.read(peer, which, len(data), size))[0]
+                while len(data) < file.header_size:
+                    size = min(file.header_size - len(data), MAX_WEIGHTS_BYTES)
+                    data += (await self.receiver.read(peer, ref, len(data), size))[0]
             except NetworkError as error:
                 why = f"{self._cluster.name_of(peer)}: {error}"
                 continue
@@ -196,21 +202,21 @@ class WeightsFetch:
         wanted, size, total = await _in_thread(_missing, files, tensors)
         if not wanted:
             return
-        await _in_thread(model_store.check_room, directory, size)
+        await _in_thread(model_store.check_disk_space, directory, size)
         label = await _in_thread(read_label, directory)
         if label is None:
             raise ModelError(f"the files of {name} here are being deleted")
         log.info("fetching %.1f MiB of %s from other nodes", size / (1 << 20), name)
 
-        async def look() -> dict[str, Manifest]:
-            return one_revision(await self._found(name), label.fingerprint, label.mark)
+        async def find() -> dict[str, Manifest]:
+            return one_revision(await self._manifests(name), label.fingerprint, label.files_digest)
 
-        def tell(left: int, words: str) -> None:
+        def report(left: int, words: str) -> None:
             progress(1 - left / total, words)
 
-        run = Transfer(self._network, self._cluster, self.arrivals, label, files, look, tell)
+        run = ChunkTransfer(self._network, self._cluster, self.receiver, label, files, find, report)
         await run.fetch(wanted)
-        log.info("fetched %d bytes of %s; %d came", size, name, run.came)
+        log.info("fetched %d bytes of %s; %d came", size, name, run.received)
 
 
 def _lacking(checkpoint: Checkpoint, start: int, end: int | None) -> set[str]:

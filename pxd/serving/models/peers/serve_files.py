@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import trio
 
-from pxd.models.chunks import DamagedChunk, NotHere
+from pxd.models.chunks import DamagedChunk, MissingData
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles, stamp_of
-from pxd.models.library import Library
+from pxd.models.library import ModelLibrary
 from pxd.models.manifest import Manifest
 from pxd.p2p.network import CallFailed, Network, NetworkError
 from pxd.serving.cluster import Cluster
@@ -18,12 +18,12 @@ from pxd.serving.models.peers.protocol import (
     DIGESTS,
     OPEN,
     READ,
-    Digests,
-    DigestsOf,
-    Open,
-    Read,
-    Sent,
-    Which,
+    DigestsRequest,
+    DigestsResponse,
+    FileRef,
+    ManifestRequest,
+    ReadRequest,
+    ReadResponse,
 )
 from pxd.wire import Weights
 
@@ -34,11 +34,11 @@ READS_WHILE_BUSY = 1
 OPENED_KEPT = 4
 
 
-class WeightsSource:
+class FileServer:
     """Lends the models in this node's record, and nothing else. While this node serves requests, it
     sends about one chunk at a time, so that requests go first."""
 
-    def __init__(self, network: Network, cluster: Cluster, library: Library) -> None:
+    def __init__(self, network: Network, cluster: Cluster, library: ModelLibrary) -> None:
         self._network = network
         self._library = library
         self._cluster = cluster
@@ -51,19 +51,19 @@ class WeightsSource:
         network.serve(READ, self._on_read)
 
     @property
-    def lending(self) -> bool:
+    def sending(self) -> bool:
         return self._reads.borrowed_tokens > 0
 
-    async def _on_open(self, _peer: str, request: Open) -> Manifest:
+    async def _on_open(self, _peer: str, request: ManifestRequest) -> Manifest:
         return (await self._files(request.model)).manifest
 
     async def _files(self, name: str) -> ModelFiles:
         """The model's current files. Raises `CallFailed`."""
-        if all(held.name != name for held in self._cluster.record.models):
+        if all(model.name != name for model in self._cluster.record.models):
             raise CallFailed("not-here", "this node has no such model")
         async with self._opening:
             try:
-                files = await trio.to_thread.run_sync(self._look, name)
+                files = await trio.to_thread.run_sync(self._open, name)
             except ModelError as error:
                 raise CallFailed("not-here", str(error)) from error
             self._opened[name] = files
@@ -72,7 +72,7 @@ class WeightsSource:
                 self._opened.popitem(last=False)
             return files
 
-    def _look(self, name: str) -> ModelFiles:
+    def _open(self, name: str) -> ModelFiles:
         directory = self._library.find(name)
         if directory is None:
             raise ModelError("this node does not have that model any more")
@@ -82,43 +82,43 @@ class WeightsSource:
         revision = self._library.revision(name, directory)
         return ModelFiles(directory, self._library.digests, revision)
 
-    async def _of(self, which: Which) -> ModelFiles:
+    async def _of(self, ref: FileRef) -> ModelFiles:
         """The files of the requested revision. Raises `CallFailed`."""
-        files = self._opened.get(which.model)
-        if files is None or files.manifest.identity != (which.fingerprint, which.mark):
-            files = await self._files(which.model)
-        if files.manifest.identity != (which.fingerprint, which.mark):
+        files = self._opened.get(ref.model)
+        if files is None or files.manifest.identity != (ref.fingerprint, ref.files_digest):
+            files = await self._files(ref.model)
+        if files.manifest.identity != (ref.fingerprint, ref.files_digest):
             raise CallFailed("not-here", "this node has another revision of that model")
         return files
 
-    async def _on_digests(self, _peer: str, request: DigestsOf) -> Digests:
-        files = await self._of(request.which)
+    async def _on_digests(self, _peer: str, request: DigestsRequest) -> DigestsResponse:
+        files = await self._of(request.ref)
         async with self._hashing:
-            return Digests(
-                await self._read(files.digests, request.which, request.first, request.count)
+            return DigestsResponse(
+                await self._read(files.digests, request.ref, request.first, request.count)
             )
 
-    async def _on_read(self, peer: str, request: Read) -> Sent:
-        files = await self._of(request.which)
+    async def _on_read(self, peer: str, request: ReadRequest) -> ReadResponse:
+        files = await self._of(request.ref)
         busy = self._cluster.works
         self._reads.total_tokens = READS_WHILE_BUSY if busy else READS_AT_ONCE
         async with self._reads:
-            data = await self._read(files.read, request.which, request.offset, request.size)
+            data = await self._read(files.read, request.ref, request.offset, request.size)
             try:
                 await self._network.send(peer, Weights(number=request.number, size=len(data)), data)
             except NetworkError as error:
                 raise CallFailed("unreachable", str(error)) from error
-            return Sent(busy)
+            return ReadResponse(busy)
 
     async def _read(
-        self, call: Callable[[str, int, int], bytes], which: Which, first: int, count: int
+        self, call: Callable[[str, int, int], bytes], ref: FileRef, first: int, count: int
     ) -> bytes:
         try:
-            return await trio.to_thread.run_sync(call, which.file, first, count)
+            return await trio.to_thread.run_sync(call, ref.file, first, count)
         except DamagedChunk as error:
-            self._library.damaged(which.model, str(error))
+            self._library.damaged(ref.model, str(error))
             raise CallFailed(DAMAGED, str(error)) from error
-        except NotHere as error:
+        except MissingData as error:
             raise CallFailed("not-here", str(error)) from error
         except OSError as error:
             log.warning("cannot read a model for another node: %s", error)

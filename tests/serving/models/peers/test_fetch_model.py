@@ -15,29 +15,29 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.models.chunks import CHUNK_BYTES, NotHere
+from pxd.models.chunks import CHUNK_BYTES, MissingData
 from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.files_to_send import ModelFiles
 from pxd.models.manifest import Manifest
 from pxd.p2p.network import CallFailed, Method
-from pxd.serving.models.peers.fetch_chunks import HOPE_S
+from pxd.serving.models.peers.fetch_chunks import STALL_TIMEOUT_S
 from pxd.serving.models.peers.protocol import (
     DIGESTS,
     OPEN,
     READ,
-    Digests,
-    DigestsOf,
-    Open,
-    Read,
-    Sent,
-    Which,
+    DigestsRequest,
+    DigestsResponse,
+    FileRef,
+    ManifestRequest,
+    ReadRequest,
+    ReadResponse,
 )
 from pxd.weights.safetensors import read_header
 from pxd.wire import Weights
 from tests.memory_network import MemoryNetwork
 from tests.models.files import LAYER_KIB, flip, write_random
-from tests.serving.models.peers.lenders import MODEL, Lenders
+from tests.serving.models.peers.members import MODEL, Members
 
 pytestmark = pytest.mark.usefixtures("hub_cache")
 
@@ -86,7 +86,7 @@ async def test_only_the_bytes_of_a_stage_travel(
     template = "additional_chat_templates/tool_use.jinja"
     (source / template).parent.mkdir()
     (source / template).write_text("tools")
-    cluster = Lenders(tmp_path, "anna", "ben", "carl")
+    cluster = Members(tmp_path, "anna", "ben", "carl")
     cluster.give("anna", source)
     seen: list[float] = []
     async with cluster.running():
@@ -108,7 +108,7 @@ async def test_only_the_bytes_of_a_stage_travel(
 async def test_several_sources_give_at_once(clock: MockClock, tmp_path: Path) -> None:
     # More than one of them is asked for at once.
     source = write_random(tmp_path / "large" / COMMIT, layers=3 * LAYERS)
-    cluster = Lenders(tmp_path, "anna", "ben", "carl")
+    cluster = Members(tmp_path, "anna", "ben", "carl")
     for name in ("anna", "ben"):
         cluster.give(name, source)
     async with cluster.running():
@@ -120,7 +120,7 @@ async def test_several_sources_give_at_once(clock: MockClock, tmp_path: Path) ->
 async def test_what_is_here_does_not_come_again(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     node = cluster.nodes["ben"]
     async with cluster.running():
@@ -144,7 +144,7 @@ async def test_a_flipped_byte_is_noticed_and_another_source_is_used(
 ) -> None:
     """Bit rot that the source itself does not know of, or a copy that went wrong."""
     receivers = [f"carl{number}" for number in range(40)]
-    cluster = Lenders(tmp_path, "anna", "ben", "dora", *receivers)
+    cluster = Members(tmp_path, "anna", "ben", "dora", *receivers)
     other = write_random(tmp_path / "other" / COMMIT)
     # The leader, whose copy is not believed all the same.
     damaged, sound = ("ben", "anna") if known else ("anna", "ben")
@@ -173,7 +173,7 @@ async def test_a_flipped_byte_is_noticed_and_another_source_is_used(
 async def test_most_sources_are_right_even_against_the_leader(
     clock: MockClock, source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben", "carl", "dora")
+    cluster = Members(tmp_path, "anna", "ben", "carl", "dora")
     odd = write_random(tmp_path / "odd" / COMMIT)
     [shard, _] = sorted(odd.glob("*.safetensors"))
     flip(shard, shard.stat().st_size - 1)
@@ -188,24 +188,24 @@ async def test_most_sources_are_right_even_against_the_leader(
 async def test_damage_without_another_source_is_an_error_and_is_not_kept(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben", "carl")
+    cluster = Members(tmp_path, "anna", "ben", "carl")
     cluster.give("anna", source)
     [shard, _] = sorted(source.glob("*.safetensors"))
-    place = shard.stat().st_size - 30
+    directory_of = shard.stat().st_size - 30
     async with cluster.running():
         await cluster.nodes["carl"].fetch(0, LAYERS)
         cluster.hub.cut("carl")
-        flip(shard, place, secretly=True)
+        flip(shard, directory_of, secretly=True)
         with pytest.raises(ModelError, match=r"anna has damaged bytes of .*model\.layers"):
             await cluster.nodes["ben"].fetch(0, LAYERS)
-        flip(shard, place, secretly=True)
+        flip(shard, directory_of, secretly=True)
         check(await cluster.nodes["ben"].fetch(0, LAYERS), source, 0, LAYERS)
 
 
 async def test_a_source_that_goes_is_replaced(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben", "carl")
+    cluster = Members(tmp_path, "anna", "ben", "carl")
     for name in ("anna", "ben"):
         cluster.give(name, source)
     node = cluster.nodes["carl"]
@@ -217,7 +217,7 @@ async def test_a_source_that_goes_is_replaced(
 async def test_with_nobody_left_it_is_given_up_and_goes_on_later(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     node = cluster.nodes["ben"]
     node.meanwhile = lambda come: cluster.hub.cut("anna") if come > 2 * LAYER_BYTES else None
@@ -236,7 +236,7 @@ async def test_with_nobody_left_it_is_given_up_and_goes_on_later(
 async def test_a_plan_that_changes_loses_nothing_that_has_come(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     node = cluster.nodes["ben"]
     async with cluster.running():
@@ -255,7 +255,7 @@ import os, signal, sys
 from pathlib import Path
 import pytest, trio
 from tests.serving.conftest import inline_clock
-from tests.serving.models.peers.lenders import MODEL, Lenders
+from tests.serving.models.peers.members import MODEL, Members
 
 # Else threads may have written all the rest when the first half is told of.
 inline_clock(pytest.MonkeyPatch())
@@ -265,7 +265,7 @@ def progress(done, words=""):
         os.kill(os.getpid(), signal.SIGKILL)
 
 async def main(root):
-    cluster = Lenders(root, "anna", "ben")
+    cluster = Members(root, "anna", "ben")
     cluster.give("anna", root / "source" / "snapshots" / "c0ffee")
     async with cluster.running():
         await cluster.nodes["ben"].files.layers(MODEL, "", 0, 4, progress)
@@ -282,7 +282,7 @@ async def test_a_process_killed_at_half_resumes(
     root = Path(__file__).resolve().parents[4]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=120)
     assert done.returncode == -signal.SIGKILL, done.stderr
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     async with cluster.running():
         check(await cluster.nodes["ben"].fetch(0, LAYERS), source, 0, LAYERS)
@@ -296,7 +296,7 @@ def test_what_is_lent_is_never_of_two_weights(tmp_path: Path) -> None:
     opened.digests(file, 0, 1)
     write_random(source, seed=1)
     for act in (opened.read, opened.digests):
-        with pytest.raises(NotHere, match="was replaced"):
+        with pytest.raises(MissingData, match="was replaced"):
             act(file, 1, 1)
 
 
@@ -304,7 +304,7 @@ def test_what_is_lent_is_never_of_two_weights(tmp_path: Path) -> None:
 async def test_files_that_were_damaged_here_come_again(
     clock: MockClock, source: Path, tmp_path: Path, keep: int
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     node = cluster.nodes["ben"]
     async with cluster.running():
@@ -319,7 +319,7 @@ async def test_files_that_were_damaged_here_come_again(
 async def test_a_source_that_cannot_write_lends_all_the_same(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     digests = cluster.nodes["anna"].library.digests
     digests.parent.mkdir()
@@ -331,7 +331,7 @@ async def test_a_source_that_cannot_write_lends_all_the_same(
 async def test_nodes_that_fetch_give_on_what_they_have(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben", "carl")
+    cluster = Members(tmp_path, "anna", "ben", "carl")
     cluster.give("anna", source)
     async with cluster.running():
         await cluster.nodes["ben"].fetch(1, 3)
@@ -345,7 +345,7 @@ async def test_the_one_that_has_all_is_found_among_many_that_have_little(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
     names = [f"node{number}" for number in range(10)]
-    cluster = Lenders(tmp_path, *names, "zoe")
+    cluster = Members(tmp_path, *names, "zoe")
     cluster.give("zoe", source)
     async with cluster.running():
         for name in names:
@@ -357,7 +357,7 @@ async def test_the_one_that_has_all_is_found_among_many_that_have_little(
 async def test_a_full_disk_is_said_and_harms_nothing(
     clock: MockClock, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     node = cluster.nodes["ben"]
 
@@ -376,7 +376,7 @@ async def test_a_full_disk_is_said_and_harms_nothing(
 async def test_what_would_not_fit_is_not_begun(
     clock: MockClock, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     usage = type("Usage", (), {"free": LAYER_BYTES})
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
@@ -390,7 +390,7 @@ async def test_what_would_not_fit_is_not_begun(
 async def test_while_requests_run_little_is_on_its_way(
     clock: MockClock, source: Path, tmp_path: Path, busy: str
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     cluster.nodes[busy].described.update(running=1)
     node = cluster.nodes["ben"]
@@ -403,14 +403,16 @@ async def test_while_requests_run_little_is_on_its_way(
     assert sum(steps) > 2 * LAYER_BYTES
 
 
-def which(**changes: str) -> Which:
-    return Which(**{"model": MODEL, "fingerprint": "f", "mark": "m", "file": "a", **changes})
+def ref(**changes: str) -> FileRef:
+    return FileRef(
+        **{"model": MODEL, "fingerprint": "f", "files_digest": "m", "file": "a", **changes}
+    )
 
 
 async def test_nothing_is_lent_but_what_is_announced(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "ben")
+    cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     (source / "secret.key").write_text("secret")
     network = cluster.nodes["ben"].network
@@ -421,12 +423,12 @@ async def test_nothing_is_lent_but_what_is_announced(
         return caught.value.code
 
     async with cluster.running():
-        assert await code(OPEN, Open("/etc")) == "not-here"
-        manifest = await network.call("anna", OPEN, Open(MODEL), timeout=5)
+        assert await code(OPEN, ManifestRequest("/etc")) == "not-here"
+        manifest = await network.call("anna", OPEN, ManifestRequest(MODEL), timeout=5)
         assert "secret.key" not in [file.name for file in manifest.files]
-        of = {"fingerprint": manifest.fingerprint, "mark": manifest.mark}
+        of = {"fingerprint": manifest.fingerprint, "files_digest": manifest.files_digest}
         for file in ("../secret.key", "/etc/passwd", ".pxd", ""):
-            assert await code(READ, Read(1, which(**of, file=file), 0, 4)) == "bad-request"
+            assert await code(READ, ReadRequest(1, ref(**of, file=file), 0, 4)) == "bad-request"
         shard = manifest.weights[0]
         for file, offset in (
             ("secret.key", 0),
@@ -434,18 +436,18 @@ async def test_nothing_is_lent_but_what_is_announced(
             ("nothing.json", 0),
             (shard.name, shard.size - 3),
         ):
-            assert await code(READ, Read(1, which(**of, file=file), offset, 4)) == "not-here"
-        request = DigestsOf(which(**of, file=shard.name), 1, 99)
+            assert await code(READ, ReadRequest(1, ref(**of, file=file), offset, 4)) == "not-here"
+        request = DigestsRequest(ref(**of, file=shard.name), 1, 99)
         assert await code(DIGESTS, request) == "not-here"
-        assert await code(READ, Read(1, which(file="config.json"), 0, 4)) == "not-here"
+        assert await code(READ, ReadRequest(1, ref(file="config.json"), 0, 4)) == "not-here"
     assert sum(cluster.nodes["ben"].received.values()) == 0
 
 
 async def test_frames_that_nobody_asked_for_are_not_read(tmp_path: Path) -> None:
-    arrivals = Lenders(tmp_path, "anna").nodes["anna"].files.arrivals
+    receiver = Members(tmp_path, "anna").nodes["anna"].files.receiver
     frame = Weights(number=7, size=4)
-    assert not arrivals.expects("ben", frame)
-    arrivals.arrived("ben", frame, b"abcd")
+    assert not receiver.expects("ben", frame)
+    receiver.arrived("ben", frame, b"abcd")
 
 
 Lie = Literal["its name twice", "another revision", "short digests", "other bytes", "nothing"]
@@ -462,21 +464,21 @@ async def lie(
     elif lies == "another revision":
         manifest = msgspec.structs.replace(manifest, fingerprint="f")
 
-    async def on_open(peer: str, request: Open) -> Manifest:
+    async def on_open(peer: str, request: ManifestRequest) -> Manifest:
         return manifest
 
-    async def on_digests(peer: str, request: DigestsOf) -> Digests:
+    async def on_digests(peer: str, request: DigestsRequest) -> DigestsResponse:
         await trio.sleep(delay)
-        digests = opened.digests(request.which.file, request.first, request.count)
-        return Digests(digests[:31] if lies == "short digests" else digests)
+        digests = opened.digests(request.ref.file, request.first, request.count)
+        return DigestsResponse(digests[:31] if lies == "short digests" else digests)
 
-    async def on_read(peer: str, request: Read) -> Sent:
-        data = opened.read(request.which.file, request.offset, request.size)
+    async def on_read(peer: str, request: ReadRequest) -> ReadResponse:
+        data = opened.read(request.ref.file, request.offset, request.size)
         if lies == "other bytes":
             data = bytes(len(data))
         if lies != "nothing":
             await network.send(peer, Weights(number=request.number, size=len(data)), data)
-        return Sent(busy=False)
+        return ReadResponse(busy=False)
 
     network.serve(OPEN, on_open)
     network.serve(DIGESTS, on_digests)
@@ -487,7 +489,7 @@ async def lie(
 async def test_a_source_that_lies_does_no_harm(
     clock: MockClock, source: Path, tmp_path: Path, lies: Lie
 ) -> None:
-    cluster = Lenders(tmp_path, "anna", "carl")
+    cluster = Members(tmp_path, "anna", "carl")
     cluster.give("anna", source)
     for node in cluster.nodes.values():
         node.described.leader = "liar"
@@ -501,9 +503,9 @@ async def test_a_source_that_lies_does_no_harm(
 async def test_digests_may_take_longer_than_a_transfer_waits_for_data(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
-    cluster = Lenders(tmp_path, "carl")
+    cluster = Members(tmp_path, "carl")
     network = cluster.add("slow")
-    await lie(None, network, source, tmp_path / "scratch", delay=HOPE_S + 5.5)
+    await lie(None, network, source, tmp_path / "scratch", delay=STALL_TIMEOUT_S + 5.5)
     async with cluster.running() as nursery:
         await nursery.start(network.run)
         # Several transfers, since the outcome depends on which task wakes first.
@@ -514,7 +516,7 @@ async def test_digests_may_take_longer_than_a_transfer_waits_for_data(
 async def test_a_manifest_of_another_model_than_its_files_is_found_out(
     clock: MockClock, source: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster = Lenders(tmp_path, "carl")
+    cluster = Members(tmp_path, "carl")
     network = cluster.add("liar")
     await lie("another revision", network, source, tmp_path / "scratch")
     async with cluster.running() as nursery:

@@ -96,8 +96,8 @@ def on_all_threads(typing: Any, function: Any, arguments: Any) -> Any:
         body = ir.Function(module, kind, module.get_unique_name("thread"))
         body.linkage = "internal"
         inside = ir.IRBuilder(body.append_basic_block())
-        given = cgutils.unpack_tuple(inside, inside.load(body.args[0]))
-        context.call_internal_no_propagate(inside, called.fndesc, signature, given)
+        argument = cgutils.unpack_tuple(inside, inside.load(body.args[0]))
+        context.call_internal_no_propagate(inside, called.fndesc, signature, argument)
         inside.ret_void()
         usual = ir.IntType(32)(0)  # as many threads as PyTorch has set, and no flags
         kind = ir.FunctionType(ir.VoidType(), [body.type, shared.type, usual.type, usual.type])

@@ -42,9 +42,9 @@ AHEAD = 16
 _TAYLOR = tuple(np.float32(math.log(2) ** n / math.factorial(n)) for n in reversed(range(7)))
 
 
-def normed(numbers: np.ndarray, weight: np.ndarray, epsilon: float) -> np.ndarray:
+def rms_norm(values: np.ndarray, weight: np.ndarray, epsilon: float) -> np.ndarray:
     """Compute RMSNorm of every ``len(weight)`` numbers."""
-    out = numbers.copy()
+    out = values.copy()
     _norm(out.reshape(-1, len(weight)), weight, epsilon)
     return out
 
@@ -53,12 +53,12 @@ def normed(numbers: np.ndarray, weight: np.ndarray, epsilon: float) -> np.ndarra
 def _norm(rows: Any, weight: Any, epsilon: float) -> None:
     for row in rows:
         squares = zeros(LANES)
-        for place in range(0, len(row), LANES):
-            some = load(row, place, squares)
+        for index in range(0, len(row), LANES):
+            some = load(row, index, squares)
             squares = plus(squares, times(some, some))
         factor = np.float32(1 / np.sqrt(total(squares) / len(row) + epsilon))
-        for place in range(len(row)):
-            row[place] *= factor * weight[place]
+        for index in range(len(row)):
+            row[index] *= factor * weight[index]
 
 
 @kernel("(f4[:, :, ::1], i8, f4[:, ::1], f4[:, ::1])")
@@ -68,18 +68,18 @@ def rotate(heads: Any, count: int, cosines: Any, sines: Any) -> None:
     half = heads.shape[2] // 2
     for row in range(len(heads)):
         for head in heads[row][:count]:
-            for place in range(half):
-                left, right = head[place], head[half + place]
-                head[place] = left * cosines[row, place] - right * sines[row, place]
-                head[half + place] = right * cosines[row, place] + left * sines[row, place]
+            for index in range(half):
+                left, right = head[index], head[half + index]
+                head[index] = left * cosines[row, index] - right * sines[row, index]
+                head[half + index] = right * cosines[row, index] + left * sines[row, index]
 
 
 @inlined
-def _exp(number: Any) -> Any:
+def _exp(value: Any) -> Any:
     """Compute ``e ** number`` to five digits, in a way that LLVM vectorises: as a whole power of
     two, times Taylor's series of the rest."""
-    power, most = number * np.float32(1 / math.log(2)), np.float32(126)
-    power = -most if power < -most else most if power > most else power  # NaN stays
+    power, limit = value * np.float32(1 / math.log(2)), np.float32(126)
+    power = -limit if power < -limit else limit if power > limit else power  # NaN stays
     # Adding this rounds to a whole number, and leaves it in the lowest bits as a float's exponent.
     rounder = np.float32(1.5 * 2**23 + 127)
     whole, series = np.float32(power + rounder), np.float32(0)
@@ -88,7 +88,7 @@ def _exp(number: Any) -> Any:
     return series * np.int32(whole.view(np.int32) << 23).view(np.float32)
 
 
-def gated(both: np.ndarray) -> np.ndarray:
+def silu_and_mul(both: np.ndarray) -> np.ndarray:
     """Multiply the SiLU of the first half of each row by its second half."""
     out = np.empty((len(both), both.shape[1] // 2), np.float32)
     _gate(both, out)
@@ -100,8 +100,8 @@ def _gate_share(both: Any, out: Any) -> None:
     count, width = out.shape
     for row in share(count, thread(), threads()):
         gates, inner = both[row][:width], both[row][width:]
-        for place in range(width):
-            out[row, place] = inner[place] * gates[place] / (np.float32(1) + _exp(-gates[place]))
+        for index in range(width):
+            out[row, index] = inner[index] * gates[index] / (np.float32(1) + _exp(-gates[index]))
 
 
 @kernel("(f4[:, ::1], f4[:, ::1])")
@@ -113,7 +113,7 @@ def attend(
     new: np.ndarray, rows: PagedAttention, layer: int, params: AttentionParams
 ) -> np.ndarray:
     """Store new keys and values in their blocks, and attend. `new` has the heads of queries, keys
-    and values; it and the result are ``(positions, heads, numbers)``.
+    and values; it and the result are ``(positions, heads, values)``.
 
     Blocks are read where they are, once for each position. Of `params`, scale and window count.
     """
@@ -133,43 +133,43 @@ def _slot(table: Any, position: int) -> Any:
 
 
 @inlined
-def _keep(numbers: Any, kind: int, kept: Any) -> bool:
-    """Round ``(heads, numbers)`` to 16 bits, ties to even. Returns whether all are finite then."""
+def _keep(values: Any, kind: int, kept: Any) -> bool:
+    """Round ``(heads, values)`` to 16 bits, ties to even. Returns whether all are finite then."""
     factor, shift, infinity = (1.0, 16, 0x7F80) if kind == BFLOAT16 else (2.0**-112, 13, 0x7C00)
     finite = True
-    for head in range(len(numbers)):
-        for place in range(numbers.shape[1]):
-            number = numbers[head, place]
-            word = np.float32(abs(number) * factor).view(np.int32)
+    for head in range(len(values)):
+        for index in range(values.shape[1]):
+            value = values[head, index]
+            word = np.float32(abs(value) * factor).view(np.int32)
             word += (1 << shift - 1) - 1 + (word >> shift & 1)
             finite &= bool(word >> shift < infinity)
-            kept[head, place] = min(word >> shift, infinity) | (number < 0) << 15
+            kept[head, index] = min(word >> shift, infinity) | (value < 0) << 15
     return finite
 
 
 @inlined
 def _heads(
-    queries: Any, kept: Any, kind: int, where: Any, params: Any, room: Any, none: Any, out: Any
+    queries: Any, kept: Any, kind: int, where: Any, params: Any, scratch: Any, none: Any, out: Any
 ) -> None:
     """`none` is a vector of zeros as long as a head."""
     (keys, values), (tables, owners, positions), (scale, window) = kept, where, params
     count, heads, size = out.shape
-    scores, stride = room[thread()], keys.shape[1] * size
+    scores, stride = scratch[thread()], keys.shape[1] * size
     # Threads share heads rather than rows, because rows differ in length.
     for task in share(heads * count, thread(), threads()):
         head, row = task // count, task % count
         query, table = times(load(queries[row, head], 0, none), scale), tables[owners[row]]
         seen = range(max(0, positions[row] + 1 - window), positions[row] + 1)
-        offset, greatest = head * keys.shape[1] // heads * size, np.float32(-np.inf)
+        offset, max_score = head * keys.shape[1] // heads * size, np.float32(-np.inf)
         for position in seen:
             first = _slot(table, position) * stride + offset
             prefetch(keys, first + AHEAD * stride, none)
             scores[position] = total(times(load_kind(keys, first, kind, none), query))
-            greatest = max(greatest, scores[position])
+            max_score = max(max_score, scores[position])
         summed, found = 0.0, none
         own = scores[seen.start : seen.stop]
-        for place in range(len(own)):
-            own[place] = _exp(own[place] - greatest)
+        for index in range(len(own)):
+            own[index] = _exp(own[index] - max_score)
         for position in seen:
             first = _slot(table, position) * stride + offset
             prefetch(values, first + AHEAD * stride, none)
@@ -186,7 +186,9 @@ def _attention(size: int) -> Any:
         "(f4[:, :, ::1], UniTuple(i2[:, :, ::1], 2), i8,"
         " Tuple((i8[:, ::1], i8[::1], i8[::1])), Tuple((f8, i8)), f4[:, ::1], f4[:, :, ::1])"
     )
-    def run(new: Any, kept: Any, kind: int, where: Any, params: Any, room: Any, out: Any) -> None:
+    def run(
+        new: Any, kept: Any, kind: int, where: Any, params: Any, scratch: Any, out: Any
+    ) -> None:
         tables, owners, positions = where
         heads = kept[0].shape[1]
         for row in range(len(new)):
@@ -194,6 +196,6 @@ def _attention(size: int) -> Any:
             slot = _slot(tables[owners[row]], positions[row])
             if not _keep(keys, kind, kept[0][slot]) & _keep(values, kind, kept[1][slot]):
                 new[row, 0, 0] = np.nan  # which fails the request
-        on_all_threads(_heads, (new, kept, kind, where, params, room, zeros(size), out))
+        on_all_threads(_heads, (new, kept, kind, where, params, scratch, zeros(size), out))
 
     return run

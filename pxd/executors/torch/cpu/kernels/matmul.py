@@ -49,7 +49,7 @@ CACHED = 64
 _PAIR = 2 * TILE  # the scales and biases of a group
 
 
-class Matrix:
+class QuantizedMatrix:
     """Quantised weights, laid out in tiles."""
 
     def __init__(
@@ -73,8 +73,8 @@ class Matrix:
         words = codes.contiguous().view(torch.int32).view(len(codes), self._groups, -1)
         shifts = np.arange(LANES) * bits % 32 % (32 - bits)
         # The factors of inputs, and then the table if there is one.
-        numbers = [*np.ones(LANES), *more.tolist()] if has_table else 0.5**shifts
-        self._factors = np.array(numbers, np.float32)
+        values = [*np.ones(LANES), *more.tolist()] if has_table else 0.5**shifts
+        self._factors = np.array(values, np.float32)
         # NumPy asks for huge pages, which PyTorch does not.
         self._words = _tiled(words).numpy().copy()
         self._scales = _tiled(both).view(torch.int16).numpy()
@@ -85,7 +85,7 @@ class Matrix:
         """The memory of its codes and of its scales."""
         return self._words, self._scales
 
-    def joined(self, *others: "Matrix") -> "list[Matrix]":
+    def joined(self, *others: "QuantizedMatrix") -> "list[QuantizedMatrix]":
         """Make one matrix with the outputs of all, if their formats allow it; else return all."""
         parts = [self, *others]
         formats = {(one._inputs, one._groups, one._kind, one._factors.tobytes()) for one in parts}
@@ -116,9 +116,9 @@ class Matrix:
         return out[:, : self._outputs].copy() if self._outputs % TILE else out
 
 
-def _tiled(numbers: torch.Tensor) -> torch.Tensor:
+def _tiled(values: torch.Tensor) -> torch.Tensor:
     """Turn ``(outputs, groups, n)`` into ``(tiles, groups, n, TILE)``."""
-    whole = F.pad(numbers, (0, 0, 0, 0, 0, -len(numbers) % TILE))
+    whole = F.pad(values, (0, 0, 0, 0, 0, -len(values) % TILE))
     return whole.unflatten(0, (-1, TILE)).permute(0, 2, 3, 1).contiguous()
 
 
@@ -131,21 +131,21 @@ def _prepare(inputs: Any, factors: Any, made: Any) -> None:
     for row in range(len(inputs)):
         for group in range(groups):
             summed = none
-            for place in range(group * size, (group + 1) * size, LANES):
-                some = load(inputs[row], place, none)
-                store(made[row], place, times(some, load(factors, 0, none)))
+            for index in range(group * size, (group + 1) * size, LANES):
+                some = load(inputs[row], index, none)
+                store(made[row], index, times(some, load(factors, 0, none)))
                 summed = plus(summed, some)
             made[row, width + group] = total(summed)
 
 
 @inlined
-def _codes(words: Any, place: int, nth: int, form: Any, like: Any) -> Any:
+def _codes(words: Any, index: int, nth: int, form: Any, like: Any) -> Any:
     """Read the `nth` code of each word. `form` is (bits, whether there are biases, else table)."""
     bits, biased, table = form
     if not biased:
-        return look_up(words, place, nth * bits, table, like)
+        return look_up(words, index, nth * bits, table, like)
     shift = nth * bits if (nth + 1) * bits == 32 else 0  # The last code has the word's sign bit.
-    return load_bits(words, place, shift, (1 << bits) - 1 << nth * bits - shift, like)
+    return load_bits(words, index, shift, (1 << bits) - 1 << nth * bits - shift, like)
 
 
 @inlined
@@ -159,8 +159,8 @@ def _one_position(made: Any, words: Any, scales: Any, kind: int, form: Any, out:
         for word in range(group * each, (group + 1) * each):
             prefetch(words, word * TILE + AHEAD, none)
             for nth in range(32 // bits):
-                given = made[np.uint64(word * (32 // bits) + nth)]  # unsigned indices are faster
-                summed = plus(summed, times(_codes(words, word * TILE, nth, form, none), given))
+                argument = made[np.uint64(word * (32 // bits) + nth)]  # unsigned indices are faster
+                summed = plus(summed, times(_codes(words, word * TILE, nth, form, none), argument))
         scale = load_kind(scales[group], 0, kind, none)
         if biased:
             bias = load_kind(scales[group], TILE, kind, none)
@@ -172,12 +172,12 @@ def _one_position(made: Any, words: Any, scales: Any, kind: int, form: Any, out:
 @inlined
 def _add_four(sums: Any, vector: Any, made: Any, column: int) -> Any:
     """Add ``vector * made[row, column]`` to the sum of each of four rows."""
-    place = np.uint64(column)
+    index = np.uint64(column)
     return (
-        plus(sums[0], times(vector, made[0, place])),
-        plus(sums[1], times(vector, made[1, place])),
-        plus(sums[2], times(vector, made[2, place])),
-        plus(sums[3], times(vector, made[3, place])),
+        plus(sums[0], times(vector, made[0, index])),
+        plus(sums[1], times(vector, made[1, index])),
+        plus(sums[2], times(vector, made[2, index])),
+        plus(sums[3], times(vector, made[3, index])),
     )
 
 

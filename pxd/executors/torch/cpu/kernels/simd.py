@@ -1,6 +1,6 @@
 """Adds SIMD vectors of float32 to Numba. LLVM maps them to the registers of any processor.
 
-Numba vectorises simple loops by itself, but does not keep a tile of sums in registers. A `place` is
+Numba vectorises simple loops by itself, but does not keep a tile of sums in registers. A `index` is
 an index into the flattened array, and `like` is any vector of the wanted length.
 """
 
@@ -20,7 +20,7 @@ KINDS = {torch.float32: FLOAT32, torch.bfloat16: BFLOAT16, torch.float16: FLOAT1
 _FLOAT, _WORD, _HALF = ir.FloatType(), ir.IntType(32), ir.IntType(16)
 
 
-class Vector(types.Type):
+class SimdVector(types.Type):
     """Numba's type for `lanes` numbers."""
 
     def __init__(self, lanes: int) -> None:
@@ -28,9 +28,9 @@ class Vector(types.Type):
         self.lanes = lanes
 
 
-@register_model(Vector)
+@register_model(SimdVector)
 class _InRegisters(models.PrimitiveModel):
-    def __init__(self, manager: Any, kind: Vector) -> None:
+    def __init__(self, manager: Any, kind: SimdVector) -> None:
         super().__init__(manager, kind, ir.VectorType(_FLOAT, kind.lanes))
 
 
@@ -50,33 +50,33 @@ def _repeated(builder: Any, value: Any, lanes: int) -> Any:
 def zeros(_: Any, lanes: Any) -> Any:
     """Make a vector of zeros; `lanes` is a constant."""
     count = lanes.literal_value
-    return Vector(count)(lanes), lambda *_: ir.VectorType(_FLOAT, count)(None)
+    return SimdVector(count)(lanes), lambda *_: ir.VectorType(_FLOAT, count)(None)
 
 
 @intrinsic
-def load(_: Any, array: Any, place: Any, like: Any) -> Any:
+def load(_: Any, array: Any, index: Any, like: Any) -> Any:
     """Read float32."""
 
     def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         return builder.load(_pointer(context, builder, signature, args, _FLOAT), align=4)
 
-    return like(array, place, like), build
+    return like(array, index, like), build
 
 
 @intrinsic
-def load_bits(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: Any) -> Any:
+def load_bits(_: Any, array: Any, index: Any, _shift: Any, _mask: Any, like: Any) -> Any:
     """Read words of 32 bits, and return ``word >> shift & mask``, which must be below 2 ** 31."""
 
     def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         words = builder.load(_pointer(context, builder, signature, args, _WORD), align=4)
-        shift, mask = (_repeated(builder, number, like.lanes) for number in args[2:4])
+        shift, mask = (_repeated(builder, value, like.lanes) for value in args[2:4])
         return builder.sitofp(builder.and_(builder.lshr(words, shift), mask), args[-1].type)
 
-    return like(array, place, types.int32, types.int32, like), build
+    return like(array, index, types.int32, types.int32, like), build
 
 
 @intrinsic
-def look_up(_: Any, array: Any, place: Any, _shift: Any, table: Any, like: Any) -> Any:
+def look_up(_: Any, array: Any, index: Any, _shift: Any, table: Any, like: Any) -> Any:
     """Read words of 32 bits, and return ``table[word >> shift & 15]``, from a vector of 16."""
 
     def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -90,7 +90,7 @@ def look_up(_: Any, array: Any, place: Any, _shift: Any, table: Any, like: Any) 
             found = builder.insert_element(found, builder.extract_element(args[3], code), lane)
         return found
 
-    return like(array, place, types.int32, table, like), build
+    return like(array, index, types.int32, table, like), build
 
 
 def _permuted(builder: Any, table: Any, codes: Any) -> Any:
@@ -112,32 +112,32 @@ def _permuted(builder: Any, table: Any, codes: Any) -> Any:
 
 
 @intrinsic
-def _load_short(_: Any, array: Any, place: Any, _shift: Any, _mask: Any, like: Any) -> Any:
+def _load_short(_: Any, array: Any, index: Any, _shift: Any, _mask: Any, like: Any) -> Any:
     """Read int16, and take ``number << shift & mask`` for the bits of a float32."""
 
     def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         halves = builder.load(_pointer(context, builder, signature, args, _HALF), align=2)
-        shift, mask = (_repeated(builder, number, like.lanes) for number in args[2:4])
+        shift, mask = (_repeated(builder, value, like.lanes) for value in args[2:4])
         words = builder.shl(builder.sext(halves, shift.type), shift)
         return builder.bitcast(builder.and_(words, mask), args[-1].type)
 
-    return like(array, place, types.int32, types.int32, like), build
+    return like(array, index, types.int32, types.int32, like), build
 
 
 @inlined
-def load_kind(array: Any, place: int, kind: int, like: Any) -> Any:
+def load_kind(array: Any, index: int, kind: int, like: Any) -> Any:
     """Read numbers of one of the `KINDS`. A NaN in float16 becomes infinite."""
     if kind == BFLOAT16:
-        return _load_short(array, place, 16, -1, like)
+        return _load_short(array, index, 16, -1, like)
     if kind == FLOAT16:
         # Not all processors can convert float16. Its exponent counts from 15 instead of 127.
-        found = times(_load_short(array, place, 13, ~0x7000_0000, like), 2.0**112)
+        found = times(_load_short(array, index, 13, ~0x7000_0000, like), 2.0**112)
         return times(times(found, 2.0**112), 2.0**-112)  # restores infinity
-    return load(array, place, like)
+    return load(array, index, like)
 
 
 @intrinsic
-def prefetch(_: Any, array: Any, place: Any, like: Any) -> Any:
+def prefetch(_: Any, array: Any, index: Any, like: Any) -> Any:
     """Ask for the memory of a vector that will be read soon. It may lie beyond the array."""
 
     def build(context: Any, builder: Any, signature: Any, args: Any) -> None:
@@ -149,17 +149,17 @@ def prefetch(_: Any, array: Any, place: Any, like: Any) -> Any:
             # To read, into all caches, as data.
             builder.call(fetch, [builder.gep(first, [_WORD(line)]), *map(_WORD, (0, 3, 1))])
 
-    return types.void(array, place, like), build
+    return types.void(array, index, like), build
 
 
 @intrinsic
-def store(_: Any, array: Any, place: Any, vector: Any) -> Any:
+def store(_: Any, array: Any, index: Any, vector: Any) -> Any:
     """Write float32."""
 
     def build(context: Any, builder: Any, signature: Any, args: Any) -> None:
         builder.store(args[-1], _pointer(context, builder, signature, args, _FLOAT), align=4)
 
-    return types.void(array, place, vector), build
+    return types.void(array, index, vector), build
 
 
 @intrinsic

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint
+from pxd.models.files_digest import digest_files
 from pxd.models.hugging_face import DEMO_DIRECTORY, cached_directory
 
 from .files import flip, model_shapes, write_model
@@ -13,29 +13,29 @@ from .files import flip, model_shapes, write_model
 
 def test_the_same_files_have_the_same_mark_wherever_they_are(tmp_path: Path) -> None:
     one, other = write_model(tmp_path / "one"), write_model(tmp_path / "other")
-    mark = fingerprint(one)
-    assert len(mark) == 32
-    assert mark == fingerprint(other)
-    assert len(fingerprint(DEMO_DIRECTORY)) == 32
-    assert fingerprint(DEMO_DIRECTORY) != mark
+    files_digest = digest_files(one)
+    assert len(files_digest) == 32
+    assert files_digest == digest_files(other)
+    assert len(digest_files(DEMO_DIRECTORY)) == 32
+    assert digest_files(DEMO_DIRECTORY) != files_digest
 
 
 def test_what_makes_another_revision(tmp_path: Path) -> None:
-    before = fingerprint(write_model(tmp_path / "a"))
-    assert fingerprint(write_model(tmp_path / "b", config={"rope_theta": 1.0})) != before
-    assert fingerprint(write_model(tmp_path / "c", model_shapes(tied=True))) != before
+    before = digest_files(write_model(tmp_path / "a"))
+    assert digest_files(write_model(tmp_path / "b", config={"rope_theta": 1.0})) != before
+    assert digest_files(write_model(tmp_path / "c", model_shapes(tied=True))) != before
     (tmp_path / "a" / "tokenizer.json").write_text("{}")
-    assert fingerprint(tmp_path / "a") != before
+    assert digest_files(tmp_path / "a") != before
 
 
 def test_a_change_of_any_file_that_decides_answers_is_seen(tmp_path: Path) -> None:
     directory = write_model(tmp_path)
-    seen = {fingerprint(directory)}
+    seen = {digest_files(directory)}
     for name in ("generation_config.json", "chat_template.jinja", "tokenizer.model", "vocab.json"):
         (directory / name).write_text("{}")
-        seen.add(fingerprint(directory))
+        seen.add(digest_files(directory))
     flip(directory / "model.safetensors", 1200)
-    seen.add(fingerprint(directory))
+    seen.add(digest_files(directory))
     assert len(seen) == 6
 
 
@@ -66,4 +66,4 @@ def test_files_that_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     directory = write_model(tmp_path)
     monkeypatch.setattr(Path, "read_bytes", refuse)
     with pytest.raises(ModelError, match=r"no$"):
-        fingerprint(directory)
+        digest_files(directory)

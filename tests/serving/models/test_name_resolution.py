@@ -10,9 +10,9 @@ from pxd.cluster.model_choice import use
 from pxd.cluster.model_names import with_adapter
 from pxd.cluster.records import HeldModel
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint
+from pxd.models.files_digest import digest_files
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.given_names import named
+from pxd.serving.models.name_resolution import named
 from tests.models.files import write_random
 from tests.serving.views import view
 
@@ -24,7 +24,7 @@ def anna(tmp_path: Path) -> Cluster:
     anna, ben = view("anna", members), view("ben", members)
     source = write_random(tmp_path / "anna" / "tiny")
     choice = use(anna.choice, "anna", "tiny", str(source))
-    anna.update(choice=choice, models=(HeldModel("tiny", fingerprint(source), "chosen"),))
+    anna.update(choice=choice, models=(HeldModel("tiny", digest_files(source), "chosen"),))
     ben.update(choice=choice)
     return anna
 

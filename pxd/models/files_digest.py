@@ -8,20 +8,20 @@ from pxd.models.errors import ModelError
 from pxd.models.manifest import metadata_files, read_label
 
 HEX_DIGITS = 32
-LARGEST = 256 << 20
+MAX_FILE_BYTES = 256 << 20
 """Larger metadata files are left out."""
 
 
-def fingerprint(directory: Path) -> str:
+def digest_files(directory: Path) -> str:
     """Shortened SHA-256 of everything that affects answers. For files from the hub or other nodes,
     which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
     if label := read_label(directory):
-        return label.mark
+        return label.files_digest
     digest = hashlib.sha256(describe_checkpoint(directory).fingerprint.encode())
     try:
         # A hub commit identifies all files, and programs may fetch more small files later.
         for path in () if revision_of(directory) else metadata_files(directory):
-            if path.name != INDEX_NAME and path.stat().st_size <= LARGEST:
+            if path.name != INDEX_NAME and path.stat().st_size <= MAX_FILE_BYTES:
                 _add(digest, path.name, path.read_bytes())
     except OSError as error:
         raise ModelError(f"{directory} cannot be read: {error}") from error

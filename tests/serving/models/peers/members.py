@@ -8,9 +8,9 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.records import HeldModel, NodeRecord
-from pxd.models.library import Library
-from pxd.serving.models.peers.fetch_model import WeightsFetch
-from pxd.serving.models.peers.serve_files import WeightsSource
+from pxd.models.library import ModelLibrary
+from pxd.serving.models.peers.fetch_model import PeerFetcher
+from pxd.serving.models.peers.serve_files import FileServer
 from pxd.wire import Buffer, Frame, Weights
 from tests.memory_network import MemoryHub, MemoryNetwork
 from tests.serving.views import Described, Member, view
@@ -25,20 +25,20 @@ class _Announcing:
         self.forget = announce
 
 
-class Lender:
+class Peer:
     """One node. `received` counts bytes by sender; `meanwhile` is called with how many bytes have
     come before each further frame."""
 
-    def __init__(self, cluster: "Lenders", name: str, root: Path) -> None:
+    def __init__(self, cluster: "Members", name: str, root: Path) -> None:
         self.network = cluster.hub.network(name)
         self.described = Described(name, cluster.members)
         self.described.leader = next(iter(cluster.members))
         seen = view(name, gossip=self.described)
         self.local_sources = seen.local_sources
-        self.library = Library(root / f"cache-{name}", seen.sources_of)
+        self.library = ModelLibrary(root / f"cache-{name}", seen.sources_of)
         held = _Announcing(lambda: cluster.announce(name))
-        self.files = WeightsFetch(self.network, seen, self.library.store, held)  # type: ignore[arg-type]
-        self.source = WeightsSource(self.network, seen, self.library)
+        self.files = PeerFetcher(self.network, seen, self.library.store, held)  # type: ignore[arg-type]
+        self.source = FileServer(self.network, seen, self.library)
         self.network.on_frame(self.on_frame)
         self.received: dict[str, int] = {}
         self.meanwhile: Callable[[int], None] = lambda _: None
@@ -46,9 +46,9 @@ class Lender:
     async def on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         assert isinstance(frame, Weights)
         self.meanwhile(sum(self.received.values()))
-        if self.files.arrivals.expects(peer, frame):
+        if self.files.receiver.expects(peer, frame):
             self.received[peer] = self.received.get(peer, 0) + frame.size
-        self.files.arrivals.arrived(peer, frame, body)
+        self.files.receiver.arrived(peer, frame, body)
 
     async def fetch(self, start: int, end: int, seen: list[float] | None = None) -> Path:
         def progress(done: float, words: str = "") -> None:
@@ -58,11 +58,11 @@ class Lender:
         return await self.files.layers(MODEL, "", start, end, progress)
 
 
-class Lenders:
+class Members:
     def __init__(self, root: Path, *names: str) -> None:
         self.hub = MemoryHub()
         self.members = {name: Member(NodeRecord(id=name, name=name, started=1.0)) for name in names}
-        self.nodes = {name: Lender(self, name, root) for name in names}
+        self.nodes = {name: Peer(self, name, root) for name in names}
 
     def add(self, name: str) -> MemoryNetwork:
         """A node that says that it has the model, and of which the caller is the rest."""

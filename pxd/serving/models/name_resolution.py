@@ -17,12 +17,12 @@ from pxd.cluster.model_names import (
     with_adapter,
 )
 from pxd.models.errors import ModelError
-from pxd.models.fingerprint import fingerprint
+from pxd.models.files_digest import digest_files
 from pxd.models.hugging_face import local_directory
 from pxd.serving.cluster import Cluster
 from pxd.settings import DEFAULT_MODEL
 
-PATIENCE_S = 10.0
+DIGEST_TIMEOUT_S = 10.0
 """How long to wait until the files of a model that was just chosen are known."""
 
 
@@ -49,7 +49,7 @@ def known_name(cluster: Cluster, asked: str) -> str | None:
     return called(asked, known) or asked
 
 
-def put_down(cluster: Cluster, name: str, asked: str) -> None:
+def remember_source(cluster: Cluster, name: str, asked: str) -> None:
     """Remember the place that a person gave for a model, unless it was just a name."""
     if "/" in asked and asked not in known_sources(cluster):
         cluster.local_sources[name] = asked
@@ -86,7 +86,7 @@ async def _named(cluster: Cluster, asked: str, wanted: str) -> AsyncIterator[str
         if not await _has_files_of(cluster, name, asked):
             name = name_for(asked, known_sources(cluster))
     before = cluster.local_sources.get(name)
-    put_down(cluster, name, asked)
+    remember_source(cluster, name, asked)
     try:
         yield name
     except BaseException:
@@ -102,15 +102,15 @@ async def _has_files_of(cluster: Cluster, name: str, source: str) -> bool:
     directory = await trio.to_thread.run_sync(local_directory, source) if is_here else None
     if directory is None:
         return False
-    mark = await trio.to_thread.run_sync(fingerprint, directory, abandon_on_cancel=True)
-    with trio.move_on_after(PATIENCE_S):
-        while not (marks := _marks(cluster, name)) and name in cluster.choice.names:
+    files_digest = await trio.to_thread.run_sync(digest_files, directory, abandon_on_cancel=True)
+    with trio.move_on_after(DIGEST_TIMEOUT_S):
+        while not (digests := _files_digests(cluster, name)) and name in cluster.choice.names:
             await cluster.changed.event.wait()
-    return mark in marks
+    return files_digest in digests
 
 
-def _marks(cluster: Cluster, name: str) -> set[str]:
+def _files_digests(cluster: Cluster, name: str) -> set[str]:
     planned = cluster.planned(name)
     records = [member.record for member in cluster.members.values() if member.live]
     held = {model.fingerprint for each in records for model in each.models if model.name == name}
-    return (held | {planned.mark if planned else ""}) - {""}
+    return (held | {planned.files_digest if planned else ""}) - {""}
