@@ -39,7 +39,7 @@ _NOT_APPLIED: Config = {
     "suppress_tokens": None, "tfs_z": 1, "token_healing": False, "top_h": None, "typical_p": 1,
     "watermarking_config": None, "xtc_probability": 0,
 }  # fmt: skip
-"""Settings of transformers, llama.cpp and Ollama that change answers there but not in pxd, each
+"""Settings of transformers, llama.cpp and Ollama that change the output there but not in pxd, each
 with the value that switches it off."""
 
 
@@ -61,7 +61,7 @@ class Modelfile(msgspec.Struct, frozen=True):
 
 
 class RequestDefaults(msgspec.Struct, frozen=True):
-    """A model's values for these fields of requests that do not set them."""
+    """A model's defaults for these request fields."""
 
     stop: tuple[str, ...] = ()
     max_tokens: int | None = None
@@ -101,7 +101,7 @@ def names_file(path: Path, setting: str) -> ModelError:
 class ModelConfig:
     """A model's configuration. Raises `ModelError` for impossible values.
 
-    Numbers may be absent: some files omit values that equal a default of the model's code.
+    Sizes may be absent: some files omit values that equal a default of the model's code.
     """
 
     def __init__(self, config: Config, generation: Config | None = None) -> None:
@@ -164,7 +164,7 @@ class ModelConfig:
 
     @property
     def may_tie(self) -> bool:
-        """Whether the output projection may be the embedding: many models' code assumes this if the
+        """Whether `lm_head` may be tied to the embedding: many models' code assumes this if the
         configuration does not say."""
         return self._get("tie_word_embeddings") is not False
 
@@ -176,7 +176,7 @@ class ModelConfig:
 
     @property
     def element_bytes(self) -> float:
-        """Average bytes per weight, as far as the configuration tells."""
+        """Average bytes per weight, according to the configuration."""
         quantization = self.quantization
         if quantization is not None and isinstance(quantization.get("bits"), int):
             group = quantization.get("group_size")

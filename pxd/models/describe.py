@@ -48,7 +48,7 @@ _CONFIG_NOISE = frozenset({"_name_or_path", "transformers_version", "_commit_has
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """A model's files. `shards` maps each tensor to its file name, if the directory tells it.
+    """A model's files. `shards` maps each tensor to its file name, if that is known.
 
     `layer_prefix` is the part before the layer number in the names of decoder layers' tensors; None
     if the names do not number all layers, so that only their total size is known. `exact` says that
@@ -113,7 +113,8 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     def tensors_for(self, start: int, end: int) -> frozenset[str]:
         """Names of the tensors that a stage of layers [start, end) needs.
 
-        Outside the layers, only embedding and head belong to one end; every stage gets the rest.
+        Outside the layers, only the embedding and `lm_head` belong to one end; every stage gets the
+        rest.
         """
         first, last = start == 0, end == self.layers
         wanted = set()

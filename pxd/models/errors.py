@@ -4,7 +4,7 @@ from pxd.weights.errors import ModelError as ModelError
 
 
 class CodeRefused(ModelError):
-    """A model's tokenizer is code of its makers, and nobody has allowed it on this node."""
+    """A model's tokenizer is remote code, and nobody has allowed it on this node."""
 
 
 class DiskFull(ModelError):

@@ -1,4 +1,4 @@
-"""Computes a fingerprint that changes with a model's configuration, tokenizer or weights."""
+"""Computes a model's files digest: it covers the checkpoint's fingerprint and the tokenizer."""
 
 import hashlib
 from pathlib import Path
@@ -13,8 +13,8 @@ MAX_FILE_BYTES = 256 << 20
 
 
 def digest_files(directory: Path) -> str:
-    """Shortened SHA-256 of everything that affects answers. For files from the hub or other nodes,
-    which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
+    """Shortened SHA-256 of everything that affects the output. For files from the hub or other
+    nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
     if label := read_label(directory):
         return label.files_digest
     digest = hashlib.sha256(describe_checkpoint(directory).fingerprint.encode())

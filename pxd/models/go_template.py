@@ -177,8 +177,8 @@ def _run(nodes: Sequence[_Node], dot: Any, outer: Variables, written: list[str])
             return node.kind
         value = _pipeline(node.words, dot, variables)
         if node.kind == "range" and value:
-            for place, each in enumerate(value):
-                own = dict(zip(reversed(node.names), (each, place), strict=False))
+            for index, each in enumerate(value):
+                own = dict(zip(reversed(node.names), (each, index), strict=False))
                 if _run(node.body, each, variables.new_child(own), written) == "break":
                     break
             continue

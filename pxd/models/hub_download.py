@@ -16,14 +16,14 @@ log = logging.getLogger("pxd.models")
 Progress = Callable[[float], None]
 
 BUFFER_BYTES = 256 << 10
-"""The most that a broken connection loses."""
+"""A broken connection loses at most this much."""
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _ETAG = re.compile(r"[\w-]{1,128}")
 
 
 def download(name: str, commit: str, file: str, progress: Progress) -> Path:
-    """Return the path of a repository's file in the cache. `progress` gets the share that is done,
+    """Return the path of a repository's file in the cache. `progress` gets the fraction done,
     0 to 1; if it raises, the download stops and can be resumed."""
     from huggingface_hub import (
         constants,
@@ -103,7 +103,7 @@ def _is_intact(path: Path, etag: str, size: int) -> bool:
 
 
 def _meter(report: Progress) -> Any:
-    """A progress bar class that shows nothing and calls `report` with the share that is done."""
+    """A progress bar class that shows nothing and calls `report` with the fraction done."""
     from huggingface_hub.utils import tqdm
 
     class Meter(tqdm):  # type: ignore[misc]

@@ -37,7 +37,7 @@ def fetch_metadata(
     name: str, progress: Progress = lambda _: None, revision: str = "", *, code: bool = False
 ) -> Path:
     """Return a directory with at least the model's configuration, tokenizer and index. For a hub
-    id, use the main branch unless a `revision` is given. `code` asks for the makers' code as well.
+    id, use the main branch unless a `revision` is given. `code` asks for its remote code as well.
 
     Also fetches the weights if there is no index or it belongs to another copy: only they show the
     layout then, and usually they are one file that every node needs anyway. Raises `ModelError`.
@@ -114,7 +114,7 @@ def fetch_layers(
     """Return a directory with at least the files for a stage of layers [start, end); None as `end`
     means the last layer.
 
-    `progress` gets the share that is done, 0 to 1. If it raises, fetching stops. Raises
+    `progress` gets the fraction done, 0 to 1. If it raises, fetching stops. Raises
     `ModelError`.
     """
     directory = fetch_metadata(name, progress, revision)
@@ -185,7 +185,8 @@ def is_hub_id(name: str) -> bool:
 
 def local_directory(name: str) -> Path | None:
     """The directory of a model that needs no hub; None for a hub id. A relative path is no
-    directory: whoever may give only names could choose one with it. Raises `ModelError`."""
+    directory: a caller who may only give names could use it to pick a directory. Raises
+    `ModelError`."""
     if name == DEMO:
         return DEMO_DIRECTORY
     # The name may come from another machine, and its path need not be readable here.
@@ -220,8 +221,8 @@ def _checked(directory: Path) -> Path:
 
 
 def _check_merged(name: str, revision: str) -> None:
-    """Raises `ModelError` unless a commit is on the main branch. The hub also has what strangers
-    propose, and another node may have named that."""
+    """Raises `ModelError` unless a commit is on the main branch. The hub also has the commits of
+    pull requests, and another node may have named that."""
     from huggingface_hub import HfApi
 
     here = cached_directory(name, revision)

@@ -1,4 +1,4 @@
-"""Compares a model's files with what is known of their content. Everything here blocks.
+"""Verifies a model's files against their checksums. Everything here blocks.
 
 - pxd's own copies have a digest for each chunk, each header and each small file.
 - The hub's cache names each file by its digest.
@@ -35,7 +35,7 @@ MAX_THREADS = 8
 _BLOB = re.compile(r"[0-9a-f]{64}|[0-9a-f]{40}")
 
 Read = Callable[[int], None]
-"""Is told how many more bytes were read."""
+"""Called with the number of bytes just read."""
 
 
 def damaged_metadata(directory: Path) -> list[str]:
@@ -100,7 +100,7 @@ def verify_weights(
     """Check what layers [start, end) need, in the hub's cache by whole files. Returns what is
     damaged; empty if nothing is. In a copy and in the hub's cache, that is missing from now on.
 
-    `digests` is as for `ChunkedFile`. `progress` gets the share that is done, from any thread; if
+    `digests` is as for `ChunkedFile`. `progress` gets the fraction done, from any thread; if
     it raises, the check stops. Raises `ModelError`, also for damage that no fetching repairs.
     """
     checkpoint = describe_checkpoint(directory)

@@ -15,7 +15,7 @@ from pxd.models.model_store import ModelStore
 
 
 class ModelLibrary:
-    """Finds models in people's own directories, in the hub's cache, and below `root`, where those
+    """Finds models in the user's directories, in the hub's cache, and below `root`, where those
     from other nodes are."""
 
     def __init__(
@@ -24,7 +24,7 @@ class ModelLibrary:
         sources: Callable[[str], tuple[str, ...]] = lambda name: (name,),
         report: Callable[[str, str], None] = lambda _name, _reason: None,
     ) -> None:
-        """`sources` lists the directories and hub ids that people gave for a model's name.
+        """`sources` lists the directories and hub ids that the user gave for a model's name.
         `report` gets a model's name and what is damaged about its files, from any thread."""
         self._report = report
         self._damage: dict[str, str] = {}
@@ -36,7 +36,7 @@ class ModelLibrary:
         self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
     ) -> Path | None:
         """A directory with at least the model's configuration, tokenizer and layout. A fingerprint
-        or mark must match. Among the hub's commits, `revision` is preferred."""
+        or files digest must match. Among the hub's commits, `revision` is preferred."""
         for directory in self._candidates(name, fingerprint, revision, files_digest):
             if (
                 self._is_intact(name, directory)
@@ -48,12 +48,13 @@ class ModelLibrary:
         return None
 
     def own(self, name: str) -> Path | None:
-        """The directory where people keep the model here; None for the demo and for hub models."""
+        """The directory where the user keeps the model here; None for the demo and for hub
+        models."""
         directory = self.elsewhere(name) if name != hugging_face.DEMO else None
         return None if directory is None or revision_of(directory) else directory
 
     def gguf(self, name: str) -> Path | None:
-        """The GGUF file here that people gave for a model, or Ollama's manifest of one."""
+        """The GGUF file here that the user gave for a model, or Ollama's manifest of one."""
         files = (source for source in self._sources(name) if os.path.isabs(source))
         return next((Path(file) for file in files if os.path.isfile(file)), None)
 

@@ -17,7 +17,7 @@ from pxd.models.errors import ModelError
 from pxd.settings import GGUF
 
 DEFAULT_QUANTIZATION = "Q4_K_M"
-"""The quantisation that people mean who name none; it is that of llama.cpp and Ollama, too."""
+"""Used if a name has none, as in llama.cpp and Ollama."""
 
 HUB = "Hugging Face"
 _OLLAMA = "application/vnd.ollama.image."
@@ -162,13 +162,13 @@ def _paths() -> Iterator[tuple[str, Path]]:
 
 
 def _roots(variable: str, *usual: str) -> list[Path]:
-    """Where a program keeps its models: what a variable says, else the usual places."""
+    """Where a program keeps its models: the variable's value, else the default paths."""
     chosen = os.environ.get(variable)
     return _readable(*([Path(chosen)] if chosen else [Path.home() / path for path in usual]))
 
 
 def _readable(*paths: Path) -> list[Path]:
-    """Without those that another user keeps closed, as the user `ollama` often does."""
+    """Leave out unreadable directories, such as those of the user `ollama`."""
     found = []
     for path in paths:
         with suppress(PermissionError):

@@ -77,7 +77,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: Fingerprint
     """Identifies configuration and weights; stages compare it."""
     files_digest: Fingerprint
-    """Identifies the tokenizer too."""
+    """Identifies the tokenizer, too."""
     revision: Fingerprint = ""
     """The hub's commit, if the model comes from there."""
     source: Fingerprint = ""

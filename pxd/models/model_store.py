@@ -43,11 +43,12 @@ class ModelStore:
         return self._root / f"{slug[:60] or 'model'}-{hashlib.sha256(content).hexdigest()[:16]}"
 
     def staging_directory(self, name: str) -> Path:
-        """Where a quantised copy is made before `adopt` stores it."""
+        """Where a copy is made before `adopt` stores it."""
         return self._root / f".{hashlib.sha256(name.encode()).hexdigest()[:16]}.part"
 
     def adopt(self, name: str, source: str) -> None:
-        """Store the copy in the workplace of `name`; `source` is the original's fingerprint."""
+        """Store the copy in the staging directory of `name`; `source` is the original's
+        fingerprint."""
         directory = self.staging_directory(name)
         checkpoint = describe_checkpoint(directory)
         label = ModelLabel(name, checkpoint.fingerprint, digest_files(directory), source=source)
@@ -101,7 +102,7 @@ class ModelStore:
 
 
 def make_directory(directory: Path, size: int) -> None:
-    """Make a directory that pxd fills, with room for `size` bytes. Raises `ModelError`."""
+    """Make a directory that pxd fills, for `size` bytes. Raises `DiskFull`."""
     (directory / SIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
     check_disk_space(directory, size)
 
@@ -168,7 +169,7 @@ def disk_error(name: str, error: OSError) -> ModelError:
 
 
 def check_disk_space(directory: Path, wanted: int) -> None:
-    """Raises `ModelError` if there is no room for `wanted` more bytes."""
+    """Raises `DiskFull` unless `wanted` bytes are free."""
     free = shutil.disk_usage(directory).free
     if free < wanted:
         raise DiskFull(

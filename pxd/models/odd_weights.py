@@ -1,7 +1,7 @@
 """Finds weights that were probably scaled or transposed by mistake, from samples of the files.
 
 Trained layers change slowly from one to the next. And what reads or writes the same hidden state
-has the same columns or rows large. The bounds come from honest models: two SmolLM2, two GPT-2,
+has the same columns or rows large. The bounds come from intact models: two SmolLM2, two GPT-2,
 Pythia, Gemma 3, T5, BERT and Whisper.
 """
 
@@ -20,20 +20,20 @@ from pxd.weights.dtypes import NUMPY_DTYPES, to_float32
 from pxd.weights.safetensors import TensorInfo, read_header
 
 MAX_RATIO = 3.5
-"""How many times as large as all its neighbours a tensor has to be to look damaged. Honest ones are
+"""How many times as large as all its neighbours a tensor has to be to look damaged. Intact ones are
 at most 1.9 times as large."""
 NEIGHBOURS = 2
 """How many layers before and behind it are a layer's neighbours."""
 
 SWAPPED, USUAL = 0.25, -0.5
 """How much more like the others a matrix has to be with rows and columns swapped, to look damaged.
-Most have to be less like them by the second, for that to mean anything. Honest ones are below
+Most have to be less like them by the second, for that to mean anything. Intact ones are below
 -0.05, damaged ones mostly above 0.5."""
 MIN_LAYERS = 4
 """How many layers it takes to know what is usual."""
 
 SAMPLE_LENGTH, SAMPLES = 1024, 32
-"""How many numbers in a row to read of a tensor, and how often."""
+"""How many consecutive values to read of a tensor, and at how many offsets."""
 SIDE = 512
 """How many rows and columns of a matrix to compare."""
 LISTED = 3
@@ -103,7 +103,7 @@ def _by_kind(
             layer = checkpoint.layer_of(name)
             # Norms with biases differ too much from layer to layer.
             norm = _NORM.search(name) and f"{name.removesuffix('weight')}bias" not in header
-            # A single scale for a weight depends on its greatest number alone.
+            # A single scale for a weight depends on its largest value alone.
             matrix = len(info.shape) > 1 and math.prod(info.shape) >= SAMPLE_LENGTH
             known = info.dtype in NUMPY_DTYPES and (matrix or norm)
             there = info.nbytes > 0 and name not in checkpoint.absent
@@ -169,5 +169,5 @@ def _correlation(one: Floats, other: Floats) -> float:
 
 
 def _standardized(values: Floats) -> Floats:
-    """Shift and scale to a mean of 0 and a spread of 1."""
+    """Shift and scale to a mean of 0 and a standard deviation of 1."""
     return np.asarray((values - values.mean()) / (values.std() + 1e-9), np.float32)

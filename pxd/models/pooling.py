@@ -1,7 +1,7 @@
 """Reads from a model's files how its hidden states become an embedding.
 
 The files are those of sentence-transformers. Most language models have none; then the embedding is
-the mean over the text's tokens, with a length of 1.
+the mean over the text's tokens, normalised to length 1.
 """
 
 import math
@@ -28,17 +28,17 @@ _OLD_NAMES = {
 
 
 class EmbeddingConfig(msgspec.Struct, frozen=True):
-    """How a model's vectors of `size` numbers are made. With a `flaw`, pxd cannot make them."""
+    """How a model's embeddings of `size` dimensions are made. `flaw` says why pxd cannot."""
 
     pooling: Pooling = "mean"
     normalizes: bool = True
     shortens: bool = False
-    """Whether the first numbers of a vector are a good vector, too (Kusupati et al. 2022)."""
+    """Whether embeddings may be truncated (Matryoshka, Kusupati et al. 2022)."""
     size: int | None = None
     flaw: str = ""
 
     def finish(self, vector: bytes, dimensions: int | None) -> Sequence[float]:
-        """The embedding for a `pxd.wire.Vector`."""
+        """Truncate and normalise the float32 ``(size,)`` of a `pxd.wire.Vector`."""
         values = array("f", vector)[:dimensions]
         length = math.hypot(*values) if self.normalizes else 1.0
         return array("f", (value / (length or 1.0) for value in values))
@@ -60,7 +60,7 @@ def read_embedding(directory: Path) -> EmbeddingConfig:
 def _read(directory: Path) -> EmbeddingConfig:
     config = ModelConfig.read(directory)
     if config.raw.get("is_causal") is False:
-        raise ModelError("its tokens attend to later ones, which pxd cannot do")
+        raise ModelError("its attention is bidirectional, which pxd cannot do")
     shortens = config.raw.get("is_matryoshka") is True
     plain = EmbeddingConfig(size=config.hidden_size, shortens=shortens)
     if not (directory / _FILE).is_file():

@@ -1,4 +1,4 @@
-"""Finds a model's chat templates, in all the files where its makers may have put them."""
+"""Finds a model's chat templates, in all the files that may hold them."""
 
 import json
 from pathlib import Path

@@ -2,7 +2,7 @@
 
 Files up to `WHOLE_BYTES` are read whole. From larger ones, only some pages are read: the first, the
 middle and the last one of every tensor, and one in each `SAMPLES`th part of the file. Training,
-merging and quantising change nearly all numbers, so they always show; a change of a few numbers in
+merging and quantising change nearly all values, so they always show; a change of a few values in
 a large file may not. The digests of chunks, which weights travel with, show that too.
 """
 
@@ -29,7 +29,7 @@ def tensor_digests(path: Path) -> Mapping[str, bytes]:
     Blocks. Raises `ModelError`."""
     try:
         stat = path.stat()
-        # People and programs can set back the modification time, but not the inode's change time.
+        # The modification time can be set back, but not the inode's change time.
         stamp = stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
         return _tensor_digests(path, stamp)
     except OSError as error:

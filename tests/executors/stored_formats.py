@@ -1,4 +1,4 @@
-"""Stores a model's projections as other libraries do, and says which numbers that stands for."""
+"""Stores a model's projections as other libraries do, and says which values that stands for."""
 
 import json
 from collections.abc import Callable
@@ -12,7 +12,7 @@ import torch
 Tensors = dict[str, Any]
 Change = Callable[[Any], tuple[Tensors, Any]]
 """Takes a weight ``(out, in)``. Returns the tensors to store, by the rest of their names, and the
-numbers that they stand for."""
+values that they stand for."""
 
 FLOAT8, GREATEST = torch.float8_e4m3fn, 448.0
 FLOAT4 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, 0, -0.5, -1, -1.5, -2, -3, -4, -6])
@@ -26,7 +26,7 @@ class Format(NamedTuple):
 
 
 def packed(codes: Any, bits: int) -> Any:
-    """Rows of small numbers as one stream of bits for each row, in words of 32 bits."""
+    """Rows of codes as one stream of bits for each row, in words of 32 bits."""
     stream = np.unpackbits(
         codes.numpy().astype(np.uint8)[..., None], axis=-1, count=bits, bitorder="little"
     )
@@ -35,7 +35,7 @@ def packed(codes: Any, bits: int) -> Any:
 
 
 class Grid(NamedTuple):
-    """Numbers ``(codes - zeros) * scales``; each group of a row has its own zero and scale."""
+    """Values ``(codes - zeros) * scales``; each group of a row has its own zero and scale."""
 
     codes: Any
     zeros: Any
@@ -83,8 +83,8 @@ def gptq(
 def awq(weight: Any) -> tuple[Tensors, Any]:
     made = grid(weight, 4, 32, symmetric=False)
 
-    def words(numbers: Any) -> Any:
-        return packed(numbers.unflatten(-1, (-1, 8))[..., _AWQ_ORDER].flatten(-2), 4)
+    def words(values: Any) -> Any:
+        return packed(values.unflatten(-1, (-1, 8))[..., _AWQ_ORDER].flatten(-2), 4)
 
     stored = {
         "qweight": words(made.codes.t()),
@@ -139,7 +139,7 @@ def float8(weight: Any, form: str, scale: str = "weight_scale", *extra: str) -> 
 
 
 def float4(weight: Any, scales: Any, *, low_first: bool = True) -> tuple[Any, Any]:
-    """Two numbers in each byte, and what they stand for with `scales` for groups of columns."""
+    """Two codes in each byte, and what they stand for with `scales` for groups of columns."""
     wide = scales.repeat_interleave(weight.shape[1] // scales.shape[1], 1)
     codes = (weight[..., None] / wide[..., None] - FLOAT4).abs().argmin(-1).to(torch.uint8)
     first, second = codes[:, ::2], codes[:, 1::2]
@@ -182,13 +182,13 @@ NORMAL_FLOAT4 = torch.tensor([
 
 def four_bits(weight: Any, kind: str, *, nested: bool) -> tuple[Tensors, Any]:
     """As bitsandbytes does."""
-    numbers = NORMAL_FLOAT4 if kind == "nf4" else FLOAT4 / 6
+    values = NORMAL_FLOAT4 if kind == "nf4" else FLOAT4 / 6
     blocks = weight.reshape(-1, 64)
     scales = blocks.abs().amax(-1)
     state: dict[str, Any] = {
         "quant_type": kind, "blocksize": 64, "dtype": "float32", "shape": list(weight.shape),
     }  # fmt: skip
-    made: Tensors = {"weight.quant_map": numbers}
+    made: Tensors = {"weight.quant_map": values}
     if nested:
         own, offset = torch.linspace(-1, 1, 256), float(scales.mean())
         shifted = torch.nn.functional.pad(scales - offset, (0, -len(scales) % 256))
@@ -204,13 +204,13 @@ def four_bits(weight: Any, kind: str, *, nested: bool) -> tuple[Tensors, Any]:
         }
     else:
         made["weight.absmax"] = scales
-    chosen = (blocks[..., None] / scales[:, None, None] - numbers).abs().argmin(-1)
+    chosen = (blocks[..., None] / scales[:, None, None] - values).abs().argmin(-1)
     flat = chosen.flatten().to(torch.uint8)
     made["weight"] = (flat[::2] << 4 | flat[1::2])[:, None]
     made[f"weight.quant_state.bitsandbytes__{kind}"] = torch.tensor(
         list(json.dumps(state).encode()), dtype=torch.uint8
     )
-    return made, (numbers[chosen] * scales[:, None]).reshape(weight.shape)
+    return made, (values[chosen] * scales[:, None]).reshape(weight.shape)
 
 
 def of_mlx(weight: Any, **packing: Any) -> tuple[Tensors, Any]:

@@ -1,4 +1,4 @@
-"""Products on several cores give the very numbers that one core gives."""
+"""Products on several cores give exactly the values that one core gives."""
 
 import mlx.core as mx
 import mlx.nn as nn
@@ -52,7 +52,7 @@ def test_quantised_linear(bits: int, mode: str, bias: bool) -> None:
         assert same(both.parallel(x), both.plain(x)), rows
 
 
-def test_embeddings_as_the_head() -> None:
+def test_embeddings_as_the_lm_head() -> None:
     plain, quantised = nn.Embedding(3000, 256), nn.QuantizedEmbedding(3000, 256)
     both = Both(plain, nn.Embedding(3000, 256))
     packed = Both(quantised, nn.QuantizedEmbedding(3000, 256))

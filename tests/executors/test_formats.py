@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 README = Path(__file__).resolve().parents[2] / "pxd" / "executors" / "README.md"
 KINDS = ("mlx", "torch")
 LAYERS = 2
-ROOM = {"yes": 1e-3, "dequantised": 1e-3, "as 8 bits": 0.5}
+TOLERANCE = {"yes": 1e-3, "dequantised": 1e-3, "as 8 bits": 0.5}
 """How far log probabilities may be off. Rounding to 8 bits changes them a little."""
 
 MXFP4 = "MXFP4 of gpt-oss"
@@ -53,7 +53,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 
 
 def check(name: str, stored: Path, meant: Path) -> None:
-    """Compare the answers of all executors with those from the plain weights that are meant."""
+    """Compare the logprobs of all executors with those from the plain weights that are meant."""
     wanted = scores(meant, ["torch"], [], LAYERS)
     for kind, cell in zip(KINDS, table()[name], strict=True):
         if cell == "refused":
@@ -67,16 +67,18 @@ def check(name: str, stored: Path, meant: Path) -> None:
         both = wanted.keys() & got.keys()
         assert len(both) > len(wanted) / 2
         off = max(abs(got[token] - wanted[token]) for token in both)
-        assert off < ROOM[cell], kind
-        assert cell != "as 8 bits" or off > ROOM["yes"], f"{kind} keeps the numbers"
+        assert off < TOLERANCE[cell], kind
+        assert cell != "as 8 bits" or off > TOLERANCE["yes"], f"{kind} keeps the values"
     if table()[name][1] == "yes":
         with pytest.MonkeyPatch.context() as patch:  # as on a device without a kernel for them
             patch.setattr("pxd.executors.torch.packed.packs", lambda _: False)
-            assert scores(stored, ["torch"], [], LAYERS) == pytest.approx(wanted, abs=ROOM["yes"])
+            assert scores(stored, ["torch"], [], LAYERS) == pytest.approx(
+                wanted, abs=TOLERANCE["yes"]
+            )
 
 
 def _is_small(engine: Any) -> bool:
-    """Whether no weight of the feed-forward layers is held as plain numbers."""
+    """Whether no weight of the feed-forward layers is held as plain floats."""
     plain = engine.runner.stage.model.named_parameters()
     return not any(re.search(r"mlp\..*proj", name) and "bias" not in name for name, _ in plain)
 
@@ -85,7 +87,7 @@ CASES = [(name, each) for name, formats in FORMATS.items() for each in formats]
 
 
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[name for name, _ in CASES])
-def test_answers_are_those_of_the_weights_that_are_meant(
+def test_logprobs_are_those_of_the_weights_that_are_meant(
     number: int, models: list[Path], tmp_path: Path
 ) -> None:
     name, form = CASES[number]

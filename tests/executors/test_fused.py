@@ -1,4 +1,4 @@
-"""Layers with fewer operations: the numbers of transformers' own, with windows and biases."""
+"""Layers with fewer operations: the results of transformers' own, with windows and biases."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from pxd.engine.blocks import blocks_for
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import NAME, UncachedAttention, attention_backend
-from pxd.executors.torch.cpu.fused import fuse
+from pxd.executors.torch.cpu.fused import FusedAttention, fuse
 from pxd.executors.torch.cpu.packed_layer import MAX_CONTEXT_LEN, PackedLayer
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.packed import CpuPackedWeight

@@ -1,4 +1,4 @@
-"""The compiled kernels for CPUs give the numbers of PyTorch's plain operations."""
+"""The compiled kernels for CPUs give the results of PyTorch's plain operations."""
 
 import numpy as np
 import pytest
@@ -51,7 +51,7 @@ def test_products_are_exact_and_the_same_in_any_batch(bits, group, dtype) -> Non
         np.testing.assert_array_equal(ours.times(inputs[:count]), found[:count])
 
 
-def test_codes_may_stand_for_any_sixteen_numbers() -> None:
+def test_codes_may_stand_for_any_sixteen_values() -> None:
     codes, scales, table = torch.randint(16, (70, 96)), torch.randn(70, 6), torch.randn(16)
     inputs, weights = torch.randn(7, 96), table[codes] * scales.repeat_interleave(16, dim=1)
     found = QuantizedMatrix(packed(codes, 4), scales, table, 4).times(inputs.numpy())

@@ -26,8 +26,8 @@ CPU = torch.device("cpu")
 class InMemory:
     """A stored tensor as safetensors shows one."""
 
-    def __init__(self, numbers: mx.array) -> None:
-        self.tensor = torch.from_numpy(np.array(numbers))
+    def __init__(self, values: mx.array) -> None:
+        self.tensor = torch.from_numpy(np.array(values))
 
     def get_shape(self) -> list[int]:
         return list(self.tensor.shape)
@@ -43,8 +43,8 @@ class InMemory:
     ("bits", "group"), [(2, 32), (3, 64), (4, 32), (4, 128), (5, 64), (6, 32), (8, 64)]
 )
 def test_products_and_rows_are_those_of_the_stored_weights(bits: int, group: int) -> None:
-    numbers = mx.random.normal((100, 256), key=mx.random.key(bits))
-    parts = mx.quantize(numbers, group_size=group, bits=bits)
+    values = mx.random.normal((100, 256), key=mx.random.key(bits))
+    parts = mx.quantize(values, group_size=group, bits=bits)
     exact = torch.from_numpy(np.array(mx.dequantize(*parts, group, bits)))
     names = ("weight", "scales", "biases")
     stored = {f"0.{name}": InMemory(part) for name, part in zip(names, parts, strict=True)}

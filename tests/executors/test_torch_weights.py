@@ -1,4 +1,4 @@
-"""Quantised weights on PyTorch: dequantised to what their makers mean, or refused."""
+"""Quantised weights on PyTorch: dequantised to the intended values, or refused."""
 
 import contextlib
 import json
@@ -60,7 +60,7 @@ def read(tensors: Tensors, said: dict[str, Any]) -> dict[str, Any]:
     return repack.with_quantized(lazy, config, torch.float32)
 
 
-def small_numbers(*shape: int, below: int) -> Any:
+def random_codes(*shape: int, below: int) -> Any:
     source = torch.Generator().manual_seed(1)
     return torch.randint(0, below, shape, generator=source, dtype=torch.int32)
 
@@ -71,8 +71,8 @@ def test_mlx_weights_are_those_of_mlx(
     bits: int, group: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(repack, "CHUNK", 700)  # a few rows at a time
-    numbers = mx.random.normal((3, 7, 256), key=mx.random.key(bits))
-    parts = mx.quantize(numbers, group_size=group, bits=bits)
+    values = mx.random.normal((3, 7, 256), key=mx.random.key(bits))
+    parts = mx.quantize(values, group_size=group, bits=bits)
     wanted = np.array(mx.dequantize(*parts, group_size=group, bits=bits))
     codes, scales, biases = (torch.from_numpy(np.array(part)) for part in parts)
 
@@ -92,9 +92,9 @@ def test_stages_of_either_kind_compute_the_same_of_mlx_weights(tmp_path: Path) -
     assert scores(path, ["mlx", "torch"], [3]) == pytest.approx(alone, abs=1e-3)
 
 
-def test_experts_of_mlx_lm_are_given_one_by_one_under_the_names_of_makers() -> None:
-    numbers = mx.random.normal((2, 3, 64))
-    parts = [torch.from_numpy(np.array(p)) for p in mx.quantize(numbers, group_size=32, bits=8)]
+def test_experts_of_mlx_lm_are_given_one_by_one_under_their_original_names() -> None:
+    values = mx.random.normal((2, 3, 64))
+    parts = [torch.from_numpy(np.array(p)) for p in mx.quantize(values, group_size=32, bits=8)]
     names = ("weight", "scales", "biases")
     wanted = torch.tensor(np.array(mx.dequantize(*(mx.array(p.numpy()) for p in parts), 32, 8)))
     for module, first in [
@@ -125,8 +125,8 @@ def as_gptq(module: str, weight: Any) -> Tensors:
     out, size = weight.shape
     order = torch.arange(size, dtype=torch.int32).flip(0) // 32
     return {
-        f"{module}.qweight": small_numbers(size // 8, out, below=1 << 31),
-        f"{module}.qzeros": small_numbers(size // 32, out // 8, below=1 << 31),
+        f"{module}.qweight": random_codes(size // 8, out, below=1 << 31),
+        f"{module}.qzeros": random_codes(size // 32, out // 8, below=1 << 31),
         f"{module}.scales": random(size // 32, out, seed=2) * 0.02,
         f"{module}.g_idx": order,
     }
@@ -165,8 +165,8 @@ def test_awq_weights_are_those_of_mlx_lm() -> None:
     from mlx_lm.utils import _transform_awq_weights
 
     tensors = {
-        "m.qweight": small_numbers(64, 4, below=1 << 31),
-        "m.qzeros": small_numbers(2, 4, below=1 << 31),
+        "m.qweight": random_codes(64, 4, below=1 << 31),
+        "m.qzeros": random_codes(2, 4, below=1 << 31),
         "m.scales": random(2, 32),
     }
     said = {"quant_method": "awq", "bits": 4, "group_size": 32, "version": "gemm"}
@@ -186,19 +186,19 @@ def test_awq_weights_are_those_of_mlx_lm() -> None:
 @pytest.mark.parametrize("form", ["gptq", "gptq_v2"])
 def test_gptq_weights_follow_their_groups_and_zero_points(bits: int, form: str) -> None:
     size, out, per = 64, 32, 32 // bits
-    numbers = small_numbers(size, out, below=1 << bits)
-    zeros = small_numbers(2, out, below=1 << bits) | 1  # none is 0
+    values = random_codes(size, out, below=1 << bits)
+    zeros = random_codes(2, out, below=1 << bits) | 1  # none is 0
     scales, groups = random(2, out).half().float(), torch.arange(size, dtype=torch.int32) % 2
     kept = zeros - int(form == "gptq")
 
     def words(values: Any) -> Any:
-        """Rows of numbers in words of 32 bits, the first one lowest."""
+        """Rows of codes in words of 32 bits, the first one lowest."""
         places = torch.arange(per) * bits
         found = (values.long().unflatten(-1, (-1, per)) << places).sum(-1)
         return torch.where(found >= 1 << 31, found - (1 << 32), found).int()
 
     tensors = {
-        "m.qweight": words(numbers.t()).t().contiguous(),
+        "m.qweight": words(values.t()).t().contiguous(),
         "m.qzeros": words(kept),
         "m.scales": scales,
         "m.g_idx": groups,
@@ -206,18 +206,18 @@ def test_gptq_weights_follow_their_groups_and_zero_points(bits: int, form: str) 
     said = {"quant_method": "gptq", "bits": bits, "group_size": 32, "checkpoint_format": form}
     made = read(tensors, said)
     chosen = groups.long()
-    assert torch.equal(made["m.weight"][...], ((numbers - zeros[chosen]) * scales[chosen]).t())
+    assert torch.equal(made["m.weight"][...], ((values - zeros[chosen]) * scales[chosen]).t())
 
 
 def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
     state = {"blocksize": 64, "shape": [4, 96], "nested_blocksize": 4, "nested_offset": 0.5}
-    numbers, own, nested = random(16), random(256, seed=1), random(2, seed=2)
-    halves = small_numbers(4 * 96, below=16)
-    scales = small_numbers(6, below=256)
+    values, own, nested = random(16), random(256, seed=1), random(2, seed=2)
+    halves = random_codes(4 * 96, below=16)
+    scales = random_codes(6, below=256)
     tensors = {
         "m.weight": (halves[::2] << 4 | halves[1::2]).to(torch.uint8)[:, None],
         "m.weight.absmax": scales.to(torch.uint8),
-        "m.weight.quant_map": numbers,
+        "m.weight.quant_map": values,
         "m.weight.nested_absmax": nested,
         "m.weight.nested_quant_map": own,
         "m.weight.quant_state.bitsandbytes__nf4": torch.tensor(
@@ -230,8 +230,8 @@ def test_bitsandbytes_weights_in_blocks_with_scales_in_blocks() -> None:
     for place in (0, 1, 63, 64, 383):
         block = place // 64
         scale = own[scales[block]] * nested[block // 4] + 0.5
-        assert got[place] == numbers[halves[place]] * scale
-    eight = {"m.weight": small_numbers(4, 8, below=127).to(torch.int8), "m.SCB": random(4)}
+        assert got[place] == values[halves[place]] * scale
+    eight = {"m.weight": random_codes(4, 8, below=127).to(torch.int8), "m.SCB": random(4)}
     [weight] = read(eight, {"quant_method": "bitsandbytes"}).values()
     wanted = eight["m.weight"].float() * eight["m.SCB"][:, None] / 127
     assert torch.allclose(weight[...], wanted)
@@ -286,7 +286,7 @@ def test_what_weights_take_dequantised_is_what_has_to_fit(
     base = make_torch_model("llama", tmp_path / "base")
     path = save_changed(base, as_fp8, FP8, tmp_path / "m")
     of_files = sum(describe(path).layer_bytes)
-    # Numbers of 32 bits instead of 8.
+    # Values of 32 bits instead of 8.
     monkeypatch.setattr(loader, "free_memory", lambda _: 3 * of_files + RESERVE)
     with pytest.raises(ExecutorError, match="these layers take"):
         load(path)

@@ -1,4 +1,4 @@
-"""Makes LoRA adapters with random numbers, as mlx-lm and PEFT store them."""
+"""Makes LoRA adapters with random weights, as mlx-lm and PEFT store them."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -58,8 +58,8 @@ def write_peft(
 ) -> dict[str, np.ndarray]:
     """An adapter with tensors of these shapes, in bfloat16. Returns them in float32; `changes` are
     made to the usual configuration."""
-    numbers = np.random.default_rng(1)
-    stored = {name: to_bfloat16(0.2 * numbers.normal(size=shape)) for name, shape in shapes.items()}
+    values = np.random.default_rng(1)
+    stored = {name: to_bfloat16(0.2 * values.normal(size=shape)) for name, shape in shapes.items()}
     header, end = {}, 0
     for name, words in stored.items():
         offsets = (end, end + words.nbytes)

@@ -154,13 +154,13 @@ def write_random(
 def _matrix(
     rng: np.random.Generator, kind: GGMLQuantizationType, shape: tuple[int, int]
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return a random matrix as it is stored, and its numbers."""
+    """Return a random matrix as it is stored, and its values."""
     if kind == GGMLQuantizationType.F16:
         weights = rng.integers(-100, 100, shape).astype(np.float32) / 64
         return weights.astype(np.float16), weights
     block, size = GGML_QUANT_SIZES[kind]
     blocks = rng.integers(0, 256, (shape[0], shape[1] // block, size), np.uint8)
-    # Any bytes are a block, but its scales must be sensible numbers.
+    # Any bytes are a block, but its scales must be sensible values.
     scales = rng.uniform(0.001, 0.01, (*blocks.shape[:2], 2)).astype(np.float16).view(np.uint8)
     if kind == GGMLQuantizationType.Q6_K:
         blocks[..., -2:] = scales[..., :2]

@@ -17,7 +17,7 @@ PUBLISHED = {
     "qwen3:0.6b": 0.596,
     "smollm2:135m": 0.135,
 }
-"""Their makers' numbers of parameters, in billions."""
+"""Their published parameter counts, in billions."""
 
 
 def test_the_configurations_are_those_of_the_published_models() -> None:

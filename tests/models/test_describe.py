@@ -65,7 +65,7 @@ def test_what_a_configuration_leaves_out_is_none_or_comes_from_the_names(tmp_pat
         describe_checkpoint(write_model(tmp_path, {"weight": ("F32", (1,))}, absent))
 
 
-def test_the_fingerprint_tells_models_apart_but_not_places(tmp_path: Path) -> None:
+def test_the_fingerprint_tells_models_apart_but_not_paths(tmp_path: Path) -> None:
     def fingerprint(name: str, **changes: Any) -> str:
         return describe_checkpoint(write_model(tmp_path / name, **changes)).fingerprint
 
@@ -88,8 +88,8 @@ def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
     assert not estimated.exact
     assert len(estimated.missing) == 3
     total = sum(whole.layer_bytes) + whole.embedding_bytes + whole.lm_head_bytes
-    guess = sum(estimated.layer_bytes) + estimated.embedding_bytes + estimated.lm_head_bytes
-    assert 0.9 * total < guess < 1.1 * total
+    estimate = sum(estimated.layer_bytes) + estimated.embedding_bytes + estimated.lm_head_bytes
+    assert 0.9 * total < estimate < 1.1 * total
     assert estimated.embedding_bytes == 160
     other = part.rename(part.with_name("beef"))
     assert describe_checkpoint(other).fingerprint != whole.fingerprint
@@ -219,7 +219,7 @@ def test_what_is_absent_is_named(tmp_path: Path) -> None:
     assert describe_checkpoint(tmp_path).layer_bytes == (0, 0, 0)
 
 
-def test_ends_of_an_answer_come_from_the_generation_config_first(tmp_path: Path) -> None:
+def test_eos_tokens_come_from_the_generation_config_first(tmp_path: Path) -> None:
     assert describe_checkpoint(write_model(tmp_path)).eos == (2,)
     (tmp_path / "generation_config.json").write_text('{"eos_token_id": [7, 8]}')
     assert describe_checkpoint(tmp_path).eos == (7, 8)

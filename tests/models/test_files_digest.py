@@ -11,7 +11,7 @@ from pxd.models.hugging_face import DEMO_DIRECTORY, cached_directory
 from .files import flip, model_shapes, write_model
 
 
-def test_the_same_files_have_the_same_mark_wherever_they_are(tmp_path: Path) -> None:
+def test_the_same_files_have_the_same_digest_wherever_they_are(tmp_path: Path) -> None:
     one, other = write_model(tmp_path / "one"), write_model(tmp_path / "other")
     files_digest = digest_files(one)
     assert len(files_digest) == 32
@@ -28,7 +28,7 @@ def test_what_makes_another_revision(tmp_path: Path) -> None:
     assert digest_files(tmp_path / "a") != before
 
 
-def test_a_change_of_any_file_that_decides_answers_is_seen(tmp_path: Path) -> None:
+def test_a_change_of_any_file_that_affects_the_output_is_seen(tmp_path: Path) -> None:
     directory = write_model(tmp_path)
     seen = {digest_files(directory)}
     for name in ("generation_config.json", "chat_template.jinja", "tokenizer.model", "vocab.json"):

@@ -25,7 +25,7 @@ BITS = {
 
 
 @pytest.mark.parametrize("kind", BITS, ids=lambda kind: kind.name)
-def test_all_weights_keep_their_numbers(tmp_path: Path, kind: Type) -> None:
+def test_all_weights_keep_their_values(tmp_path: Path, kind: Type) -> None:
     expected = write_gguf(tmp_path / "a.gguf", kind)
     assert list(convert(tmp_path / "a.gguf", tmp_path / "a"))[-1] == 1
     stored = mx.load(str(tmp_path / "a/model.safetensors"))
@@ -53,7 +53,7 @@ def test_all_weights_keep_their_numbers(tmp_path: Path, kind: Type) -> None:
 def test_the_likeliest_tokens_are_those_of_llama_cpp(
     tmp_path: Path, architecture: str, likeliest: dict[int, float]
 ) -> None:
-    """`likeliest` is what its release 9222 answers to the same tokens, with `n_probs`."""
+    """`likeliest` is what its release 9222 returns for the same tokens, with `n_probs`."""
     write_random(tmp_path / "a.gguf", architecture)
     list(convert(tmp_path / "a.gguf", tmp_path / "a"))
     model, _ = load_model(tmp_path / "a")
@@ -94,7 +94,7 @@ def test_all_parts_of_a_model_are_read(tmp_path: Path) -> None:
         (("<b>", "</s>", "<|end|>"), (2,)),
     ],
 )
-def test_ordinary_tokens_end_an_answer_if_llama_cpp_knows_them(
+def test_ordinary_tokens_end_generation_if_llama_cpp_knows_them(
     tmp_path: Path, texts: tuple[str, ...], ending: tuple[int, ...]
 ) -> None:
     def change(writer: GGUFWriter) -> None:

@@ -53,15 +53,15 @@ class HubHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_HEAD(self) -> None:
-        self._answer(with_body=False)
+        self._respond(with_body=False)
 
     def do_GET(self) -> None:
-        self._answer(with_body=True)
+        self._respond(with_body=True)
 
     def log_message(self, *args: object) -> None:
         """Not into the test's output."""
 
-    def _answer(self, *, with_body: bool) -> None:
+    def _respond(self, *, with_body: bool) -> None:
         path = self.path.split("?")[0]
         name = "/".join(path.removeprefix("/api/models").strip("/").split("/")[:2])
         if name == "acme/gated":
@@ -263,7 +263,7 @@ def test_what_is_cached_needs_no_hub(hub: Hub, tmp_path: Path) -> None:
 
 
 def test_a_revision_can_be_pinned(hub: Hub, tmp_path: Path) -> None:
-    """The hub's answers are those of one commit, whatever is asked for: the paths tell."""
+    """The hub's responses are those of one commit, whatever is asked for: the paths tell."""
     fetch(hub, tmp_path / "home", "acme/sharded", 1, 2, revision=COMMIT)
     assert {revision for revision in hub.revisions if revision} == {COMMIT}
 
@@ -354,7 +354,7 @@ def test_a_full_disk_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
         hugging_face.fetch_metadata("acme/large")
 
 
-def test_no_password_of_a_mirror_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_password_of_a_mirror_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise RuntimeError("no route to https://ann:secret@mirror.example/a?X-Signature=secret now")
 

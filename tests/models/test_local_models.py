@@ -75,7 +75,7 @@ def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
     assert find_local("acme/both") is None, "its other weights are not here yet"
 
 
-def test_places_that_other_users_keep_closed_are_passed_over(home: Path) -> None:
+def test_unreadable_directories_are_skipped(home: Path) -> None:
     put_manifest(home, "library/tiny/latest", "model")
     put(home / f".ollama/models/blobs/sha256-{DIGEST}")
     user = os.geteuid()

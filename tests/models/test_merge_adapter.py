@@ -28,7 +28,7 @@ def weights(directory: Path) -> dict[str, mx.array]:
     return dict(mx.load(str(directory / "model.safetensors")))
 
 
-def numbers(directory: Path, name: str) -> np.ndarray:
+def values(directory: Path, name: str) -> np.ndarray:
     return np.array(weights(directory)[name].astype(mx.float32)).astype(np.float64)
 
 
@@ -95,7 +95,7 @@ def test_experts_are_merged_wherever_they_are(tmp_path: Path) -> None:
 
 def test_rows_get_the_length_that_dora_learned(tmp_path: Path) -> None:
     adapter = write_mlx(tmp_path / "a", DEMO_DIRECTORY, kind="dora")
-    ours = numbers(
+    ours = values(
         copied(DEMO_DIRECTORY, adapter, tmp_path / "b"), f"model.layers.7.{DOWN[15:]}.weight"
     )
     learned = mx.load(str(adapter / "adapters.safetensors"))[f"model.layers.7.{DOWN[15:]}.m"]
@@ -127,11 +127,11 @@ def test_every_setting_of_peft_counts(tmp_path: Path) -> None:
     copy = copied(DEMO_DIRECTORY, adapter, tmp_path / "b")
     for module, scale in ((QUERY, 3 / RANK**0.5), (DOWN, 8 / 2**0.5)):
         left, right = (found[f"{inner}{module}.lora_{part}.weight"] for part in "BA")
-        expected = numbers(DEMO_DIRECTORY, f"{module}.weight") + scale * (left @ right)
+        expected = values(DEMO_DIRECTORY, f"{module}.weight") + scale * (left @ right)
         lengths = found[f"{inner}{module}.lora_magnitude_vector"]
         expected *= (lengths / np.linalg.norm(expected, axis=1))[:, None]
-        assert np.allclose(numbers(copy, f"{module}.weight"), expected, rtol=2**-8, atol=1e-6)
-    assert np.array_equal(numbers(copy, "model.norm.weight"), found[f"{inner}model.norm.weight"])
+        assert np.allclose(values(copy, f"{module}.weight"), expected, rtol=2**-8, atol=1e-6)
+    assert np.array_equal(values(copy, "model.norm.weight"), found[f"{inner}model.norm.weight"])
     # The adapter's tokenizer takes the place of the model's, and all of it.
     assert (copy / "tokenizer.json").read_text() == "{}"
     assert json.loads((copy / "tokenizer_config.json").read_text()).keys() == {"chat_template"}
@@ -146,7 +146,7 @@ def test_changes_below_the_precision_of_the_weights_are_kept_on_average(tmp_path
     found = write_peft(tmp_path / "a", PAIR, lora_alpha=RANK / 2000)
     wanted = found[f"{QUERY}.lora_B.weight"] @ found[f"{QUERY}.lora_A.weight"] / 2000
     one, other = (copied(DEMO_DIRECTORY, tmp_path / "a", tmp_path / name) for name in "bc")
-    before, after, again = (numbers(at, f"{QUERY}.weight") for at in (DEMO_DIRECTORY, one, other))
+    before, after, again = (values(at, f"{QUERY}.weight") for at in (DEMO_DIRECTORY, one, other))
     assert np.vdot(after - before, wanted) / np.vdot(wanted, wanted) == pytest.approx(1, abs=0.05)
     assert np.allclose(after, before + wanted, rtol=2**-7, atol=1e-9)
     assert np.array_equal(after, again)
@@ -162,7 +162,7 @@ def test_changes_below_the_precision_of_the_weights_are_kept_on_average(tmp_path
         (PAIR, {"r": 8}, "does not have the rank 8"),
         (PAIR, {"r": "many"}, "is damaged: Expected `int`"),
         (PAIR, {"use_dora": True}, "lacks magnitudes"),
-        (PAIR, {"lora_alpha": math.nan}, "weights that are no numbers"),
+        (PAIR, {"lora_alpha": math.nan}, "weights that are not finite"),
         ({f"{QUERY}.lora_A.weight": (RANK, 128)}, {}, "has lora_A, which pxd cannot merge"),
         (PAIR | {f"{QUERY}.lora_E": (4,)}, {}, f"does not fit the model: {QUERY}.lora_E; it was"),
         (PAIR | {f"{QUERY}.bias": (128,)}, {}, "trained for acme/other"),

@@ -1,7 +1,7 @@
 """Splits large matrix products among several CPU cores.
 
 On a CPU, MLX runs each stream, and each matrix product, in one thread. So weights are divided by
-output rows into parts, each for its own stream. Every number still comes from the same operations
+output rows into parts, each for its own stream. Every value still comes from the same operations
 in the same order, only sooner. Other operations and GPUs are left alone.
 """
 
@@ -25,7 +25,7 @@ WIDTH = "256"
 that it goes depth first, which runs one stream after the other."""
 
 if mx.default_device().type == mx.DeviceType.cpu:
-    # MLX reads this when it first computes: perhaps to describe a model, before there are lanes.
+    # MLX reads this when it first computes: perhaps to describe a model, before there are streams.
     os.environ.setdefault("MLX_BFS_MAX_WIDTH", WIDTH)
 
 Product = Callable[[mx.array, mx.Stream], mx.array]
@@ -48,7 +48,7 @@ def _cores() -> int:
 
 
 class _Parts:
-    """A matrix of `size` weights, split into products that each run on one lane."""
+    """A matrix of `size` weights, split into products that each run on one stream."""
 
     def __init__(
         self, products: Sequence[Product], streams: Sequence[mx.Stream], size: int
@@ -83,7 +83,7 @@ _PARALLEL = {
 
 
 def parallelize_matmuls(model: nn.Module, streams: Sequence[mx.Stream]) -> None:
-    """Divide the model's matrix products among several lanes. No weight is copied."""
+    """Divide the model's matrix products among several streams. No weight is copied."""
     for module in model.modules():
         parallel = _PARALLEL.get(type(module))
         if parallel is None:

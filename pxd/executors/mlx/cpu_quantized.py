@@ -14,7 +14,7 @@ from mlx_lm.models.switch_layers import QuantizedSwitchLinear
 
 
 def multiply_in_float32(model: nn.Module, dtype: mx.Dtype) -> None:
-    """Change the products of a model that computes in `dtype`. Logits stay in float32."""
+    """Patch the quantised layers of a model that computes in `dtype`. Logits stay in float32."""
     for name, module in model.named_modules():
         if isinstance(module, nn.QuantizedEmbedding):
             module.__class__ = _embedding(module.__class__, dtype)

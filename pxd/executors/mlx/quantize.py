@@ -39,7 +39,7 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
     """Write the model in `source`, quantised to `bits` per weight, to the new directory `target`.
 
     Memory holds at most one shard of the result (5 GiB) and the current matrix at a time.
-    `progress` gets the share that is done, 0 to 1. Raises `ExecutorError`, and may leave files.
+    `progress` gets the fraction done, 0 to 1. Raises `ExecutorError`, and may leave files.
     """
     os.nice(NICENESS)
     try:
@@ -54,7 +54,7 @@ def quantize(source: Path, target: Path, bits: int, progress: Progress) -> None:
         )
     except (ValueError, KeyError, TypeError, ModelError, ExecutorError) as error:
         raise ExecutorError(f"mlx-lm cannot convert {source}: {error}") from error
-    # The copy keeps the original settings of the model's makers.
+    # The copy keeps the model's original settings.
     config = load_config(source)
     _cast(model, config)
     model, config = quantize_model(model, config, None, bits)

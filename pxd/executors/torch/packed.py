@@ -28,9 +28,9 @@ TILES = 4
 
 
 class PackedWeight(ABC):
-    """Takes the place of the weight of linear layers, embeddings, or both if they are tied."""
+    """Replaces the weight of linear layers, embeddings, or both if they are tied."""
 
-    _is_hf_initialized = True  # else transformers would fill it with random numbers
+    _is_hf_initialized = True  # else transformers would fill it with random values
 
     def __init__(self, stored: QuantizedTensor, dtype: torch.dtype, device: torch.device) -> None:
         """Takes no memory before it is used."""
@@ -55,7 +55,7 @@ class PackedWeight(ABC):
 
     @abstractmethod
     def in_memory(self) -> list[torch.Tensor]:
-        """The tensors that hold it once it is loaded, not as copies."""
+        """Views of its integer or bfloat16 buffers, in the kernel's layout, once it is loaded."""
 
     def load(self) -> None:
         """Read the weight, if it was not used before."""
@@ -63,7 +63,7 @@ class PackedWeight(ABC):
             self.matmul(torch.zeros(1, self.shape[1], device=self.device))
 
     def linear(self, inputs: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
-        """Compute the same as `torch.nn.functional.linear`."""
+        """Like `F.linear`: project ``(..., in)`` to ``(..., out)`` of the same dtype."""
         rows = inputs.reshape(-1, self.shape[1])
         # The last stage projects no position of most prompts, and kernels refuse to compute none.
         found = self.matmul(rows).to(inputs.dtype) if len(rows) else inputs.new_empty(0)
@@ -72,10 +72,10 @@ class PackedWeight(ABC):
 
     @abstractmethod
     def matmul(self, rows: torch.Tensor) -> torch.Tensor:
-        """Multiply ``(n, in)`` by the weight."""
+        """Multiply floats ``(n, in)``; returns ``(n, out)``: float32 on CPUs, else bfloat16."""
 
     def embedding(self, tokens: torch.Tensor) -> torch.Tensor:
-        """The rows of `tokens`, as `torch.nn.functional.embedding` returns them."""
+        """Like `F.embedding`: the rows ``(..., in)`` in `dtype` for int64 `tokens` ``(...)``."""
         return self.stored[tokens.cpu()].to(self.device, self.dtype)
 
     @classmethod
@@ -91,7 +91,7 @@ class PackedWeight(ABC):
 
 
 class CpuPackedWeight(PackedWeight):
-    """Multiplies in float32, by the very numbers of the checkpoint."""
+    """Multiplies in float32, by the checkpoint's exact codes and scales."""
 
     @property
     def _bits(self) -> int:
@@ -115,7 +115,7 @@ class CpuPackedWeight(PackedWeight):
 
 
 class GpuPackedWeight(PackedWeight):
-    """Multiplies by 4 bits. A weight with more becomes two numbers, of which the upper one has 16
+    """Multiplies by 4 bits. A weight with more becomes two codes, of which the upper one has 16
     times the scale, and both are multiplied by the same input."""
 
     _tiles: torch.Tensor | None = None
@@ -153,7 +153,7 @@ class GpuPackedWeight(PackedWeight):
             part.float().repeat_interleave(self.stored.group_size // self.group, dim=1)
             for part in (scale, bias)
         )
-        # The kernel takes 8 from each number. With the middle at 8, what is left of the bias is
+        # The kernel takes 8 from each code. With the middle at 8, what is left of the bias is
         # small, so that rounding it does little harm.
         middle = 1 << self.stored.bits - 1
         bias = bias + middle * scale
@@ -176,7 +176,7 @@ def packable(
     device: torch.device,
     tied: Collection[str] = (),
 ) -> dict[str, PackedWeight]:
-    """The quantised weights that can stay small, by their names in `model`. Embeddings that are
+    """The quantised weights that can stay packed, by their names in `model`. Embeddings that are
     `tied` also project."""
     parts = dict(model.named_modules())
     return {

@@ -1,7 +1,7 @@
-"""Keeps the quantised experts of a mixture small.
+"""Keeps the quantised experts of an MoE model packed.
 
 transformers holds a layer's experts in two tensors, and its plain code for them picks one expert
-after the other. `PackedExperts` takes the place of such a tensor, so that this code still runs.
+after the other. `PackedExperts` replaces such a tensor, so that this code still runs.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,7 +20,7 @@ _MIXTRAL_PARTS = {"gate_up_proj": ("w1", "w3"), "down_proj": ("w2",)}
 
 
 class _Expert:
-    """Weights whose outputs follow each other."""
+    """Weights whose outputs are concatenated."""
 
     def __init__(self, parts: Sequence[PackedWeight]) -> None:
         self.parts = parts
@@ -36,7 +36,7 @@ class _Expert:
 class PackedExperts:
     """One projection of all experts of a layer, made from the checkpoint's tensors in `names`."""
 
-    _is_hf_initialized = True  # else transformers would fill it with random numbers
+    _is_hf_initialized = True  # else transformers would fill it with random values
 
     def __init__(self, experts: Sequence[Sequence[PackedWeight]], names: Sequence[str]) -> None:
         self._experts, self.names = [_Expert(parts) for parts in experts], names
@@ -58,7 +58,7 @@ class PackedExperts:
 def packable_experts(
     model: nn.Module, tensors: LazyTensors, dtype: torch.dtype, device: torch.device
 ) -> dict[str, PackedExperts]:
-    """The experts that can stay small, by the names of their tensors in `model`."""
+    """The experts that can stay packed, by the names of their tensors in `model`."""
     found = {}
     for path, module in model.named_modules():
         for kind in _PARTS if getattr(module, "has_gate", False) else ():

@@ -21,7 +21,7 @@ def make_copy(
     work: Iterator[float], sources: list[Path], target: Path, size: int, memory: int | None = None
 ) -> int:
     """Do `work`, which reads `size` bytes from `sources` and fills the directory `target`; `memory`
-    limits the address space beside them. Print the share that is done, a line each time, and at
+    limits the address space beside them. Print the fraction done, a line each time, and at
     last an error if there is one."""
     without_torch()
     os.nice(NICENESS)

@@ -29,7 +29,7 @@ from pxd.weights.dtypes import to_bfloat16
 from pxd.weights.gguf_blocks import GROUP_SIZE, bits_of, read_blocks
 
 CHUNK = 1 << 22
-"""Weights that are converted at a time."""
+"""How many weights to convert at a time."""
 MEMORY = 6 << 30
 """The address space that converting may take beside the file."""
 
@@ -137,7 +137,7 @@ class _Reader(GGUFReader):  # type: ignore[misc]
 
 
 def convert(file: Path, target: Path) -> Iterator[float]:
-    """Write the model in `file` to the new directory `target`. Yields the share that is done.
+    """Write the model in `file` to the new directory `target`. Yields the fraction done.
     Raises `ModelError`, and whatever a damaged file leads to."""
     reader, *others = map(_Reader, parts_of(gguf_of(file)))
     values = {name: field.contents() for name, field in reader.fields.items()}
@@ -196,7 +196,7 @@ def _config(name: str, values: dict[str, Any], tensors: dict[str, ReaderTensor])
     elif name == "gemma3" and window:
         config |= _gemma(config, window)
     elif window or name == "gemma3":
-        raise ModelError("pxd cannot convert its attention in windows")
+        raise ModelError("pxd cannot convert its sliding-window attention")
     if name == "qwen3moe":
         config |= {"norm_topk_prob": True, "decoder_sparse_step": 1, "mlp_only_layers": []}
     config.setdefault("rope_theta", 10000.0)
@@ -229,7 +229,7 @@ def _gemma(config: dict[str, Any], window: int) -> dict[str, Any]:
 def _scaling(
     own: dict[str, Any], config: dict[str, Any], tensors: dict[str, ReaderTensor]
 ) -> dict[str, Any] | None:
-    """How the rotary embedding is stretched. For Llama 3, the file has only the resulting factors;
+    """The RoPE scaling. For Llama 3, the file has only the resulting factors;
     the settings are known if they give the same."""
     kind = own.get("rope.scaling.type", "none")
     if (stored := tensors.pop("rope_freqs.weight", None)) is not None:
@@ -256,9 +256,7 @@ def _scaling(
     if kind == "yarn" and factor and length:
         settings = {"factor": factor, "original_max_position_embeddings": length}
         return {"rope_type": kind, **settings}
-    raise ModelError(
-        f"its rotary embedding is scaled in the way {kind!r}, which pxd cannot convert"
-    )
+    raise ModelError(f"its RoPE scaling is {kind!r}, which pxd cannot convert")
 
 
 def _named(
@@ -349,7 +347,7 @@ def _write_weights(layout: list[_Planned], target: Path) -> Iterator[float]:
 
 
 def _write(planned: _Planned, file: BinaryIO, offsets: list[int]) -> Iterator[int]:
-    """Write a tensor in pieces of whole rows, each part from its own place on."""
+    """Write a tensor in chunks of whole rows, each part at its own offset."""
     kind, size = planned.tensor.tensor_type, planned.shape[-1]
     rows = planned.tensor.data.reshape(-1, planned.tensor.data.shape[-1])
     order = np.arange(len(rows))
@@ -360,7 +358,7 @@ def _write(planned: _Planned, file: BinaryIO, offsets: list[int]) -> Iterator[in
         chunk = np.ascontiguousarray(rows[order[start : start + step]])
         values = dequantize(chunk, kind).reshape(len(chunk), size) - planned.offset
         if not np.isfinite(values).all():
-            raise ModelError(f"{planned.tensor.name} has weights that are no numbers")
+            raise ModelError(f"{planned.tensor.name} has weights that are not finite")
         if planned.bits:
             weight = read_blocks(chunk, values, kind)
             made = [weight.codes, *(a.astype(np.float16) for a in (weight.scales, weight.biases))]
@@ -379,12 +377,12 @@ def _templates(values: dict[str, Any]) -> dict[str, str]:
 
 
 def _eos_tokens(values: dict[str, Any], templates: str) -> list[int]:
-    """Return the tokens that end an answer, and mark those that are known as control tokens."""
+    """Return the tokens that end generation, and mark those that are known as control tokens."""
     tokens = values["tokenizer.ggml.tokens"]
     kinds = values.setdefault("tokenizer.ggml.token_type", [1] * len(tokens))
     known = {text: index for index, text in enumerate(tokens) if text in _END_OF_GENERATION}
     if known.keys() >= {"<|return|>", "<|call|>"} or known.keys() >= {"<|calls|>", "<|flush|>"}:
-        known.pop("<|end|>", None)  # There it ends only one part of an answer.
+        known.pop("<|end|>", None)  # There it ends only one part of the output.
     if "</s>" in known and kinds[known["</s>"]] != _CONTROL and "</s>" not in templates:
         del known["</s>"]  # Gemma and Qwen have it as a tag of HTML.
     for index in known.values():
@@ -395,8 +393,8 @@ def _eos_tokens(values: dict[str, Any], templates: str) -> list[int]:
 
 
 def _write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
-    """Write tokenizer.json and its settings. Raises `ModelError` if text would be cut another way
-    than the model learned it."""
+    """Write tokenizer.json and its settings. Raises `ModelError` if it would split text differently
+    from the model's own."""
     from tokenizers import processors
 
     own = {
@@ -439,7 +437,7 @@ def _write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
 
 def _byte_level(own: dict[str, Any]) -> Any:
     """Build a tokenizer like GPT-2's. transformers' own conversion adds a token to those that have
-    no `<|endoftext|>`, and knows neither digits apart nor whole words."""
+    no `<|endoftext|>`, and knows neither splitting digits nor `ignore_merges`."""
     from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers
     from tokenizers.pre_tokenizers import ByteLevel, Digits, Sequence, Split
     from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
@@ -458,7 +456,7 @@ def _byte_level(own: dict[str, Any]) -> Any:
             [words, ByteLevel(add_prefix_space=False, use_regex=False)]
         )
     else:
-        raise ModelError(f"its tokenizer cuts text in the way {pre!r}, which pxd does not know")
+        raise ModelError(f"its pre-tokenizer is {pre!r}, which pxd does not know")
     if pre == "qwen2":
         tokenizer.normalizer = normalizers.NFC()
     tokenizer.decoder = decoders.ByteLevel()

@@ -1,7 +1,7 @@
 """Merges a LoRA adapter into a copy of a model. `pxd.executors.merge_worker` runs it.
 
-It reads the adapters of mlx-lm and of PEFT. What would change answers is merged, or refused by
-name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
+It reads the adapters of mlx-lm and of PEFT. Whatever would change the output is merged, or refused
+by name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
 the adapter.
 """
 
@@ -29,11 +29,11 @@ from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
 from pxd.weights.safetensors import TensorInfo, read_header
 
 CHUNK = 1 << 24
-"""Weights that are merged at a time."""
+"""How many weights to merge at a time."""
 SAMPLE = 1 << 16
 LISTED = 4
 MIN_KEPT = 0.98
-"""The share of a change that rounding to the nearest number must keep."""
+"""The share of a change that rounding to the nearest value must keep."""
 
 _OUTER = {"base_layer", "base_model", "language_model", "model", "modules_to_save"}
 """Parts of tensors' names that differ between libraries, files and releases."""
@@ -47,17 +47,18 @@ _TRAINING = {
 }  # fmt: skip
 """Settings of PEFT that matter while an adapter is trained; its tensors show the outcome."""
 _PLAIN_INITS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nora")
-"""Ways to begin training that leave the model's own weights as they are."""
+"""Initialisations that leave the model's own weights as they are."""
 
 StoredArray = np.ndarray[Any, Any]
-"""Numbers as they are stored: bfloat16 is words of 16 bits."""
+"""An array of one of `NUMPY_DTYPES`."""
 MlxLoader = Callable[[Path, Checkpoint, Collection[str], int], Mapping[str, np.ndarray]]
 """Returns the first values of some of a model's parameters, as mlx-lm loads them."""
 
 
 class WeightDelta(NamedTuple):
-    """What becomes of a matrix: `whole` takes its place, `scale` · `left` · `right` is added to it,
-    and each row is stretched to its length in `magnitudes`."""
+    """How a matrix ``(..., out, in)`` changes: `whole` replaces it, `scale` · `left` ``(..., out,
+    rank)`` · `right` ``(..., rank, in)`` is added, and DoRA scales its rows to the norms in
+    `magnitudes` ``(..., out)``."""
 
     whole: StoredArray | None = None
     left: StoredArray | None = None
@@ -100,8 +101,8 @@ class _MlxConfig(msgspec.Struct):
 
 
 def merge(model: Path, adapter: Path, target: Path, load: MlxLoader) -> Iterator[float]:
-    """Write the model with the adapter to the new directory `target`. Yields the share that is
-    done. Raises `ModelError`, and whatever a damaged adapter leads to."""
+    """Write the model with the adapter to the new directory `target`. Yields the fraction done.
+    Raises `ModelError`, and whatever a damaged adapter leads to."""
     check_directory(adapter)
     config, checkpoint = read_json(adapter / CONFIG), describe_checkpoint(model)
     if ModelConfig.read(model).quantization is not None:
@@ -200,7 +201,7 @@ def _read_mlx(raw: Config, adapter: Path) -> Deltas:
     parameters = config.lora_parameters
     if config.fine_tune_type not in ("lora", "dora") or parameters is None:
         raise ModelError(
-            f"its {CONFIG} tells of neither LoRA nor DoRA: merge it with `mlx_lm.fuse`, and use "
+            f"its {CONFIG} describes neither LoRA nor DoRA: merge it with `mlx_lm.fuse`, and use "
             "the result as a model"
         )
     parts: defaultdict[str, dict[str, StoredArray]] = defaultdict(dict)
@@ -224,7 +225,7 @@ def _read_tensors(path: Path) -> dict[str, StoredArray]:
         raise ModelError(f"it has no {path.name}; pxd reads no pickle files, which can run code")
     found = _open(path)
     if odd := read_header(path).keys() - found.keys():
-        raise ModelError(f"these of its tensors are no plain numbers: {_listed(odd)}")
+        raise ModelError(f"these of its tensors are not plain floats: {_listed(odd)}")
     return found
 
 
@@ -235,7 +236,7 @@ def _change(
     *,
     transposed: bool,
 ) -> WeightDelta:
-    """`names` are those of the left and the right matrix, and of the lengths."""
+    """`names` are those of the left and the right matrix, and of DoRA's magnitudes."""
     left, right, magnitudes = map(tensors.get, names)
     if left is None or right is None or tensors.keys() - {*names}:
         raise ModelError(f"{module} has {_listed(tensors)}, which pxd cannot merge")
@@ -303,7 +304,7 @@ def _per_expert(
 
 
 def _check_tied(fitted: Deltas, checkpoint: Checkpoint) -> None:
-    """Raises `ModelError` if the model projects with its embedding: PEFT changes only one of the
+    """Raises `ModelError` if `lm_head` is tied to a changed embedding: PEFT changes only one of the
     two."""
     if checkpoint.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
         raise ModelError(f"the model also projects with {_listed(odd)}, which it changes")
@@ -313,7 +314,7 @@ def _check_loaded(
     model: Path, changes: Deltas, fitted: Deltas, checkpoint: Checkpoint, load: MlxLoader
 ) -> None:
     """Raises `ModelError` if mlx-lm computes with other weights than those in the files: for some
-    architectures it scales or turns them."""
+    architectures it scales or transposes them."""
     # Layers are alike.
     kinds = {re.sub(r"\d+", "", name): name for name in changes}
     loaded = load(model, checkpoint, [*kinds.values()], SAMPLE)
@@ -329,9 +330,9 @@ def _check_loaded(
 
 def _copy_metadata(model: Path, adapter: Path, target: Path) -> None:
     for path in metadata_files(model):
-        key = target / path.relative_to(model)
-        key.parent.mkdir(exist_ok=True)
-        shutil.copyfile(path, key)
+        copy = target / path.relative_to(model)
+        copy.parent.mkdir(exist_ok=True)
+        shutil.copyfile(path, copy)
     if any(any(adapter.glob(pattern)) for pattern in TOKENIZERS):
         for path in [path for pattern in BESIDE for path in target.glob(pattern)]:
             path.unlink(missing_ok=True)
@@ -360,21 +361,21 @@ def _apply(name: str, tensor: StoredArray, change: WeightDelta, *, rounds: bool)
             values *= (to_float32(magnitudes[rows]) / np.linalg.norm(values, axis=-1))[..., None]
         tensor[rows] = _merged(tensor[rows], values, random)
         if not np.isfinite(to_float32(tensor[rows])).all():
-            raise ModelError(f"{name} would get weights that are no numbers")
+            raise ModelError(f"{name} would get weights that are not finite")
 
 
 def _merged(old: StoredArray, exact: StoredArray, random: np.random.Generator) -> StoredArray:
     """Round the new weights to the type of the `old` ones.
 
     Adapters from DPO or GRPO move most weights by less than half a step of 16 bits, so the nearest
-    number is the old one. Stochastic rounding keeps such changes on average.
+    value is the old one. Stochastic rounding keeps such changes on average.
     """
     nearest, before = _rounded(exact, old.dtype), to_float32(old)
     wanted, near = exact - before, to_float32(nearest)
     loses = np.vdot(near - before, wanted) < MIN_KEPT * np.vdot(wanted, wanted)
     if old.itemsize != 2 or not loses:
         return nearest
-    # Neighbouring numbers have neighbouring bit patterns.
+    # Neighbouring values have neighbouring bit patterns.
     words = nearest.view(np.uint16)
     other = (words + (np.abs(exact) > np.abs(near)) - (np.abs(exact) < np.abs(near))).view(
         old.dtype

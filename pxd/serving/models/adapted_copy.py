@@ -22,7 +22,7 @@ async def adapted(
     fetch: Callable[[], Awaitable[Path]],
     report: ReportStep,
 ) -> str:
-    """Return the mark of the copy of a model that has `adapter`; make it if there is none.
+    """Return the files digest of the copy of a model that has `adapter`; make it if there is none.
     `fingerprint` is the model's, and `fetch` gets all of its files. Raises `ModelError`."""
 
     async def make(target: Path) -> None:

@@ -19,8 +19,8 @@ HEAD_BYTES, SAMPLES, SAMPLE_BYTES = 16 << 20, 64, 64 << 10
 
 
 async def converted(store: ModelStore, name: str, file: Path, report: ReportStep) -> str:
-    """Return the mark of the copy that was made from `file`, a GGUF file or Ollama's manifest of
-    one; make it if there is none. Raises `ModelError`."""
+    """Return the files digest of the copy that was made from `file`, a GGUF file or Ollama's
+    manifest of one; make it if there is none. Raises `ModelError`."""
 
     async def make(target: Path) -> None:
         doing = "converting its GGUF file"
@@ -61,7 +61,7 @@ def _identify(file: Path) -> str:
 
 @lru_cache(maxsize=64)
 def _digest(file: Path, size: int, _changed: int) -> str:
-    """Tell a file from others by its size, its settings and samples of its weights."""
+    """Identify a file by its size, its settings and samples of its weights."""
     digest = hashlib.sha256(str(size).encode())
     with file.open("rb") as opened:
         digest.update(opened.read(HEAD_BYTES))

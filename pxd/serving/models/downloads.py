@@ -1,4 +1,4 @@
-"""Downloads the models that people add to this node, even if the cluster does not serve them."""
+"""Downloads the models that users add to this node, even if the cluster does not serve them."""
 
 import logging
 
@@ -20,18 +20,18 @@ from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe
 from pxd.serving.models.source import ModelSource
 from pxd.serving.status_types import AddedView, Removed
 
-log = logging.getLogger("pxd.serving.added")
+log = logging.getLogger("pxd.serving.downloads")
 
 RETRY_S = 60.0
 QUANTIZE_AGAIN_S = 600.0
 """Time until the next try after quantising failed, which uses the whole machine."""
 
 MAX_ADDED = MAX_MODELS - 8
-"""The node's record must also have room for the models that are served."""
+"""The node's record must also hold the models that are served."""
 
 
 class Downloads:
-    """Keeps the models that people added. `quantize` is None on nodes that can serve no copy."""
+    """Keeps the models that users added. `quantize` is None on nodes that can serve no copy."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Downloads:
             self._views[name] = AddedView(name=name, state="fetching")
             self._inventory.forget()
         elif self._views[name].state != "fetching":
-            # Also if all files were here before: people delete files.
+            # Also if all files were here before: users delete files.
             self._show(name, state="fetching", reason="")
             self._retry.notify()
         self._wanted.notify()
@@ -151,7 +151,7 @@ class Downloads:
         except OSError as error:
             raise ChoiceError("storage", f"its files cannot be deleted: {error}") from error
         self._inventory.forget()
-        # Only now: deleting the files may be what makes room on a full disk.
+        # Only now: deleting the files may be what frees space on a full disk.
         await self._remember({*self.names}, recipes)
         left = await trio.to_thread.run_sync(self._library.elsewhere, full)
         return Removed(full, count > 0, str(left or ""))

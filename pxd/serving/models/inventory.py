@@ -21,7 +21,7 @@ from pxd.serving.readiness import Members
 log = logging.getLogger("pxd.serving")
 
 RESCAN_S = 10.0
-"""How often to look on disk: people add models and replace their files."""
+"""How often to scan the disk: users add models and replace their files."""
 
 
 class _Found(NamedTuple):
@@ -45,17 +45,17 @@ class Inventory:
         self._chosen: dict[str, str] = {}
 
     def forget(self) -> None:
-        """Look at the disk again, because files were added or deleted."""
+        """Scan the disk again, because files were added or deleted."""
         self._found, self._scanned = {}, {}
         self._cluster.changed.notify()
 
     def choose(self, name: str, files_digest: str) -> None:
-        """Note that people asked for a model whose files `files_digest` identifies now."""
+        """Record that a user asked for a model whose files `files_digest` identifies now."""
         self._chosen[name] = files_digest
         self.forget()
 
     async def run(self) -> None:
-        """Look for files again at every change, until cancelled."""
+        """Scan for files at every change, until cancelled."""
         while True:
             event = self._cluster.changed.event
             choice = self._cluster.choice
@@ -78,7 +78,7 @@ class Inventory:
                 if here is not None:
                     found[name] = here
         models = tuple(sorted(self._record_of(name, here) for name, here in found.items()))
-        # If `forget` was called meanwhile, another look follows.
+        # If `forget` was called meanwhile, another scan follows.
         if found is self._found:
             self._cluster.update(models=models)
 
@@ -91,7 +91,8 @@ class Inventory:
         return HeldModel(name, here.files_digest, "chosen" if chosen else "changed", source)
 
     def _read(self, name: str, before: _Found | None) -> _Found | None:
-        """Read a model's mark, which is empty for unreadable files. None if there are no files."""
+        """Read a model's files digest, which is empty for unreadable files. None if there are no
+        files."""
         try:
             if before is not None and stamp_of(before.directory) == before.stamp:
                 return before
@@ -101,12 +102,12 @@ class Inventory:
             stamp, own = stamp_of(directory), directory == self._library.own(name)
             return _Found(directory, stamp, digest_files(directory), own)
         except ModelError as error:
-            log.info("cannot tell the revision of %s: %s", name, error)
+            log.info("cannot read the revision of %s: %s", name, error)
             return _Found(Path(), (), "", False)
 
 
 def are_replaced(model: ModelPlan, members: Members) -> bool:
-    """Whether people deliberately replaced the files of a served model: all nodes with a directory
+    """Whether a user deliberately replaced the files of a served model: all nodes with a directory
     of the model have the same new files, and one of them has since restarted or was asked to serve
     the model."""
     own_models = [

@@ -1,4 +1,4 @@
-"""Builds the services that find, fetch, lend and quantise a node's models."""
+"""Builds the services that find, fetch, serve and quantise a node's models."""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -57,7 +57,7 @@ class ModelManager:
             nursery.start_soon(self.models.run)
 
     async def choose(self, name: str) -> None:
-        """Check that a model can be served with the files that people have now, even if they were
+        """Check that a model can be served with the files that the user has now, even if they were
         replaced. Raises `ModelError`, and what describing the model raises."""
         await self.models.describe(name, asked=True)
         await self.models.check_code(name)

@@ -35,7 +35,7 @@ def known_sources(cluster: Cluster) -> dict[str, str]:
 
 
 def known_name(cluster: Cluster, asked: str) -> str | None:
-    """The name of `asked`, without a look at any files; None if that takes one, because another
+    """The name of `asked`, without reading any files; None if that is needed, because another
     source already has the name."""
     known = known_sources(cluster)
     if asked in known:
@@ -50,7 +50,7 @@ def known_name(cluster: Cluster, asked: str) -> str | None:
 
 
 def remember_source(cluster: Cluster, name: str, asked: str) -> None:
-    """Remember the place that a person gave for a model, unless it was just a name."""
+    """Remember the source that the user gave for a model, unless it was just a name."""
     if "/" in asked and asked not in known_sources(cluster):
         cluster.local_sources[name] = asked
 

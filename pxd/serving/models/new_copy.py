@@ -18,7 +18,7 @@ from pxd.models.model_store import ModelStore
 from pxd.process.child_process import worker_environment
 
 ReportStep = Callable[[str], None]
-"""Gets what is being done."""
+"""Called with a description of the current step."""
 
 STALL_TIMEOUT_S = 1800.0
 """The longest wait for progress; the process limits its processor time, as machines may be busy."""
@@ -28,8 +28,8 @@ _PROGRESS = re.compile(rb"[01]\.\d{3}")
 
 @asynccontextmanager
 async def new_copy(store: ModelStore, name: str, source: str) -> AsyncIterator[Path]:
-    """Provide the place for a copy called `name`, and store it unless the block fails. `source`
-    identifies what it is made from. Raises `OSError`."""
+    """Provide a staging directory for a copy called `name`, and store it unless the block fails.
+    `source` identifies what it is made from. Raises `OSError`."""
     target = store.staging_directory(name)
     # Threads run to their end even if the caller is cancelled, as they write and delete files.
     remove = partial(shutil.rmtree, target, ignore_errors=True)
@@ -52,9 +52,9 @@ async def ensure_copy(
     *,
     instead: str = "",
 ) -> str:
-    """Return the mark of the copy called `name`; `make` it if there is none. `source` identifies
-    what it is made from. `instead` is another way out for people who have changed the `original`.
-    Raises `ModelError` and `OSError`."""
+    """Return the files digest of the copy called `name`; `make` it if there is none. `source`
+    identifies what it is made from. `instead` is further advice for a user who has changed the
+    `original`. Raises `ModelError` and `OSError`."""
     copy = await trio.to_thread.run_sync(store.find, name)
     if copy is None:
         async with new_copy(store, name, source) as target:

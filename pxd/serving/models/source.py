@@ -47,8 +47,8 @@ NOBODY = "no other node offers it (`pxd models add` on a node that has it makes 
 
 
 class PinnedFiles(msgspec.Struct, frozen=True):
-    """Identifies the files that a name stands for: fingerprint and mark from the plan in force, and
-    the hub's commit. Empty fields match any files."""
+    """Identifies the files that a name stands for: fingerprint and files digest from the plan in
+    force, and the hub's commit. Empty fields match any files."""
 
     fingerprint: str = ""
     revision: str = ""
@@ -56,7 +56,7 @@ class PinnedFiles(msgspec.Struct, frozen=True):
 
 
 class ModelSource:
-    """Finds models by the names that people give them. Every method raises `ModelError`.
+    """Finds models by name. Every method raises `ModelError`.
 
     It looks on this machine first, then on other nodes, then on the hub. Slow work runs in threads
     and worker processes; concurrent calls for one model do the work once.
@@ -98,7 +98,7 @@ class ModelSource:
 
     @property
     def inspecting(self) -> str:
-        """The model being examined and the current step; empty if there is none."""
+        """The model being inspected and the current step; empty if there is none."""
         return (
             f"{self._inspections[-1].name}: {self._inspections[-1].words}"
             if self._inspections
@@ -116,7 +116,7 @@ class ModelSource:
 
     @property
     def reasoning_models(self) -> frozenset[str]:
-        """The served models that think before they answer."""
+        """The served models that reason before they answer."""
         loaded = self._tokenizers.items()
         return frozenset(name for (name, _), chat in loaded if chat.vocabulary.markers)
 
@@ -131,7 +131,7 @@ class ModelSource:
 
     async def describe(self, name: str, *, asked: bool = False) -> ModelDescription:
         """Describe a model, and check that its tokenizer and template can handle chats; otherwise
-        it cannot be served. If a person `asked` for it now, also check that a copy made here is
+        it cannot be served. If a user `asked` for it now, also check that a copy made here is
         still like its original."""
         store = self._library.store
         copied = None
@@ -140,7 +140,7 @@ class ModelSource:
         async with self._describing:
             with self._inspecting(name) as inspection:
                 path = await self._metadata(name, inspection, copied or await self._meant(name))
-                # Once a model is no longer served, people may put other files in the same place.
+                # Once a model is no longer served, users may put other files at the same path.
                 files = path, await _in_thread(digest_files, path)
                 if self._described.get(name) != files:
                     self._descriptions[name] = await self._inspect(name, path, inspection)
@@ -155,7 +155,7 @@ class ModelSource:
         if adapter:
             return with_adapter(await self.located(model), adapter)
         known = called(asked, known_sources(self._cluster))
-        # People delete GGUF files, and pxd's copies of them, and may want the model again.
+        # Users delete GGUF files, and pxd's copies of them, and may want the model again.
         is_here = known and (not may_be_gguf(asked) or await self._has_files(known))
         if is_here or os.path.isabs(asked):
             return asked
@@ -180,7 +180,7 @@ class ModelSource:
         return here is not None or bool(self.holders(name))
 
     async def _converted(self, name: str) -> PinnedFiles | None:
-        """Convert the GGUF file that people gave for a model here, if any. That may take long, so
+        """Convert the GGUF file that the user gave for a model here, if any. That may take long, so
         other models can be described meanwhile."""
         file = await _in_thread(self._library.gguf, name)
         # What has that path on another node may be another file.
@@ -193,7 +193,7 @@ class ModelSource:
                 )
 
     async def _adapted(self, name: str) -> PinnedFiles | None:
-        """Merge the adapter that people gave for a model here, if any, into a copy of it."""
+        """Merge the adapter that the user gave for a model here, if any, into a copy of it."""
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
             return None
@@ -235,7 +235,7 @@ class ModelSource:
         return description
 
     async def _meant(self, name: str) -> PinnedFiles:
-        """The files that people mean by a name now, whatever is served: their directory here, else
+        """The files that a name means now, whatever is served: the user's directory here, else
         those on other nodes. Copies fetched from there may be old."""
         if await _in_thread(self._library.own, name):
             return PinnedFiles()
@@ -250,7 +250,7 @@ class ModelSource:
         return self._costs[name]
 
     async def shares_vocabulary(self, name: str, draft: str) -> bool:
-        """Whether the model `draft` can guess tokens for the model `name`."""
+        """Whether `draft` can be a draft model for `name`."""
         own = await self._metadata(name, _Inspection(name), self._pin(name))
         other = await self._metadata(draft, _Inspection(draft), self._pin(draft))
         return await _in_thread(shares_vocabulary, own, other)
@@ -294,7 +294,7 @@ class ModelSource:
             return self._tokenizers[key]
 
     async def check_code(self, name: str) -> None:
-        """Try out the tokenizer of a described model if that is code of its makers: no other
+        """Try out the tokenizer of a described model if it is remote code: no other
         process runs it."""
         if await _in_thread(has_code, self._described[name][0]):
             for key in [key for key in self._tokenizers if key[0] == name]:
@@ -302,7 +302,7 @@ class ModelSource:
             await (await self.tokenizer(name)).probes()
 
     async def _allowed_code(self, name: str, path: Path, pin: PinnedFiles) -> Path | None:
-        """A directory with the files of `path` and the makers' code, if people of this node trust
+        """A directory with the files of `path` and its remote code, if this node's user trusts
         its source. Other nodes' code is never used."""
         trusted = self._cluster.state.trusted
         for source in self._cluster.sources_of(name):
@@ -448,7 +448,7 @@ def _from_threads(
 
 
 class _Inspection:
-    """Holds the current step of an examination."""
+    """Holds the current step of a model's inspection."""
 
     def __init__(self, name: str) -> None:
         self.name = name

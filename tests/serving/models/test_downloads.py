@@ -28,12 +28,12 @@ from tests.serving.views import Described, Remembered, view
 
 
 class Models:
-    """Fetches in a second, but for what `refuses` says. `directories` are here already, and `lent`
-    is what other nodes have."""
+    """Fetches in a second, but for what `refuses` says. `directories` are here already, and
+    `on_peers` is what other nodes have."""
 
     def __init__(self) -> None:
         self.directories: dict[str, Path] = {}
-        self.lent: set[str] = set()
+        self.on_peers: set[str] = set()
         self.refuses: dict[str, str] = {}
         self.fetched: list[str] = []
 
@@ -59,7 +59,7 @@ class Models:
     verified = directory
 
     def holders(self, name: str) -> list[str]:
-        return ["ben"] if name in self.lent else []
+        return ["ben"] if name in self.on_peers else []
 
 
 class Node:
@@ -162,7 +162,7 @@ async def test_removing(clock: MockClock, tmp_path: Path, nursery: trio.Nursery)
     assert (node.states(), node.models.fetched, node.saved) == ({}, [], ((), {}))
 
 
-async def test_no_more_than_a_record_has_room_for(clock: MockClock, tmp_path: Path) -> None:
+async def test_no_more_than_a_record_can_hold(clock: MockClock, tmp_path: Path) -> None:
     node = Node(tmp_path, *(f"acme/{number}" for number in range(MAX_ADDED)))
     assert await code(node.added.add("acme/other")) == "full"
 
@@ -306,13 +306,13 @@ async def test_a_copy_that_another_node_has_is_fetched(
     clock: MockClock, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     node = Making(tmp_path)
-    node.models.lent = {COPY}
+    node.models.on_peers = {COPY}
     await nursery.start(node.added.run)
     await node.added.add(str(node.source), 4)
     await trio.sleep(3)
     assert (node.states(), node.models.fetched, node.made) == ({COPY: "here"}, [COPY], [])
     node.models.refuses = {"source-8bit": "half of it is nowhere"}
-    node.models.lent = {"source-8bit"}
+    node.models.on_peers = {"source-8bit"}
     await node.added.add(str(node.source), 8)
     await trio.sleep(4)
     assert node.made == [(node.source, 8)]

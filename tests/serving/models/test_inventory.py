@@ -19,7 +19,7 @@ from tests.serving.views import Member, view
 
 
 class Record:
-    """What a node tells of the models below `root`, which people keep there."""
+    """What a node publishes about the user's models below `root`."""
 
     def __init__(self, root: Path, nursery: trio.Nursery) -> None:
         self.root = root
@@ -56,7 +56,7 @@ async def test_the_record_follows_what_is_here(
     assert await record.now() == {}
 
 
-async def test_weights_that_are_replaced_are_told(
+async def test_weights_that_are_replaced_are_published(
     clock: MockClock, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     record = Record(tmp_path, nursery)

@@ -95,7 +95,7 @@ def hub(monkeypatch: pytest.MonkeyPatch, there: Path) -> Hub:
 
 
 class Source:
-    """A `ModelSource` whose descriptions tell of which directory they are."""
+    """A `ModelSource` whose descriptions identify their directory."""
 
     def __init__(
         self,
@@ -182,7 +182,7 @@ async def test_the_hub_is_asked_for_the_revision_of_the_plan(
 
 
 @pytest.mark.usefixtures("hub_cache")
-async def test_another_model_at_the_same_place_is_not_taken(
+async def test_another_model_at_the_same_path_is_not_taken(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
     hub.cached = write_model(tmp_path / "tiny/snapshots/another", model_shapes(tied=True))
@@ -290,19 +290,19 @@ async def test_a_tokenizer_that_is_code_needs_leave(nursery: trio.Nursery, tmp_p
 async def test_code_comes_from_its_makers_and_from_no_other_node(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub
 ) -> None:
-    lent = save_code_tokenizer(write_model(tmp_path / "lent"))
+    fetched = save_code_tokenizer(write_model(tmp_path / "fetched"))
     hub.directory = save_code_tokenizer(write_model(tmp_path / "makers"))
-    source = Source(nursery, tmp_path, FakeFetcher(lent), trusted=(HUB,))
+    source = Source(nursery, tmp_path, FakeFetcher(fetched), trusted=(HUB,))
     await source.models.tokenizer(HUB)
     assert hub.asked == [(HUB, "", "code")]
     assert (hub.directory / "ran").exists()
     # What the cluster serves is a directory of another node, though it has the name.
     source = Source(
-        nursery, tmp_path, FakeFetcher(lent), PinnedFiles("f", files_digest="m"), (HUB,)
+        nursery, tmp_path, FakeFetcher(fetched), PinnedFiles("f", files_digest="m"), (HUB,)
     )
     with pytest.raises(CodeRefused):
         await source.models.tokenizer(HUB)
-    assert not (lent / "ran").exists()
+    assert not (fetched / "ran").exists()
 
 
 async def test_a_short_name_means_its_repository_unless_a_model_has_it(
@@ -398,7 +398,7 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     [_, copy] = source.described
     assert made.fingerprint == describe_checkpoint(copy).fingerprint
     write_peft(adapter, names, lora_alpha=1)
-    # Who asks is told; a node that only restarts goes on with what it has.
+    # A user who asks gets an error; a node that only restarts goes on with what it has.
     with pytest.raises(ModelError, match="pxd models remove sql"):
         await source.models.describe("sql", asked=True)
     assert await source.models.describe("sql") == made

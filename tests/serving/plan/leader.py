@@ -44,7 +44,7 @@ class Models:
         self.answer = answer
         self.others = others
         self.calls = 0
-        self.lenders: list[str] = []
+        self.with_files: list[str] = []
         self.takes_s: dict[str, float] = {}
 
     async def describe(self, name: str) -> ModelDescription:
@@ -53,7 +53,7 @@ class Models:
         return self.others.get(name, self.answer)()
 
     def holders(self, name: str) -> list[str]:
-        return self.lenders
+        return self.with_files
 
     def revision(self, name: str) -> str:
         return "" if "/" not in name else "c0ffee"

@@ -52,7 +52,7 @@ async def test_nodes_that_hold_the_whole_model_serve_it_side_by_side(clock: Mock
 
 async def test_a_model_is_looked_at_again_as_soon_as_somebody_has_it(clock: MockClock) -> None:
     def describe() -> ModelDescription:
-        if not models.lenders:
+        if not models.with_files:
             raise ModelError("there is no model sums; no other node has it")
         return description()
 
@@ -60,7 +60,7 @@ async def test_a_model_is_looked_at_again_as_soon_as_somebody_has_it(clock: Mock
     leader = Leader(models, a=16)
     await leader.run_for(10)
     assert leader.states() == {"sums": "failed"}
-    models.lenders = ["b"]
+    models.with_files = ["b"]
     leader.changed.notify()
     await leader.run_for(3)
     assert leader.states() == {"sums": "planned"}

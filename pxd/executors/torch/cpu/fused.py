@@ -14,7 +14,7 @@ from pxd.executors.torch.cpu.linear import linear
 from pxd.executors.torch.packed import CpuPackedWeight, PackedWeight
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
-"""Their layers compute the same, but for norms of queries and keys, and for windows."""
+"""Their layers compute the same, but for norms of queries and keys, and for sliding windows."""
 
 
 def fuse(model: nn.Module) -> None:
@@ -28,7 +28,7 @@ def fuse(model: nn.Module) -> None:
         "Attention": FusedAttention,
         "MLP": FusedMLP,
     }
-    makers = {f"{kind}{part}": make for part, make in parts.items()}
+    replacements = {f"{kind}{part}": make for part, make in parts.items()}
     packed: set[nn.Module] = set()
     for layer in model.model.layers:
         if type(layer).__name__ == f"{kind}DecoderLayer" and _is_packed(layer):
@@ -42,11 +42,11 @@ def fuse(model: nn.Module) -> None:
     known = [
         name
         for name, part in model.named_modules()
-        if type(part).__name__ in makers and part not in packed
+        if type(part).__name__ in replacements and part not in packed
     ]
     for name in known:
         own = model.get_submodule(name)
-        model.set_submodule(name, makers[type(own).__name__](own))
+        model.set_submodule(name, replacements[type(own).__name__](own))
 
 
 def _is_packed(layer: Any) -> bool:
@@ -67,7 +67,7 @@ def attention_params(attention: Any) -> AttentionParams:
 
 
 class FusedRMSNorm(nn.Module):
-    """Divides numbers by their root mean square."""
+    """RMSNorm as one `layer_norm`."""
 
     def __init__(self, own: Any) -> None:
         super().__init__()
@@ -76,9 +76,10 @@ class FusedRMSNorm(nn.Module):
         self._epsilon = own.variance_epsilon
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
+        """Normalise ``(..., n)``; the result has the weight's dtype."""
         hidden = hidden.to(self.weight.dtype)
-        # PyTorch has one operation only for norms that take the mean away first. With the negative
-        # numbers beside them, it is 0.
+        # PyTorch has one operation only for norms that take the mean away first. With the negated
+        # values beside them, the mean is 0.
         size = hidden.shape[-1]
         both = torch.cat([hidden, -hidden], dim=-1)
         return F.layer_norm(both, (2 * size,), self._twice, None, self._epsilon)[..., :size]
@@ -92,6 +93,7 @@ class FusedRotaryEmbedding(nn.Module):
         self._own = own
 
     def forward(self, *args: Any, **kwargs: Any) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return cosines and sines ``(1, positions, 1, head_dim)``, in the model's dtype."""
         cosines, sines = self._own(*args, **kwargs)
         left, right = sines.chunk(2, dim=-1)
         return cosines[:, :, None], torch.cat([-left, right], dim=-1)[:, :, None]
@@ -114,6 +116,7 @@ class MergedLinear(nn.Module):
         self._weights = [(layer.weight, layer.bias) for layer in layers]
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Project ``(..., in)`` to ``(..., sum of outputs)`` of the same dtype."""
         parts = [linear(inputs, weight, bias) for weight, bias in self._weights]
         return parts[0] if len(parts) == 1 else torch.cat(parts, dim=-1)
 
@@ -123,7 +126,7 @@ def _frozen(hidden: torch.Tensor) -> nn.Parameter:
 
 
 class FusedAttention(nn.Module):
-    """Attention of queries and keys that are rotated by their positions."""
+    """Attention with RoPE and merged QKV projections."""
 
     def __init__(self, own: Any) -> None:
         super().__init__()
@@ -139,6 +142,7 @@ class FusedAttention(nn.Module):
     def forward(
         self, hidden_states: torch.Tensor, position_embeddings: Any, past_key_values: Any, **_: Any
     ) -> tuple[torch.Tensor, None]:
+        """Takes and returns ``(1, positions, hidden)`` in the model's dtype."""
         cosines, sines = position_embeddings
         heads = self._project(hidden_states).view(1, hidden_states.shape[1], -1, self._head_dim)
         end = self._queries + self._keys
@@ -154,7 +158,7 @@ class FusedAttention(nn.Module):
 
 
 class FusedMLP(nn.Module):
-    """A network whose gate scales its inner numbers."""
+    """A gated MLP whose gate and up projections are merged."""
 
     def __init__(self, own: Any) -> None:
         super().__init__()
@@ -162,6 +166,7 @@ class FusedMLP(nn.Module):
         self.act_fn, self.down_proj = own.act_fn, own.down_proj
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
+        """Takes and returns ``(..., hidden)`` in the model's dtype."""
         both = self._project(hidden)
         gate, inner = both.view(*both.shape[:-1], 2, -1).unbind(-2)
         return linear(self.act_fn(gate) * inner, self.down_proj.weight, self.down_proj.bias)

@@ -22,7 +22,7 @@ CHUNK = 1 << 18
 def linear(
     inputs: torch.Tensor, weight: torch.Tensor | PackedWeight, bias: torch.Tensor | None = None
 ) -> torch.Tensor:
-    """Compute the same as `torch.nn.functional.linear`."""
+    """Like `F.linear`: ``(..., in)`` by ``(out, in)`` gives ``(..., out)`` of the same dtype."""
     if isinstance(weight, PackedWeight):
         return weight.linear(inputs, bias)
     if is_slow(weight, inputs.numel() // inputs.shape[-1]):
@@ -44,7 +44,7 @@ def _in_float32(
 
 
 def is_slow(tensor: torch.Tensor, positions: int) -> bool:
-    """Whether it pays to convert `tensor` to float32 before multiplying `positions` by them."""
+    """Whether to convert a `tensor` of any shape to float32, to multiply `positions` by it."""
     if positions < MIN_POSITIONS or tensor.dtype == torch.float32 or tensor.device.type != "cpu":
         return False
     return _float32_is_faster(tensor.dtype)
@@ -62,6 +62,7 @@ class Linear(nn.Linear):
     """Replaces the class of a model's own linear layers."""
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Project ``(..., in)`` to ``(..., out)`` of the same dtype."""
         return linear(inputs, self.weight, self.bias)
 
 

@@ -17,7 +17,7 @@ MAX_QUERY_LEN, MAX_CONTEXT_LEN = 8, 192
 
 
 class PackedLayer:
-    """Takes the place of the `forward` of a layer of the families in `fused`."""
+    """Replaces the `forward` of a layer of the families in `fused`."""
 
     def __init__(self, layer: Any, params: AttentionParams) -> None:
         own, mlp = layer.self_attn, layer.mlp
@@ -39,6 +39,7 @@ class PackedLayer:
         past_key_values: PagedAttention,
         **_: Any,
     ) -> torch.Tensor:
+        """Takes ``(1, positions, hidden)``, and returns the same shape in float32."""
         hidden = hidden_states.float().numpy()[0]
         heads = self._project(self._first_norm(hidden)).reshape(len(hidden), -1, self._head_dim)
         for some, norm in self._head_norms:

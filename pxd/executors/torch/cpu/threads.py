@@ -19,8 +19,8 @@ MAX_BACKOFF = 256
 
 
 class ThreadCount:
-    """Begins with one thread, tries twice as many after a calm time, and halves them when they are
-    disturbed."""
+    """Starts with one thread, doubles the count while there is no contention, and halves it when
+    there is."""
 
     def __init__(self, max_threads: int) -> None:
         self.now, self._max_threads = 1, max_threads
@@ -60,7 +60,7 @@ def adapted(count: ThreadCount) -> Iterator[None]:
 
 
 def waited_for_cores() -> float:
-    """The seconds in which this process's threads could have run, but did not. Only Linux tells.
+    """The seconds in which this process's threads could have run, but did not. Linux only.
 
     Context switches would not do: threads also pause whenever they have nothing to compute.
     """

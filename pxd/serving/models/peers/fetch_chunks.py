@@ -35,10 +35,10 @@ MAX_IN_FLIGHT = 4
 """Requests in flight to each source."""
 
 MAX_RUN_CHUNKS = 64
-"""The most chunks in one request: small tensors have small chunks."""
+"""The limit for one request: small tensors have small chunks."""
 
 BACKOFF_S = (1.0, 2.0, 5.0, 10.0, 20.0)
-"""How long to leave a source alone after its first, second, ... failure."""
+"""How long to back off from a source after its first, second, ... failure."""
 
 DIGEST_VOTERS = 3
 """How many sources to ask for the same digests; the majority decides."""
@@ -67,7 +67,7 @@ class ChunkReceiver:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        # Numbers must differ from those of the previous life, whose frames may still arrive.
+        # Numbers must differ from those of the previous incarnation, whose frames may still arrive.
         self._request_ids = itertools.count(int.from_bytes(os.urandom(5), "big"))
         self._slots: dict[int, _Slot] = {}
 
@@ -187,7 +187,7 @@ class ChunkTransfer:
                 if manifest.files_digest == self._label.files_digest and peer not in self._excluded
             }
             if self._deadline == math.inf:
-                # Only now: the first look may itself take longer.
+                # Only now: the first search may itself take longer.
                 self._extend_deadline()
             for peer in self._sources.keys() - self._busy.keys():
                 # Assume a busy source until it says otherwise.
@@ -216,7 +216,7 @@ class ChunkTransfer:
         ]
 
     async def _fetch_digests(self, wanted: Sequence[Chunk]) -> None:
-        """Learn the chunks' digests well before the chunks themselves arrive."""
+        """Fetch the chunks' digests well before the chunks themselves arrive."""
         done = 0
         while done < len(wanted):
             while len(self._waiting) > MAX_DIGESTS:
@@ -232,7 +232,7 @@ class ChunkTransfer:
                 await event.wait()
 
     async def _agreed(self, chunks: Sequence[Chunk]) -> dict[Chunk, bytes]:
-        """The digests of the longest row at the start of `chunks` that any source has."""
+        """The digests of the longest run at the start of `chunks` that any source has."""
         runs = {peer: self._run(peer, chunks) for peer in self._sources}
         run = max(runs.values(), key=len, default=[])
         if not run:
@@ -262,7 +262,7 @@ class ChunkTransfer:
         async with trio.open_nursery() as nursery:
             for peer in holders[:DIGEST_VOTERS]:
                 nursery.start_soon(ask, peer)
-        # Use the order of the sources, not the order in which they answered.
+        # Use the order of the sources, not the order in which they responded.
         voters = [peer for peer in holders if peer in responses]
         agreed = [majority(votes) for votes in zip(*(responses[p] for p in voters), strict=True)]
         for peer in voters:
@@ -284,7 +284,7 @@ class ChunkTransfer:
         self._sources.pop(peer, None)
 
     async def _fetch_from(self, peer: str, lane: int) -> None:
-        """Fetch rows of chunks from a source, one after another. While the source or this node is
+        """Fetch runs of chunks from a source, one after another. While the source or this node is
         busy, only one lane works, one chunk at a time."""
         failures = 0
         while peer not in self._excluded:
@@ -317,7 +317,7 @@ class ChunkTransfer:
                 await self._store(peer, run, data)
 
     def _take(self, peer: str, limit: int) -> list[Chunk]:
-        """Take waiting chunks in a row from a source: one, or more within `limit` bytes."""
+        """Take consecutive waiting chunks that a source has: one, or more within `limit` bytes."""
         for offset, chunk in enumerate(self._waiting):
             if self._has(peer, chunk):
                 run = self._run(peer, self._waiting[offset : offset + MAX_RUN_CHUNKS])
@@ -357,7 +357,7 @@ class ChunkTransfer:
         self._changed.notify()
 
     def _write(self, run: Sequence[Chunk], data: memoryview) -> Chunk | None:
-        """Write a row of chunks, or return its first damaged one. Runs in a thread."""
+        """Write a run of chunks, or return its first damaged one. Runs in a thread."""
         file, offset = self._files[run[0].file], 0
         for chunk in run:
             size = self._span([chunk])[1]
@@ -369,5 +369,5 @@ class ChunkTransfer:
 
 
 def majority(responses: Sequence[bytes]) -> bytes:
-    """Return the most frequent answer; in a tie, the one that came first."""
+    """Return the most frequent response; in a tie, the one that came first."""
     return max(responses, key=responses.count)

@@ -69,7 +69,7 @@ class PeerFetcher:
         return sorted(found, key=lambda peer: (peer != leader, peer))
 
     def user_directories(self, name: str) -> dict[str, HeldModel]:
-        """The other members on which people keep a directory of that name, with its contents."""
+        """The other members on which a user keeps a directory of that name, with its contents."""
         return {
             peer: model
             for peer in self.holders(name)
@@ -106,10 +106,10 @@ class PeerFetcher:
                 call = self._network.call
                 manifest = await call(peer, OPEN, ManifestRequest(name), timeout=OPEN_TIMEOUT_S)
             except NetworkError as error:
-                log.info("%s cannot lend %s: %s", self._cluster.name_of(peer), name, error)
+                log.info("%s cannot send %s: %s", self._cluster.name_of(peer), name, error)
                 return
             if flaw := manifest.flaw():
-                log.warning("%s cannot lend %s: %s", self._cluster.name_of(peer), name, flaw)
+                log.warning("%s cannot send %s: %s", self._cluster.name_of(peer), name, flaw)
             else:
                 responses[peer] = manifest
 

@@ -10,7 +10,7 @@ from pxd.p2p.network import Method
 from pxd.wire import MAX_WEIGHTS_BYTES, Count, Name
 
 MAX_DIGESTS = 1024
-"""The most digests in one call. Computing one reads `CHUNK_BYTES`."""
+"""The limit for one call. Computing one reads `CHUNK_BYTES`."""
 DAMAGED = "damaged"
 """The code of a failed call whose data differs from its digest at the source."""
 
@@ -46,7 +46,7 @@ class DigestsResponse(msgspec.Struct, frozen=True):
 
 class ReadRequest(msgspec.Struct, frozen=True):
     """Asks for bytes [offset, offset + size) of a file. They arrive in a `Weights` frame with this
-    `number` before the call is answered."""
+    `number` before the call returns."""
 
     number: Count
     ref: FileRef

@@ -1,4 +1,4 @@
-"""Lends the files of this node's models to other members, chunk by chunk."""
+"""Serves the files of this node's models to other members, chunk by chunk."""
 
 import logging
 from collections import OrderedDict
@@ -35,8 +35,8 @@ OPENED_KEPT = 4
 
 
 class FileServer:
-    """Lends the models in this node's record, and nothing else. While this node serves requests, it
-    sends about one chunk at a time, so that requests go first."""
+    """Serves the models in this node's record, and nothing else. While this node serves requests,
+    it sends about one chunk at a time, so that requests go first."""
 
     def __init__(self, network: Network, cluster: Cluster, library: ModelLibrary) -> None:
         self._network = network

@@ -257,7 +257,7 @@ import pytest, trio
 from tests.serving.conftest import inline_clock
 from tests.serving.models.peers.members import MODEL, Members
 
-# Else threads may have written all the rest when the first half is told of.
+# Else threads may have written all the rest when the first half is reported.
 inline_clock(pytest.MonkeyPatch())
 
 def progress(done, words=""):
@@ -289,7 +289,7 @@ async def test_a_process_killed_at_half_resumes(
     assert 0 < sum(cluster.nodes["ben"].received.values()) <= whole / 2
 
 
-def test_what_is_lent_is_never_of_two_weights(tmp_path: Path) -> None:
+def test_what_is_served_is_never_of_two_weights(tmp_path: Path) -> None:
     source = write_random(tmp_path / "source")
     opened = ModelFiles(source, tmp_path / "digests")
     [file, _] = [each.name for each in opened.manifest.weights]
@@ -316,7 +316,7 @@ async def test_files_that_were_damaged_here_come_again(
     assert sum(node.received.values()) < (source / shard.name).stat().st_size + CHUNK_BYTES
 
 
-async def test_a_source_that_cannot_write_lends_all_the_same(
+async def test_a_source_that_cannot_write_still_serves(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
     cluster = Members(tmp_path, "anna", "ben")
@@ -409,7 +409,7 @@ def ref(**changes: str) -> FileRef:
     )
 
 
-async def test_nothing_is_lent_but_what_is_announced(
+async def test_nothing_is_served_but_what_is_announced(
     clock: MockClock, source: Path, tmp_path: Path
 ) -> None:
     cluster = Members(tmp_path, "anna", "ben")

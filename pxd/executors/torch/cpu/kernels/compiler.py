@@ -1,7 +1,7 @@
 """Compiles kernels with Numba, and runs them on PyTorch's threads.
 
 Numba's own threads would be a second pool that fights PyTorch's for the cores. Compiled code checks
-no index: the loader has checked the shapes of weights, and the engine the numbers of blocks.
+no index: the loader has checked the shapes of weights, and the engine the block ids.
 """
 
 import ctypes

@@ -43,7 +43,7 @@ _TAYLOR = tuple(np.float32(math.log(2) ** n / math.factorial(n)) for n in revers
 
 
 def rms_norm(values: np.ndarray, weight: np.ndarray, epsilon: float) -> np.ndarray:
-    """Compute RMSNorm of every ``len(weight)`` numbers."""
+    """Compute RMSNorm of float32 ``(..., n)`` with `weight` ``(n,)``, into a new array."""
     out = values.copy()
     _norm(out.reshape(-1, len(weight)), weight, epsilon)
     return out
@@ -63,8 +63,8 @@ def _norm(rows: Any, weight: Any, epsilon: float) -> None:
 
 @kernel("(f4[:, :, ::1], i8, f4[:, ::1], f4[:, ::1])")
 def rotate(heads: Any, count: int, cosines: Any, sines: Any) -> None:
-    """Apply RoPE in place to the first `count` of ``(positions, heads, n)``, with angles
-    ``(positions, n / 2)``."""
+    """Apply RoPE in place to the first `count` heads of float32 ``(positions, heads, head_dim)``,
+    with angles ``(positions, head_dim / 2)``."""
     half = heads.shape[2] // 2
     for row in range(len(heads)):
         for head in heads[row][:count]:
@@ -89,7 +89,7 @@ def _exp(value: Any) -> Any:
 
 
 def silu_and_mul(both: np.ndarray) -> np.ndarray:
-    """Multiply the SiLU of the first half of each row by its second half."""
+    """SwiGLU: turn float32 gates and inputs ``(positions, 2 * n)`` into ``(positions, n)``."""
     out = np.empty((len(both), both.shape[1] // 2), np.float32)
     _gate(both, out)
     return out
@@ -113,7 +113,7 @@ def attend(
     new: np.ndarray, rows: PagedAttention, layer: int, params: AttentionParams
 ) -> np.ndarray:
     """Store new keys and values in their blocks, and attend. `new` has the heads of queries, keys
-    and values; it and the result are ``(positions, heads, values)``.
+    and values; it and the result are float32 ``(positions, heads, head_dim)``.
 
     Blocks are read where they are, once for each position. Of `params`, scale and window count.
     """
@@ -134,7 +134,7 @@ def _slot(table: Any, position: int) -> Any:
 
 @inlined
 def _keep(values: Any, kind: int, kept: Any) -> bool:
-    """Round ``(heads, values)`` to 16 bits, ties to even. Returns whether all are finite then."""
+    """Round ``(heads, head_dim)`` to 16 bits, ties to even. Returns whether all are finite then."""
     factor, shift, infinity = (1.0, 16, 0x7F80) if kind == BFLOAT16 else (2.0**-112, 13, 0x7C00)
     finite = True
     for head in range(len(values)):

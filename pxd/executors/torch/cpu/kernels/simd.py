@@ -1,7 +1,7 @@
 """Adds SIMD vectors of float32 to Numba. LLVM maps them to the registers of any processor.
 
-Numba vectorises simple loops by itself, but does not keep a tile of sums in registers. A `index` is
-an index into the flattened array, and `like` is any vector of the wanted length.
+Numba vectorises simple loops by itself, but does not keep a tile of sums in registers. An `index`
+counts into the flattened array, and `like` is any vector of the wanted length.
 """
 
 from typing import Any
@@ -15,13 +15,13 @@ from pxd.executors.torch.cpu.kernels.compiler import inlined
 
 FLOAT32, BFLOAT16, FLOAT16 = range(3)
 KINDS = {torch.float32: FLOAT32, torch.bfloat16: BFLOAT16, torch.float16: FLOAT16}
-"""Numba has no floats of 16 bits, so kernels get an array of int16 and the kind of its numbers."""
+"""Numba has no floats of 16 bits, so kernels get an array of int16 and a code for its dtype."""
 
 _FLOAT, _WORD, _HALF = ir.FloatType(), ir.IntType(32), ir.IntType(16)
 
 
 class SimdVector(types.Type):
-    """Numba's type for `lanes` numbers."""
+    """Numba's type for `lanes` float32."""
 
     def __init__(self, lanes: int) -> None:
         super().__init__(f"float32x{lanes}")
@@ -35,7 +35,7 @@ class _InRegisters(models.PrimitiveModel):
 
 
 def _pointer(context: Any, builder: Any, signature: Any, args: Any, element: Any) -> Any:
-    """Point to a vector of `element`s, for arguments (array, place, ..., like)."""
+    """Point to a vector of `element`s, for arguments (array, index, ..., like)."""
     data = context.make_array(signature.args[0])(context, builder, args[0]).data
     first = builder.gep(builder.bitcast(data, element.as_pointer()), [args[1]])
     return builder.bitcast(first, ir.VectorType(element, args[-1].type.count).as_pointer())
@@ -126,7 +126,7 @@ def _load_short(_: Any, array: Any, index: Any, _shift: Any, _mask: Any, like: A
 
 @inlined
 def load_kind(array: Any, index: int, kind: int, like: Any) -> Any:
-    """Read numbers of one of the `KINDS`. A NaN in float16 becomes infinite."""
+    """Read values of one of the `KINDS`. A NaN in float16 becomes infinite."""
     if kind == BFLOAT16:
         return _load_short(array, index, 16, -1, like)
     if kind == FLOAT16:
@@ -164,7 +164,7 @@ def store(_: Any, array: Any, index: Any, vector: Any) -> Any:
 
 @intrinsic
 def times(_: Any, vector: Any, factor: Any) -> Any:
-    """Multiply by a vector, or all lanes by one number."""
+    """Multiply by a vector, or all lanes by a scalar."""
 
     def build(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
         by = args[1] if factor == vector else _repeated(builder, args[1], vector.lanes)
