@@ -17,7 +17,7 @@ from pxd.wire import DECODE_ERRORS
 _RECORD = b"pxd record 1\n"
 _LEFT = b"pxd left 1\n"
 _VERSION_BYTES, _DIGEST_BYTES, _SIGNATURE_BYTES = 8, 32, 64
-_SHORT = 100
+_SHORT = 80
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(NodeRecord)

@@ -310,7 +310,7 @@ def test_a_record_that_is_too_large_is_cut_short_for_others() -> None:
     seen.receive(0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed["me"],))))
     record_seen = seen.members["me"].record
     assert len(record_seen.stages) == 64
-    assert all(len(stage.reason) == 100 for stage in record_seen.stages)
+    assert all(len(stage.reason) == 80 for stage in record_seen.stages)
     wide = StageReport(model="m" * 512, pipeline="p" * 128, start=0, end=1, state="ready")
     membership.update(stages=(wide,) * 64)
     assert len(membership._table.signed["me"].content) <= MAX_RECORD

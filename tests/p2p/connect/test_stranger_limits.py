@@ -116,16 +116,16 @@ async def test_wrong_proofs_close_connections_before_noise_and_members_get_in(
     monkeypatch.setattr(penalties_module, "TRUSTED_BURST", 6.0)
     monkeypatch.setattr(penalties_module, "TRUSTED_PER_SECOND", 0.0)
     handshakes = 0
-    inbound = host_module.Identity.secure_inbound
+    inbound = host_module.Libp2pIdentity.secure_inbound
 
-    async def count(self: host_module.Identity, stream: trio.SocketStream) -> object:
+    async def count(self: host_module.Libp2pIdentity, stream: trio.SocketStream) -> object:
         nonlocal handshakes
         handshakes += 1
         return await inbound(self, stream)
 
     a = await nodes.start()
     stranger = await nodes.start(key=b"x" * 32)
-    monkeypatch.setattr(host_module.Identity, "secure_inbound", count)
+    monkeypatch.setattr(host_module.Libp2pIdentity, "secure_inbound", count)
     reasons = []
     for _ in range(6):
         with pytest.raises(DialFailed) as failure:

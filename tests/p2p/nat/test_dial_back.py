@@ -173,7 +173,7 @@ def address(peer: str) -> str:
     return f"/ip4/127.0.0.1/tcp/8471/p2p/{peer}"
 
 
-def _identity(nodes: Nodes) -> dial_back.Identity:
+def _identity(nodes: Nodes) -> dial_back.Libp2pIdentity:
     return nodes.make().identity
 
 
