@@ -9,14 +9,12 @@ from typing import NamedTuple
 import trio
 
 from pxd.cluster.model_choice import AUTO
-from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import MAX_MODELS, HeldModel
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.files_to_send import Stamp, stamp_of
 from pxd.models.library import ModelLibrary
 from pxd.serving.cluster import Cluster
-from pxd.serving.readiness import Members
 
 log = logging.getLogger("pxd.serving")
 
@@ -104,24 +102,3 @@ class Inventory:
         except ModelError as error:
             log.info("cannot read the revision of %s: %s", name, error)
             return _Found(Path(), (), "", False)
-
-
-def are_replaced(model: ModelPlan, members: Members) -> bool:
-    """Whether a user deliberately replaced the files of a served model: all nodes with a directory
-    of the model have the same new files, and one of them has since restarted or was asked to serve
-    the model."""
-    own_models = [
-        each
-        for member in members.values()
-        if member.state in ("alive", "suspect")
-        for each in member.record.models
-        if each.name == model.name and each.origin != "copy" and each.fingerprint
-    ]
-    digests = {each.fingerprint for each in own_models}
-    chosen = any(each.origin == "chosen" for each in own_models)
-    return (
-        chosen
-        and bool(model.files_digest)
-        and len(digests) == 1
-        and model.files_digest not in digests
-    )

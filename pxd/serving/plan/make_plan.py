@@ -17,7 +17,7 @@ from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.inventory import are_replaced
+from pxd.serving.models.replaced_files import are_replaced
 from pxd.serving.models.source import ModelSource
 from pxd.serving.plan.inputs import (
     Key,

@@ -13,7 +13,8 @@ from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
 from pxd.models.files_digest import digest_files
 from pxd.models.library import ModelLibrary
-from pxd.serving.models.inventory import RESCAN_S, Inventory, are_replaced
+from pxd.serving.models.inventory import RESCAN_S, Inventory
+from pxd.serving.models.replaced_files import are_replaced
 from tests.models.files import flip, keep_part, write_model
 from tests.serving.views import Member, view
 

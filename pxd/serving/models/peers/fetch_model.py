@@ -27,7 +27,8 @@ from pxd.models.manifest import (
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.inventory import Inventory
-from pxd.serving.models.peers.fetch_chunks import ChunkReceiver, ChunkTransfer, Progress
+from pxd.serving.models.peers.chunk_receiver import ChunkReceiver
+from pxd.serving.models.peers.fetch_chunks import ChunkTransfer, Progress
 from pxd.serving.models.peers.protocol import OPEN, FileRef, ManifestRequest
 from pxd.wire import MAX_WEIGHTS_BYTES
 

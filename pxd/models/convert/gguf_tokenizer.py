@@ -1,0 +1,122 @@
+"""Converts the tokenizer, the chat templates and the EOS tokens of a GGUF file."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from pxd.models.errors import ModelError
+from pxd.models.template_files import DEFAULT
+
+_END_OF_GENERATION = {
+    "<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<|return|>",
+    "<|call|>", "<|calls|>", "<|flush|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>",
+    "</s>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "<end_of_utterance>", "<eos>", "<turn|>",
+    "<|tool_response>", "<\uff5cend\u2581of\u2581sentence\uff5c>", "[e~[",
+    # Padding, and the borders of files and repositories, in models that fill in code.
+    "<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]", "<|fim_repo|>", "<|repo_name|>",
+    "<fim-repo>", "<REPO>", "<reponame>", "<|file_sep|>",
+}  # fmt: skip
+"""llama.cpp knows these tokens by their text, so files need neither name nor mark them."""
+_CONTROL, _USER_DEFINED = 3, 4
+
+_PLAIN_SPLIT = ("gpt-2", "gpt2")
+_WHOLE_WORDS = ("llama3", "llama-v3", "llama-bpe", "falcon3", "pixtral", "tekken")
+"""Tokenizers that look for a word as a whole before merging parts, and put BOS first."""
+_DIGITS_APART = ("smollm", "starcoder", "refact", "command-r")
+
+
+def chat_templates(values: dict[str, Any]) -> dict[str, str]:
+    key = "tokenizer.chat_template"
+    named = {name[len(key) + 1 :]: v for name, v in values.items() if name.startswith(f"{key}.")}
+    return named | ({DEFAULT: values[key]} if values.get(key) else {})
+
+
+def eos_tokens(values: dict[str, Any], templates: str) -> list[int]:
+    """Return the tokens that end generation, and mark those that are known as control tokens."""
+    tokens = values["tokenizer.ggml.tokens"]
+    kinds = values.setdefault("tokenizer.ggml.token_type", [1] * len(tokens))
+    known = {text: index for index, text in enumerate(tokens) if text in _END_OF_GENERATION}
+    if known.keys() >= {"<|return|>", "<|call|>"} or known.keys() >= {"<|calls|>", "<|flush|>"}:
+        known.pop("<|end|>", None)  # There it ends only one part of the output.
+    if "</s>" in known and kinds[known["</s>"]] != _CONTROL and "</s>" not in templates:
+        del known["</s>"]  # Gemma and Qwen have it as a tag of HTML.
+    for index in known.values():
+        kinds[index] = _CONTROL
+    keys = ("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
+    named = [values.get(f"tokenizer.ggml.{key}_token_id") for key in keys]
+    return list(dict.fromkeys(token for token in (*named, *known.values()) if token is not None))
+
+
+def write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
+    """Write tokenizer.json and its settings. Raises `ModelError` if it would split text differently
+    from the model's own."""
+    from tokenizers import processors
+
+    own = {
+        key.removeprefix("tokenizer.ggml."): value
+        for key, value in values.items()
+        if key.startswith("tokenizer.ggml.")
+    }
+    kind, tokens = own.get("model"), own["tokens"]
+    if kind == "gpt2":
+        tokenizer = _byte_level(own)
+    elif kind == "llama":
+        from transformers.integrations.gguf.gguf_tokenizer_mapping import convert_gguf_tokenizer
+
+        if name == "phi3" or own.get("add_space_prefix", True) == (name == "gemma3"):
+            raise ModelError("its tokenizer treats spaces in a way that pxd cannot convert")
+        # Llama's, for which transformers would lose a space where a text begins with spaces.
+        pre = name if name == "gemma3" else "phi3"
+        tokenizer, _ = convert_gguf_tokenizer(pre, own | {"tokenizer_type": kind})
+    else:
+        raise ModelError(f"its tokenizer is of the kind {kind!r}, which pxd cannot convert")
+    if tokenizer.get_vocab_size() != len(tokens):
+        raise ModelError("its tokenizer has tokens twice, or some that cannot be written")
+    special = {
+        f"{key}_token": tokens[index]
+        for key, long in (("bos", "bos"), ("eos", "eos"), ("unk", "unknown"), ("pad", "padding"))
+        if (index := own.get(f"{long}_token_id")) is not None
+    }
+    begins = own.get("add_bos_token", kind == "llama" or own.get("pre") in _WHOLE_WORDS)
+    if begins and (first := special.get("bos_token")):
+        tokenizer.post_processor = processors.TemplateProcessing(
+            single=f"{first} $A", special_tokens=[(first, own["bos_token_id"])]
+        )
+    tokenizer.save(str(target / "tokenizer.json"))
+    settings = special | {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "clean_up_tokenization_spaces": False,
+    }
+    (target / "tokenizer_config.json").write_text(json.dumps(settings, indent=2))
+
+
+def _byte_level(own: dict[str, Any]) -> Any:
+    """Build a tokenizer like GPT-2's. transformers' own conversion adds a token to those that have
+    no `<|endoftext|>`, and knows neither splitting digits nor `ignore_merges`."""
+    from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers
+    from tokenizers.pre_tokenizers import ByteLevel, Digits, Sequence, Split
+    from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
+
+    tokens, pre = own["tokens"], own.get("pre")
+    merges = [tuple(merge.split(" ", 1)) for merge in own["merges"]]
+    vocabulary = {token: index for index, token in enumerate(tokens)}
+    tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=pre in _WHOLE_WORDS))
+    if pre in _DIGITS_APART:
+        tokenizer.pre_tokenizer = Sequence([Digits(True), ByteLevel(add_prefix_space=False)])
+    elif pre in _PLAIN_SPLIT:
+        tokenizer.pre_tokenizer = ByteLevel(add_prefix_space=False)
+    elif split := GGUF_PRE_TOKENIZER_SPLITS.get(pre):
+        words = Split(Regex(split), "isolated")
+        tokenizer.pre_tokenizer = Sequence(
+            [words, ByteLevel(add_prefix_space=False, use_regex=False)]
+        )
+    else:
+        raise ModelError(f"its pre-tokenizer is {pre!r}, which pxd does not know")
+    if pre == "qwen2":
+        tokenizer.normalizer = normalizers.NFC()
+    tokenizer.decoder = decoders.ByteLevel()
+    kinds = list(zip(tokens, own["token_type"], strict=True))
+    adders = {_CONTROL: tokenizer.add_special_tokens, _USER_DEFINED: tokenizer.add_tokens}
+    for token_type, add in adders.items():
+        add([AddedToken(text, normalized=False) for text, kind in kinds if kind == token_type])
+    return tokenizer
