@@ -22,9 +22,10 @@ def read_integers(name: str, tensors: UnclaimedTensors) -> StoredWeight:
     rows, columns = tensors.claim(name, ("I8", "I32"))
     bits = 8
     if packed:
-        tensors.claim(f"{weight}_shape", ("I32", "I64"), (2,))
+        tensors.claim(f"{weight}_shape", ("I32", "I64", *FLOATS), (2,))
+        size, columns = columns * 32, int(tensors.load(f"{weight}_shape").tolist()[1])
         # In a partial download, the data of other stages' layers is all zeros.
-        size, columns = columns * 32, tensors.load(f"{weight}_shape").tolist()[1] or columns * 8
+        columns = columns or size // 4
         bits = size // columns
         check(bits in MLX_BITS and bits * columns == size, name)
     parts = name, f"{weight}_scale", f"{weight}_zero_point"

@@ -69,9 +69,11 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
 
 def _block(settings: Mapping[str, Any]) -> tuple[int, int] | None:
     block = settings.get("weight_block_size")
-    for group in (settings.get("config_groups") or {}).values():
-        weights = group.get("weights") if isinstance(group, Mapping) else None
-        block = block or (weights or {}).get("block_structure")
+    groups = settings.get("config_groups")
+    for group in groups.values() if isinstance(groups, Mapping) else ():
+        match group:
+            case {"weights": {"block_structure": sides}}:
+                block = block or sides
     match block:
         case None:
             return None

@@ -19,7 +19,7 @@ def find_quantized(
     for name in filter(tensors.__contains__, headers):
         try:
             stored = _read(name, tensors, config)
-        except (ValueError, IndexError, ZeroDivisionError) as error:  # wrong rank, or empty
+        except (ValueError, IndexError, ArithmeticError) as error:  # wrong rank, or empty
             raise ModelError(f"{name} is not quantised as config.json says") from error
         if stored is not None:
             plain = name.removesuffix("_packed").removesuffix("_blocks")
@@ -45,6 +45,6 @@ def _read(name: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWe
     if part in ("weight", "weight_packed") and dtype == "U8":
         return compressed_tensors.read_fp4(name, tensors)
     scaled = part == "weight" and any(name + end in tensors for end in fp4_fp8.SCALES)
-    if scaled or (dtype.startswith("F8") and not part.endswith(fp4_fp8.SCALES)):
+    if scaled or (dtype.startswith("F8") and not part.endswith((*fp4_fp8.SCALES, "_zero_point"))):
         return fp4_fp8.read_fp8(name, tensors, config.block)
     return None

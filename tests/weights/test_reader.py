@@ -75,6 +75,14 @@ def test_a_part_of_the_wrong_shape_is_refused(form: Format) -> None:
                 find(tensors | {part: wrong}, form)
 
 
+def test_fp8_needs_a_scale_but_the_zero_point_of_its_inputs_does_not() -> None:
+    form = FORMATS["FP8, with a scale for all, for each row or for blocks"][0]
+    tensors, other = quantize(form)[0], torch.zeros(1, 1, dtype=torch.float8_e4m3fn)
+    assert [*find(tensors | {"m.input_zero_point": other}, form)] == ["m.weight"]
+    with pytest.raises(ModelError, match="gate_up_proj is not quantised"):
+        find(tensors | {"experts.gate_up_proj": other}, form)
+
+
 @pytest.mark.parametrize("group", [-1, 16])
 def test_a_g_idx_without_a_scale_is_refused(group: int) -> None:
     [form] = FORMATS["GPTQ with `desc_act`"]
