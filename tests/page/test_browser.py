@@ -156,7 +156,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_label("From Hugging Face").fill("nonsense")
         page.keyboard.press("Enter")
         expect(page.locator("#toast")).to_contain_text("no such model")
-        page.get_by_label("ModelCard", exact=True).last.fill("big")
+        page.get_by_label("Model", exact=True).last.fill("big")
         page.get_by_label("Bits per weight").select_option("8 bits")
         page.get_by_role("button", name="Quantise").press("Enter")
         expect(page.locator("#toast")).to_contain_text("is being made")
