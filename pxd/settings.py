@@ -293,7 +293,7 @@ class DataFiles:
         self.cache = root / "cache"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"
-        self.kv_offload = root / "kv-tier"
+        self.kv_offload = root / "kv-tier"  # Its old name, so that existing files are found.
 
 
 def is_loopback(host: str) -> bool:

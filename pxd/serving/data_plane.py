@@ -67,7 +67,7 @@ class DataPlane:
         self.stages.publish(heads)
 
     def metrics(self) -> bytes:
-        """This node's figures as Prometheus reads them."""
+        """This node's metrics in Prometheus format."""
         plan, reports = self._cluster.plan, self.heads.reports()
         heads = {
             model.name: [reports[line.id] for line in model.all_pipelines if line.id in reports]

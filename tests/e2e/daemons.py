@@ -74,8 +74,8 @@ class Daemon:
         (self.data_dir / "descriptions").symlink_to(self._descriptions.name)
         if Daemon._hardware:
             measured = json.loads(Daemon._hardware)
-            for figure in ("tflops", "bandwidth"):
-                measured["figures"][figure] /= slower
+            for metric in ("tflops", "bandwidth"):
+                measured["figures"][metric] /= slower
             (self.data_dir / "hardware.json").write_text(json.dumps(measured))
         self.start()
 

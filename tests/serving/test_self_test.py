@@ -111,7 +111,7 @@ async def test_noise_is_served_and_named(clock: MockClock) -> None:
         await cluster.until(lambda: told(cluster) == ("serving", LIKE_NOISE))
 
 
-async def test_doubts_about_weights_are_told_after_the_test(clock: MockClock) -> None:
+async def test_warnings_about_weights_are_reported_after_the_test(clock: MockClock) -> None:
     async with with_selftest(Damaged) as cluster:
         cluster.publish("a")
         await cluster.until(lambda: told(cluster) == ("serving", "one weight is too large"))
