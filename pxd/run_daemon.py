@@ -8,7 +8,7 @@ import trio
 
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors.executor_choice import spread, stored_device
+from pxd.executors.executor_choice import combined_device, stored_device
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.worker_process import open_executor
 from pxd.lean_imports import import_quickly
@@ -65,7 +65,7 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> None
                 who = startup.identify(settings)
                 device = known or await startup.measure_device(settings)
                 executors = early or _prepare(device, settings, nursery)
-                device = spread(device, settings.tensor_parallel)
+                device = combined_device(device, settings.tensor_parallel)
             # An import in a thread goes on to its end, and nothing may be left to cancel after it.
             if not starting.cancel_called:
                 while node is None or node.is_copy:

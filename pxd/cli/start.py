@@ -229,7 +229,7 @@ def build_settings(**options: Any) -> Settings:
     if settings.tensor_parallel > 1:
         from pxd.executors.backends import KINDS
 
-        able = [name for name, kind in KINDS.items() if kind.spreads_stages]
+        able = [name for name, kind in KINDS.items() if kind.supports_tensor_parallel]
         if settings.executor not in able:
             which = " or ".join(able)
             raise UsageError(f"--tp: only --executor {which} can shard a stage across several GPUs")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pxd.executors.engine import Engine  # which the daemon does not need
 
 
-class Kind(msgspec.Struct, frozen=True, kw_only=True):
+class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     """Describes one kind of executor to the rest of pxd.
 
     Its `package` has the functions `loader.load_runner`, `describe.describe` and `measure.measure`.
@@ -25,7 +25,7 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
     package: str
     automatic: bool = True  # whether it may be chosen without being asked for
     needs_gpu: bool = False
-    spreads_stages: bool = False
+    supports_tensor_parallel: bool = False
     """Whether it can run one stage on several GPUs."""
     check_release: Callable[[], None] = lambda: None
     """Raises `ExecutorError` if the installed release of its package cannot be used."""
@@ -38,13 +38,15 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
 
 
 KINDS = {
-    "mlx": Kind(package="pxd.executors.mlx", needs_torch=False),
-    "torch": Kind(package="pxd.executors.torch", expands_quantized=True, expands_float8=True),
-    "sglang": Kind(
+    "mlx": ExecutorKind(package="pxd.executors.mlx", needs_torch=False),
+    "torch": ExecutorKind(
+        package="pxd.executors.torch", expands_quantized=True, expands_float8=True
+    ),
+    "sglang": ExecutorKind(
         package="pxd.executors.sglang",
         automatic=False,  # never tried on a GPU
         needs_gpu=True,
-        spreads_stages=True,
+        supports_tensor_parallel=True,
         for_one_model=True,
         check_release=check_version,
         reads_mlx_weights=False,

@@ -1,6 +1,6 @@
-"""Tracks which request uses each KV block, on stages that store KV by block number.
+"""Tracks which request uses each KV block, on stages that store KV by block id.
 
-The head names blocks, and a block's number is its index in the stage's storage. This module tracks
+The head allocates blocks, and a block's id is its index in the stage's storage. This module tracks
 which request's table each block is in, and how many positions it holds. See
 `pxd.executors.mlx.block_mirror` for stages that keep each request's KV contiguous.
 """

@@ -110,7 +110,7 @@ class Engine:
         if requests and self.runner is not None:
             self.runner.kv_cache.free(requests)
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
         """Quantise the hidden states of later steps; None sends them as they are."""
         self._quant = quant
 

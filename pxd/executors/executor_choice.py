@@ -24,7 +24,7 @@ from pxd.settings import ExecutorChoice, Settings
 
 def installed_kinds() -> tuple[str, ...]:
     """The kinds of executor whose package is installed, whether or not they work."""
-    # Not by looking for modules, which `without_torch` would mislead.
+    # Not by searching for modules, which `without_torch` would mislead.
     return tuple(kind for kind in KINDS if any(metadata.Distribution.discover(name=kind)))
 
 
@@ -69,7 +69,7 @@ async def choose_executor(
     return await best_device(kinds, timeout)
 
 
-def spread(device: Device, ranks: int) -> Device:
+def combined_device(device: Device, ranks: int) -> Device:
     """Add up `ranks` equal devices. This is the best case; stages measure their real speed."""
     return msgspec.structs.replace(
         device,

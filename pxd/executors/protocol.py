@@ -31,21 +31,21 @@ class ExecutorDied(Exception):
 
 
 class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Tells an executor which layers of which model to load."""
+    """Says which layers of which model an executor loads."""
 
     path: str  # a directory in Hugging Face layout
     start: int
     end: int
     fingerprint: str = ""  # which the directory's `ModelDescription` must have, unless empty
     kv_bytes: int = 0  # for the KV caches of all requests together
-    offload_bytes: int = 0  # for the second tier of KV; 0 means none
-    # For the tier's file; unused if the device has its own memory, as the host's then holds it.
+    offload_bytes: int = 0  # for KV offloading; 0 turns it off
+    # For the offloading file; unused if the device has its own memory, as the host's is used then.
     offload_directory: str = ""
     tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1  # GPUs that share the stage
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """The result of a self-check's known step: `hidden` states as float32, or from the last stage
+    """The result of a self-check's probe: `hidden` states as float32, or from the last stage
     a `token` and its `logprobs`."""
 
     hidden: bytes = b""
@@ -54,7 +54,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 
 class Baseline(msgspec.Struct, frozen=True):
-    """A checksum of a stage's weights, and its known result, at load. `result` is None if it was
+    """A checksum of a stage's weights, and its probe's result, at load. `result` is None if it was
     not finite or not repeatable."""
 
     checksum: int = 0
@@ -64,11 +64,11 @@ class Baseline(msgspec.Struct, frozen=True):
 class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a loaded stage offers."""
 
-    kv_tokens: int  # positions that fit into the KV caches
-    hidden_bytes: int = 0  # bytes of one position's hidden state, not coded
-    prefix_cache: bool = False  # requests can start with blocks that others have left
-    offload_slots: int = 0  # blocks that the second tier can keep
-    can_rollback: bool = False  # positions can be taken back
+    kv_tokens: int  # the capacity of the KV cache
+    hidden_bytes: int = 0  # bytes of one token's hidden state, not quantised
+    prefix_cache: bool = False  # it supports prefix caching
+    offload_slots: int = 0  # blocks that it can offload
+    can_rollback: bool = False  # it can roll back draft tokens
     shares_blocks: bool = False  # several requests can have the same block in their tables
     warning: Reason = ""  # what looks damaged about its weights
     baseline: Baseline = Baseline()
@@ -86,11 +86,11 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     """Describes a model for planning and serving, without loading it."""
 
     layers: int
-    hidden_size: int  # numbers that cross a cut for each position; the greatest of all cuts
+    hidden_size: int  # values that cross a cut for each token; the max over all cuts
     context: int
     layer_bytes: tuple[int, ...]  # weights of each decoder layer
     embedding_bytes: int
-    lm_head_bytes: int  # norm and projection, even if the embedding serves as projection (`tied`)
+    lm_head_bytes: int  # final norm and `lm_head`, even if that is `tied` to the embedding
     tied: bool
     kv_bytes_per_token: tuple[int, ...]  # of each layer
     splits: tuple[int, ...]  # layers before which a pipeline may be cut
@@ -98,7 +98,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     unsupported: Reason = ""  # why the model cannot be served in stages; empty if it can
 
 
-class Scored(NamedTuple):
+class TokenWithLogprobs(NamedTuple):
     """A token id with the log probabilities that its request asked for."""
 
     token: int
@@ -109,7 +109,7 @@ Progress = Callable[[float], None]
 StepResult = Sampled | Nack | tuple[Step, Buffer] | ExecutorError | ExecutorDied
 """The result of a step: a step to forward, the sampled tokens, or why there is neither."""
 
-SampleResult = int | bytes | Scored | ConstraintError
+SampleResult = int | bytes | TokenWithLogprobs | ConstraintError
 StepOutput = tuple[Tensor, Buffer] | tuple[SampleResult, ...]
 """Hidden states; from the last stage, one token or vector for each of
 `step_checks.sample_positions`, or why there can be none."""

@@ -27,7 +27,7 @@ Inodes = list[tuple[int, int]]
 
 
 def _inodes(model: Path) -> Inodes:
-    """The sandbox goes by these, so a directory that was replaced is another one."""
+    """The sandbox identifies files by inode, so a replaced directory counts as a new one."""
     stats = (path.stat() for path in model_paths(model) if os.path.exists(path))
     return [(stat.st_dev, stat.st_ino) for stat in stats]
 
@@ -76,7 +76,7 @@ class ReadyExecutors:
 
     async def describe(self, path: Path) -> ModelDescription:
         """Describe the model in the directory `path`, and try its tokenizer and chat template. Its
-        weights need not be complete. What is known of the same files is not found out again.
+        weights need not be complete. The result is cached for the same files.
 
         Raises `ExecutorError` if it cannot be served here or takes too long, `ExecutorDied`, and
         `ModelError`.

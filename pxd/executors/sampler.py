@@ -20,7 +20,7 @@ from pxd.engine.sampling import (
     noise_key,
 )
 from pxd.executors.array_ops import Array, ArrayOps
-from pxd.executors.protocol import SampleResult, Scored
+from pxd.executors.protocol import SampleResult, TokenWithLogprobs
 from pxd.executors.step_errors import NotFinite
 from pxd.executors.structured_output import GrammarMasks
 from pxd.wire import MIN_LOGPROB, Logprobs, NewRequest
@@ -215,7 +215,7 @@ class Sampler:
             logprobs = np.maximum(values[number, order], MIN_LOGPROB).tolist()
             likeliest = tuple(zip(tokens[number, order].tolist(), logprobs, strict=True))
             logprob = max(float(own[number, 0]), MIN_LOGPROB)
-            results[row] = Scored(token, Logprobs(logprob, likeliest))
+            results[row] = TokenWithLogprobs(token, Logprobs(logprob, likeliest))
 
     def _select(self, logits: Array, rows: Sequence[int]) -> Array:
         """A float32 copy ``(len(rows), vocab)`` of some rows."""

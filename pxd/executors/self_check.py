@@ -1,7 +1,7 @@
 """Checks that a loaded stage still computes what it did when it was loaded.
 
 Checksums of the weights in memory show a single flipped bit, also in experts and embedding rows
-that hardly any request uses. The probe, a short known step, shows a device that fails or computes
+that hardly any request uses. The probe, a short fixed step, shows a device that fails or computes
 wrongly.
 """
 
@@ -19,8 +19,8 @@ from pxd.executors.protocol import (
     Baseline,
     ExecutorError,
     ProbeResult,
-    Scored,
     StepRejected,
+    TokenWithLogprobs,
 )
 from pxd.executors.step_errors import code_of
 from pxd.executors.worker_messages import Checked
@@ -121,9 +121,9 @@ def difference(found: Baseline, expected: Baseline) -> str:
 def _is_close(found: ProbeResult, expected: ProbeResult) -> bool:
     if found.logprobs is not None and expected.logprobs is not None:
         top, wanted = dict(found.logprobs.top), dict(expected.logprobs.top)
-        # Tokens that are almost equally likely may change places, also at the end of the list.
-        floor = min(top.values())
-        gaps = (abs(top.get(token, floor) - logprob) for token, logprob in wanted.items())
+        # Tokens that are almost equally likely may swap ranks, also at the end of the list.
+        lowest = min(top.values())
+        gaps = (abs(top.get(token, lowest) - logprob) for token, logprob in wanted.items())
         return found.token in wanted and max(gaps) <= LOGPROB_TOLERANCE
     got, right = (
         np.frombuffer(each.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
@@ -136,12 +136,12 @@ def _is_close(found: ProbeResult, expected: ProbeResult) -> bool:
 def _probe(engine: "Engine") -> ProbeResult:
     """Raises `StepRejected`."""
     match engine.probe():
-        case (Scored(token, logprobs),):
+        case (TokenWithLogprobs(token, logprobs),):
             return ProbeResult(token=token, logprobs=logprobs)
         case (Tensor(dtype="bf16"), bytes() | bytearray() | memoryview() as body):
             return ProbeResult((np.frombuffer(body, "<u2").astype("<u4") << 16).tobytes())
         case (Tensor(dtype=dtype), bytes() | bytearray() | memoryview() as body):
-            numbers = np.frombuffer(body, "<f2" if dtype == "f16" else "<f4")
-            return ProbeResult(numbers.astype("<f4").tobytes())
+            values = np.frombuffer(body, "<f2" if dtype == "f16" else "<f4")
+            return ProbeResult(values.astype("<f4").tobytes())
         case other:
             raise StepRejected("executor-failed", f"no token was sampled: {other}")

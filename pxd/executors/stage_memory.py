@@ -11,7 +11,7 @@ RESERVE = 256 << 20
 """Bytes left for activations and the library's own buffers."""
 
 DEFAULT_KV_TOKENS = 16_384
-"""KV positions if no memory budget is given."""
+"""The capacity of the KV cache if there is no memory budget."""
 
 ADVICE = "close other programs, offer less with --memory, or add a node to the cluster"
 
@@ -22,10 +22,10 @@ def stage_bytes(checkpoint: Checkpoint, start: int, end: int) -> int:
     """Bytes of weights for layers [start, end), including the model's ends that belong to them."""
     layers = sum(checkpoint.layer_bytes[start:end])
     embedding = checkpoint.embedding_bytes if start == 0 else 0
-    head = checkpoint.lm_head_bytes if end == checkpoint.layers else 0
+    lm_head = checkpoint.lm_head_bytes if end == checkpoint.layers else 0
     # A tied matrix counts for either end, but exists only once.
-    both = checkpoint.tied and embedding and head
-    return layers + head + (0 if both else embedding)
+    both = checkpoint.tied and embedding and lm_head
+    return layers + lm_head + (0 if both else embedding)
 
 
 def check_fits(needed: int, free: int, advice: str) -> None:
@@ -37,21 +37,21 @@ def check_fits(needed: int, free: int, advice: str) -> None:
         )
 
 
-def kv_cache_budget(planned: int, free: int, least: int, advice: str) -> int:
+def kv_cache_budget(planned: int, free: int, block_bytes: int, advice: str) -> int:
     """Return the bytes for KV caches: as many as planned, or fewer if less memory is free.
 
-    `least` is the size of one block. Raises `ExecutorError` if not even that is free.
+    `block_bytes` is the size of one block. Raises `ExecutorError` if not even that is free.
     """
-    room = min(planned, max(0, free - RESERVE))
-    if room < min(planned, least):
+    budget = min(planned, max(0, free - RESERVE))
+    if budget < min(planned, block_bytes):
         raise ExecutorError(
             f"the weights leave no memory for KV caches: {max(0, free) / _GIB:.2f} GiB are free, "
             f"of which {RESERVE / _GIB:.2f} GiB are reserved; {advice}"
         )
-    if room < planned:
+    if budget < planned:
         log.warning(
             "%.2f GiB are free for KV caches, less than the %.2f GiB planned",
-            room / _GIB,
+            budget / _GIB,
             planned / _GIB,
         )
-    return room
+    return budget

@@ -2,37 +2,37 @@
 
 FACTOR = 20.0
 MIN_S, MAX_S = 30.0, 300.0
-FADING = 0.99
+DECAY = 0.99
 """Every later step of a size multiplies the longest time known for that size by this."""
 
 
 class StepWatchdog:
-    """Learns how long steps take. Sizes are classes of positions: 1, 2-3, 4-7 and so on.
+    """Learns how long steps take. Sizes are buckets of token counts: 1, 2-3, 4-7 and so on.
 
-    The limit is `factor` times the expected duration, between `least` and `most` seconds, because
+    The limit is `factor` times the expected duration, between `min_s` and `max_s` seconds, because
     contexts grow and machines may be busy with other things.
     """
 
-    def __init__(self, least: float = MIN_S, most: float = MAX_S, factor: float = FACTOR) -> None:
-        self._least, self._most, self._factor = least, most, factor
-        self._took: dict[int, float] = {}
+    def __init__(self, min_s: float = MIN_S, max_s: float = MAX_S, factor: float = FACTOR) -> None:
+        self._min_s, self._max_s, self._factor = min_s, max_s, factor
+        self._durations: dict[int, float] = {}
 
-    def took(self, positions: int, seconds: float) -> None:
+    def record(self, positions: int, seconds: float) -> None:
         if positions > 0:
             size = positions.bit_length()
-            self._took[size] = max(seconds, self._took.get(size, 0.0) * FADING)
+            self._durations[size] = max(seconds, self._durations.get(size, 0.0) * DECAY)
 
     def limit(self, positions: int) -> float:
-        """Return the seconds that a step may take; `most` for the first, which may compile."""
+        """Return the seconds that a step may take; `max_s` for the first, which may compile."""
         expected = self._expected(max(1, positions).bit_length())
         if expected is None:
-            return self._most
-        return min(max(self._factor * expected, self._least), self._most)
+            return self._max_s
+        return min(max(self._factor * expected, self._min_s), self._max_s)
 
     def _expected(self, size: int) -> float | None:
         """An upper estimate: time grows at most in proportion to the positions."""
-        smaller = [known for known in self._took if known <= size]
+        smaller = [known for known in self._durations if known <= size]
         if smaller:
             nearest = max(smaller)
-            return self._took[nearest] * float(1 << (size - nearest))
-        return self._took[min(self._took)] if self._took else None
+            return self._durations[nearest] * float(1 << (size - nearest))
+        return self._durations[min(self._durations)] if self._durations else None

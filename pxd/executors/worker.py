@@ -1,10 +1,9 @@
 """Runs an executor inside its own process: `python -m pxd.executors.worker KIND [OTHER] FD`.
 
-The main thread reads commands from the socket FD, runs them on the engine and answers in order.
+The main thread reads commands from the socket FD, runs them on the engine and replies in order.
 Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Another
-thread reports copies of the second KV tier. An executor of the kind OTHER runs models that KIND
-cannot run. The process lives exactly as long as the daemon holds
-the other end of the socket.
+thread reports the copies of KV offloading. An executor of the kind OTHER runs models that KIND
+cannot run. The process lives exactly as long as the daemon holds the other end of the socket.
 """
 
 import logging
@@ -24,9 +23,9 @@ from pxd.executors.protocol import (
     LoadSpec,
     ModelDescription,
     SampleResult,
-    Scored,
     StageInfo,
     StepRejected,
+    TokenWithLogprobs,
 )
 from pxd.executors.self_check import SelfCheck
 from pxd.executors.step_checks import sample_positions
@@ -46,9 +45,9 @@ from pxd.executors.worker_messages import (
     Quantize,
     Quantized,
     ReadMemory,
-    ResponseFormatter,
-    SendAs,
+    SetWireQuant,
     SkipTo,
+    WorkerReply,
     command_decoder,
 )
 from pxd.lean_imports import index_transformers, without_torch
@@ -71,7 +70,7 @@ REASON_CHARACTERS = 2000
 
 
 def run_step(engine: Engine, step: Step, body: Buffer) -> tuple[Sampled | Nack | Step, Buffer]:
-    """Run a step and make the frame that answers it. Never raises because of a step's content."""
+    """Run a step and make its reply. Never raises because of a step's content."""
     try:
         output = engine.step(step, body)
     except StepRejected as error:
@@ -95,15 +94,15 @@ def run_step(engine: Engine, step: Step, body: Buffer) -> tuple[Sampled | Nack |
     return sampled, b""
 
 
-def _result(request: int, position: int, drawn: SampleResult) -> SampledToken:
-    match drawn:
+def _result(request: int, position: int, result: SampleResult) -> SampledToken:
+    match result:
         case ConstraintError():
-            return SampledToken(request, position, 0, failure=drawn.failure)
+            return SampledToken(request, position, 0, failure=result.failure)
         case bytes():
-            return SampledToken(request, position, 0, vector=drawn)
-        case Scored():
-            return SampledToken(request, position, *drawn)
-    return SampledToken(request, position, drawn)
+            return SampledToken(request, position, 0, vector=result)
+        case TokenWithLogprobs():
+            return SampledToken(request, position, *result)
+    return SampledToken(request, position, result)
 
 
 def _try_chat(path: Path) -> None:
@@ -123,7 +122,7 @@ def _try_chat(path: Path) -> None:
         limit_time(CHAT_S)
         tokenizer.probes()
     except ModelError as error:
-        # Code of its makers runs only in the process for chats, and only if people allow it.
+        # Remote code runs only in the tokenizer's process, and only with --trust-remote-code.
         if not has_code(path):
             raise ExecutorError(str(error)) from error
     finally:
@@ -152,9 +151,9 @@ class Worker:
                 return
             if isinstance(command, Step):
                 self._frames.send(*self._step(command, body))
-            elif isinstance(command, SendAs):
+            elif isinstance(command, SetWireQuant):
                 if self._engine is not None:
-                    self._engine.send_as(command.quant)
+                    self._engine.set_wire_quant(command.quant)
             elif isinstance(command, SkipTo):
                 self._engine_or_new().skip_to(command.layer)
                 if self._self_check is not None:
@@ -162,7 +161,7 @@ class Worker:
             elif isinstance(command, Check):
                 self._frames.send(self._self_check.advance() if self._self_check else Checked())
             else:
-                self._frames.send(self._answer(command))
+                self._frames.send(self._reply_to(command))
 
     def _step(self, step: Step, body: Buffer) -> tuple[Sampled | Nack | Step, Buffer]:
         fault = self._self_check.fault if self._self_check else ""
@@ -177,11 +176,9 @@ class Worker:
             return nack, b""
         return run_step(self._engine, step, body)
 
-    def _answer(
-        self, command: Load | ReadMemory | Describe | Measure | Quantize
-    ) -> ResponseFormatter:
+    def _reply_to(self, command: Load | ReadMemory | Describe | Measure | Quantize) -> WorkerReply:
         try:
-            return self._carry_out(command)
+            return self._execute(command)
         except ExecutorError as error:
             return Failed(str(error)[:REASON_CHARACTERS])
         except Exception as error:
@@ -189,9 +186,7 @@ class Worker:
             log.exception("%s failed", type(command).__name__)
             return Failed(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
 
-    def _carry_out(
-        self, command: Load | ReadMemory | Describe | Measure | Quantize
-    ) -> ResponseFormatter:
+    def _execute(self, command: Load | ReadMemory | Describe | Measure | Quantize) -> WorkerReply:
         match command:
             case Load(spec):
                 self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
@@ -249,7 +244,7 @@ class Worker:
             return self._backend.warning(spec)
         except Exception:
             # The stage is loaded and can serve.
-            log.exception("cannot look for damaged weights")
+            log.exception("cannot check for damaged weights")
             return ""
 
     def _engine_or_new(self) -> Engine:

@@ -1,7 +1,7 @@
 """Defines the frames between the daemon and a worker process, in the framing of `pxd.wire`.
 
-The daemon sends commands. The worker runs them strictly in order and answers each with exactly one
-reply, except `SendAs` and `SkipTo`, which have none; `LoadProgress` frames may come before the
+The daemon sends commands. The worker runs them strictly in order and sends exactly one reply to
+each, except `SetWireQuant` and `SkipTo`, which have none; `LoadProgress` frames may come before the
 reply to `Load` and `Quantize`, and `CopyDone` and `OffloadedBlocks` at any time. The first command
 that names a model confines the worker to that model's files.
 """
@@ -19,8 +19,8 @@ class Load(msgspec.Struct, frozen=True, tag="load"):
     spec: LoadSpec
 
 
-class SendAs(msgspec.Struct, frozen=True, tag="send-as"):
-    """Sets the coding of hidden states in later steps; None leaves them unchanged."""
+class SetWireQuant(msgspec.Struct, frozen=True, tag="set-wire-quant"):
+    """Sets the activation quantisation of later steps; None turns it off."""
 
     quant: ActivationQuant | None
 
@@ -42,7 +42,7 @@ class Check(msgspec.Struct, frozen=True, tag="check"):
 class Describe(msgspec.Struct, frozen=True, tag="describe"):
     path: str
     offload_directory: str = ""
-    """That of a later `Load`: the sandbox cannot be widened then."""
+    """For a later `Load`: the sandbox cannot be widened then."""
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
@@ -97,8 +97,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     reason: Reason
 
 
-Command = Load | Step | SendAs | SkipTo | ReadMemory | Check | Describe | Measure | Quantize
-ResponseFormatter = (
+Command = Load | Step | SetWireQuant | SkipTo | ReadMemory | Check | Describe | Measure | Quantize
+WorkerReply = (
     LoadProgress
     | Loaded
     | Step
@@ -115,6 +115,4 @@ ResponseFormatter = (
 )
 
 command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
-reply_decoder: msgspec.msgpack.Decoder[ResponseFormatter] = msgspec.msgpack.Decoder(
-    ResponseFormatter
-)
+reply_decoder: msgspec.msgpack.Decoder[WorkerReply] = msgspec.msgpack.Decoder(WorkerReply)

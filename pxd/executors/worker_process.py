@@ -49,9 +49,9 @@ from pxd.executors.worker_messages import (
     Quantize,
     Quantized,
     ReadMemory,
-    ResponseFormatter,
-    SendAs,
+    SetWireQuant,
     SkipTo,
+    WorkerReply,
     reply_decoder,
 )
 from pxd.process import scratch
@@ -73,9 +73,9 @@ from pxd.wire import (
 log = logging.getLogger("pxd.executors")
 
 REPLY_TIMEOUT_S = 600.0
-LOOK_EVERY_S = 1.0
-CHECK_POSITIONS = 16
-"""A slice of a self-check may take as long as a step of so many positions."""
+POLL_INTERVAL_S = 1.0
+CHECK_TOKENS = 16
+"""A slice of a self-check may take as long as a step of this many tokens."""
 
 ReplyT = TypeVar("ReplyT")
 
@@ -83,7 +83,7 @@ ReplyT = TypeVar("ReplyT")
 class _Call:
     """A command that waits for its reply. The reply still arrives if its caller has gone.
 
-    It may take as long as a step of `positions` positions; None sets no such limit.
+    It may take as long as a step of `positions` tokens; None sets no such limit.
     """
 
     __slots__ = ("done", "positions", "progress", "reply")
@@ -92,51 +92,53 @@ class _Call:
         self.done = trio.Event()
         self.positions = positions
         self.progress = progress
-        self.reply: ResponseFormatter | None = None
+        self.reply: WorkerReply | None = None
 
-    def answer(self, reply: ResponseFormatter, _body: Buffer) -> None:
+    def resolve(self, reply: WorkerReply, _body: Buffer) -> None:
         self.reply = reply
         self.done.set()
 
-    def give_up(self, _death: str) -> None:
+    def fail(self, _death: str) -> None:
         self.done.set()
 
 
 class _CheckCall(_Call):
-    __slots__ = ("_take",)
+    __slots__ = ("_callback",)
 
-    def __init__(self, take: Callable[[Checked], None]) -> None:
-        super().__init__(None, CHECK_POSITIONS)
-        self._take = take
+    def __init__(self, callback: Callable[[Checked], None]) -> None:
+        super().__init__(None, CHECK_TOKENS)
+        self._callback = callback
 
-    def answer(self, reply: ResponseFormatter, _body: Buffer) -> None:
-        self._take(reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply"))
+    def resolve(self, reply: WorkerReply, _body: Buffer) -> None:
+        self._callback(
+            reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply")
+        )
 
 
 class _StepCall:
-    """A step of `positions` positions whose result somebody waits for."""
+    """A step of `positions` tokens that waits for its result."""
 
-    __slots__ = ("_take", "positions")
+    __slots__ = ("_callback", "positions")
 
     progress = None
 
-    def __init__(self, positions: int, take: Callable[[StepResult], None]) -> None:
+    def __init__(self, positions: int, callback: Callable[[StepResult], None]) -> None:
         self.positions = positions
-        self._take = take
+        self._callback = callback
 
-    def answer(self, reply: ResponseFormatter, body: Buffer) -> None:
+    def resolve(self, reply: WorkerReply, body: Buffer) -> None:
         match reply:
             case Step():
-                self._take((reply, body))
+                self._callback((reply, body))
             case Sampled() | Nack():
-                self._take(reply)
+                self._callback(reply)
             case Failed():
-                self._take(ExecutorError(reply.reason))
+                self._callback(ExecutorError(reply.reason))
             case _:
-                self._take(ExecutorDied("the worker sent an unexpected reply"))
+                self._callback(ExecutorDied("the worker sent an unexpected reply"))
 
-    def give_up(self, death: str) -> None:
-        self._take(ExecutorDied(death))
+    def fail(self, death: str) -> None:
+        self._callback(ExecutorDied(death))
 
 
 class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
@@ -144,7 +146,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     Use it as an async context manager. Cancelling a caller while it waits does no harm: the reply
     is read and dropped. Callbacks run in the executor's own task and must neither block nor raise.
-    `offload` receives what the stage's second KV tier reports.
+    `offload` receives the stage's reports on KV offloading.
     """
 
     def __init__(
@@ -155,12 +157,12 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         environment: Mapping[str, str] | None = None,
         directory: Path | None = None,
         reply_timeout: float = REPLY_TIMEOUT_S,
-        patience: StepWatchdog | None = None,
+        watchdog: StepWatchdog | None = None,
     ) -> None:
         """`command` is run with the number of its end of the socket as the last argument.
 
         A worker that owes a reply and stays silent for `reply_timeout` seconds is killed; for a
-        step, `patience` sets the limit. `directory` is removed when the process has ended.
+        step, `watchdog` sets the limit. `directory` is removed when the process has ended.
         """
         self._command = list(command)
         self._label = label
@@ -168,9 +170,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._directory = directory
         self._reply_timeout = reply_timeout
         self._pending: deque[_Call | _StepCall] = deque()
-        self._patience = patience or StepWatchdog()
+        self._watchdog = watchdog or StepWatchdog()
         # When the worker started on the oldest one, and how long it has been silent since.
-        self._began, self._silence = 0.0, 0.0
+        self._started, self._silence = 0.0, 0.0
         self._death: str | None = None
         self._died = trio.Event()
         self._closing = False
@@ -180,7 +182,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             math.inf
         )
         self._send_rest, self._rest = trio.open_memory_channel[Sequence[Buffer]](math.inf)
-        self._behind = 0
+        self._backlog = 0
         self._nursery_manager = trio.open_nursery()
 
     async def __aenter__(self) -> Self:
@@ -218,44 +220,45 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Raises `ExecutorError`, after which another load may be tried, or `ExecutorDied`."""
-        return (await self._ask(Load(spec), Loaded, progress)).info
+        return (await self._request(Load(spec), Loaded, progress)).info
 
     async def describe(self, path: Path, offload_directory: str = "") -> ModelDescription:
-        return (await self._ask(Describe(str(path), offload_directory), Described)).description
+        return (await self._request(Describe(str(path), offload_directory), Described)).description
 
     async def measure(self) -> Device:
-        return (await self._ask(Measure(), Measured)).device
+        return (await self._request(Measure(), Measured)).device
 
     async def quantize(self, source: Path, target: Path, bits: int, progress: Progress) -> None:
-        await self._ask(Quantize(str(source), str(target), bits), Quantized, progress)
+        await self._request(Quantize(str(source), str(target), bits), Quantized, progress)
 
     async def memory(self) -> MemoryReport:
-        return (await self._ask(ReadMemory(), Memory, positions=1)).report
+        return (await self._request(ReadMemory(), Memory, positions=1)).report
 
-    def submit(self, step: Step, body: Buffer, take: Callable[[StepResult], None]) -> None:
+    def submit(self, step: Step, body: Buffer, callback: Callable[[StepResult], None]) -> None:
         """Queue a step for the worker, after everything sent before.
 
-        `take` is called once with the result, before `wait_died` returns. Raises `ExecutorDied`.
+        `callback` is called once with the result, before `wait_died` returns. Raises
+        `ExecutorDied`.
         """
-        self._enqueue(step, body, _StepCall(sum(row.count for row in step.rows), take))
+        self._enqueue(step, body, _StepCall(sum(row.count for row in step.rows), callback))
 
-    def check(self, take: Callable[[Checked], None]) -> None:
-        """Queue a self-check; `take` gets its result unless the process dies. Raises
+    def check(self, callback: Callable[[Checked], None]) -> None:
+        """Queue a self-check; `callback` gets its result unless the process dies. Raises
         `ExecutorDied`."""
-        self._enqueue(Check(), b"", _CheckCall(take))
+        self._enqueue(Check(), b"", _CheckCall(callback))
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
-        """Set how the hidden states of later steps are coded. Raises `ExecutorDied`."""
-        self._enqueue(SendAs(quant), b"", None)
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
+        """Set the activation quantisation of later steps. Raises `ExecutorDied`."""
+        self._enqueue(SetWireQuant(quant), b"", None)
 
     def skip_to(self, layer: int) -> None:
         """Set the first layer that later steps run. Raises `ExecutorDied`."""
         self._enqueue(SkipTo(layer), b"", None)
 
-    async def _ask(
+    async def _request(
         self,
         command: Command,
-        answer: type[ReplyT],
+        expected: type[ReplyT],
         progress: Progress | None = None,
         positions: int | None = None,
     ) -> ReplyT:
@@ -264,7 +267,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         await call.done.wait()
         if isinstance(call.reply, Failed):
             raise ExecutorError(call.reply.reason)
-        if not isinstance(call.reply, answer):
+        if not isinstance(call.reply, expected):
             raise ExecutorDied(self._death or "the worker sent an unexpected reply")
         return call.reply
 
@@ -275,18 +278,18 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._send([encode(command, len(body)), body])
         if call is not None:
             if not self._pending:
-                self._began, self._silence = trio.current_time(), 0.0
+                self._started, self._silence = trio.current_time(), 0.0
             self._pending.append(call)
 
     def _send(self, parts: Sequence[Buffer]) -> None:
         """Send at once what the socket takes, usually a whole frame; `_write` sends the rest."""
-        if not self._behind:
+        if not self._backlog:
             # If the worker has ended, the reader notices it.
             with suppress(OSError):
                 parts = rest_of(parts, self._child.socket.sendmsg(parts))
         if parts:
             # Unbounded: each body in it is already held by a caller who waits for the reply.
-            self._behind += 1
+            self._backlog += 1
             self._send_rest.send_nowait(parts)
 
     async def _supervise(self) -> None:
@@ -302,7 +305,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 nursery.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):
-                await self._bury(reason)
+                await self._reap(reason)
 
     async def _read(self) -> str:
         """Pass on replies until there are no more; returns the reason for the end."""
@@ -320,32 +323,32 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                     if self._pending[0].progress is not None:
                         self._pending[0].progress(reply.done)
                     continue
-                self._answer(self._pending.popleft(), reply, body)
+                self._resolve(self._pending.popleft(), reply, body)
         except (EOFError, OSError):
             return ""
         except WireError as error:
             return f"it sent an unreadable frame: {error}"
 
-    def _answer(self, call: _Call | _StepCall, reply: ResponseFormatter, body: Buffer) -> None:
-        began, self._began = self._began, trio.current_time()
+    def _resolve(self, call: _Call | _StepCall, reply: WorkerReply, body: Buffer) -> None:
+        started, self._started = self._started, trio.current_time()
         if isinstance(call, _StepCall) and isinstance(reply, (Step, Sampled)):
-            self._patience.took(call.positions, self._began - began)
-        call.answer(reply, body)
+            self._watchdog.record(call.positions, self._started - started)
+        call.resolve(reply, body)
 
     async def _write(self) -> None:
         with suppress(trio.BrokenResourceError):  # the reader notices it too
             async for parts in self._rest:
                 for part in parts:
                     await self._child.stream.send_all(part)
-                self._behind -= 1
+                self._backlog -= 1
 
     async def _watch(self) -> None:
         """Kill a worker that owes a reply and has been silent for too long.
 
-        Silence is counted in checks, not by the clock, so that time when this process did not run
+        Silence is counted in polls, not by the clock, so that time when this process did not run
         either, such as a laptop's sleep, does not count.
         """
-        pause = min(LOOK_EVERY_S, self._reply_timeout / 4)
+        pause = min(POLL_INTERVAL_S, self._reply_timeout / 4)
         while True:
             await trio.sleep(pause)
             if not self._pending:
@@ -353,15 +356,15 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             oldest = self._pending[0]
             self._limit = self._reply_timeout
             if oldest.positions is not None:
-                self._limit = min(self._limit, self._patience.limit(oldest.positions))
+                self._limit = min(self._limit, self._watchdog.limit(oldest.positions))
             self._silence += pause
             if self._silence >= self._limit:
                 self.hung = True
                 self._child.kill()
                 return
 
-    async def _bury(self, reason: str) -> None:
-        """Make sure that the process is gone, then tell everyone who waits for it."""
+    async def _reap(self, reason: str) -> None:
+        """Make sure that the process is gone, then fail all pending calls."""
         await self._child.reap()
         if self._directory is not None:
             await trio.to_thread.run_sync(scratch.remove, self._directory)
@@ -371,14 +374,14 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         else:
             log.error("%s %d died: %s", self._label, self.pid, self._death)
         while self._pending:
-            self._pending.popleft().give_up(self._death)
+            self._pending.popleft().fail(self._death)
         self._died.set()
 
     def _explain(self, reason: str) -> str:
         if self._closing:
             return "it was stopped"
         if self.hung:
-            return f"no answer for {self._limit:.3g} s, so it was killed"
+            return f"no reply for {self._limit:.3g} s, so it was killed"
         return self._child.explain(reason)
 
 
@@ -387,11 +390,11 @@ def open_executor(
     *,
     other: str | None = None,
     scratch_root: Path | None = None,
-    patience: StepWatchdog | None = None,
+    watchdog: StepWatchdog | None = None,
 ) -> WorkerExecutor:
     """Make an executor of `kind` in a new process; enter it with ``async with``.
 
-    One of the kind `other` takes its place for models that it cannot run.
+    One of the kind `other` replaces it for models that it cannot run.
     It keeps temporary files in `scratch_root`, or in the system's directory for them. Raises
     `ExecutorError` at once for an unknown kind. If the kind is not installed, the first command
     fails.
@@ -406,7 +409,7 @@ def open_executor(
         label=f"{kind} executor",
         environment={**worker_environment(), scratch.VARIABLE: str(directory)},
         directory=directory,
-        patience=patience,
+        watchdog=watchdog,
     )
 
 

@@ -92,7 +92,7 @@ class ScriptedEngine:
         said = len(request.tokens) - request.prompt
         return [*request.completion, self._vocabulary.eos[0]][min(said, len(request.completion))]
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
         """Token ids would not survive activation quantisation."""
 
     def skip_to(self, layer: int) -> None:

@@ -221,7 +221,8 @@ TRIMS = {"qwen3", "llama", "qwen3_moe", "mixtral", "deepseek_v2", "deepseek_v3",
 
 
 def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
-    """Several positions in one pass, of which those behind a wrong guess are taken back."""
+    """Several positions in one pass, of which those after a rejected draft token are rolled
+    back."""
     for cuts, pipeline in subject.pipelines:
         assert pipeline.can_rollback == can_rollback, f"cuts {cuts}: {pipeline.can_rollback}"
         for number, prompt in enumerate(PROMPTS if can_rollback else ()):
@@ -231,9 +232,9 @@ def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
             for count, right in ((5, 5), (9, 2), (3, 1), (1, 1), (16, 7), (4, 4)):
                 wrong = [(token + 1) % VOCABULARY for token in text[place + right :]]
                 tokens = [*text[place : place + right], *wrong][:count]
-                drawn = pipeline.step([(number, place, tokens, count)])
+                sampled = pipeline.step([(number, place, tokens, count)])
                 wanted = text[place + 1 : place + 1 + right]
-                assert list(drawn[:right]) == wanted, f"cuts {cuts}: {drawn}, not {wanted}"
+                assert list(sampled[:right]) == wanted, f"cuts {cuts}: {sampled}, not {wanted}"
                 place += right
             pipeline.release([number])
 

@@ -37,8 +37,8 @@ and so must the tokens.
   the tiny model), or nowhere, which means that it is served whole.
 - **Batches**: requests decode together, each with the tokens it gets alone; without, one after the
   other in each step.
-- **Prefixes**: a request can begin with KV that another one has left.
-- **Guesses**: several tokens of a request can be tried in one step (speculation).
+- **Prefixes**: prefix caching works.
+- **Drafts**: speculative decoding works: draft tokens are verified in one step.
 - **As transformers**: logits are those of transformers' own model, from files that it wrote, with
   its configuration in the new form and in that of before version 5, at positions beyond 1,000 too.
   `refused` is a model whose files or settings mlx-lm's code would not follow, `-` one that was not
@@ -126,7 +126,7 @@ def cells(table: str) -> dict[str, list[str]]:
 
 
 def render(lines: Mapping[str, str]) -> str:
-    titles = "| Architecture | Cuts | Batches | Prefixes | Guesses | As transformers | Why not |"
+    titles = "| Architecture | Cuts | Batches | Prefixes | Drafts | As transformers | Why not |"
     rows = [lines[name] for name in sorted(lines, key=str.lower)]
     body = "\n".join([titles, "| --- | --- | --- | --- | --- | --- | --- |", *rows])
     others = ", ".join(f"{name} ({code})" for name, code in sorted(aliases().items()))

@@ -74,7 +74,7 @@ class FakeEngine:
             threading.Thread(target=self.report, args=(copied,)).start()
         return tuple(100 + row.request for row in step.rows if row.num_samples)
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
         self.quant = quant
 
     def probe(self) -> StepOutput:

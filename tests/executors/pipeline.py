@@ -45,7 +45,7 @@ def torch_weight_bytes(engine: Any) -> int:
     return sum({t.data_ptr(): t.nbytes for t in tensors}.values())
 
 
-def granted(request: int) -> NewBlocks:
+def allocated(request: int) -> NewBlocks:
     """Two blocks that no other request has."""
     return NewBlocks(request, (2 * request, 2 * request + 1))
 
@@ -76,7 +76,7 @@ class Pipeline:
             engines.append(new_engine(kind))
             spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=1 << 30)
             infos.append(engines[-1].load(spec, lambda _: None))
-            engines[-1].send_as(quant)
+            engines[-1].set_wire_quant(quant)
         return cls(engines, infos)
 
     def step(
@@ -87,7 +87,7 @@ class Pipeline:
         histories: dict[int, History | None] | None = None,
         tasks: dict[int, Task] | None = None,
     ) -> tuple[Any, ...]:
-        """Run rows of (request, position, tokens, draws); returns the drawn tokens."""
+        """Run rows of (request, position, tokens, num_samples); returns the sampled tokens."""
         tokens = np.array([token for row in rows for token in row[2]], "<i4")
         self._give_back(releases)
         new = dict.fromkeys(row[0] for row in rows if row[0] not in self._blocks)
@@ -108,7 +108,7 @@ class Pipeline:
                 )
                 for r in new
             ),
-            new_blocks=self._grants(rows),
+            new_blocks=self._allocate(rows),
             releases=tuple(releases),
         )
         body: Buffer = tokens.tobytes()
@@ -140,7 +140,9 @@ class Pipeline:
         self.release([request])
         return sequence[len(prompt) :]
 
-    def _grants(self, rows: Sequence[tuple[int, int, Sequence[int], int]]) -> tuple[NewBlocks, ...]:
+    def _allocate(
+        self, rows: Sequence[tuple[int, int, Sequence[int], int]]
+    ) -> tuple[NewBlocks, ...]:
         new_blocks = []
         for request, position, tokens, _ in rows:
             table = self._blocks.setdefault(request, [])

@@ -30,8 +30,8 @@ def scores(path: Path, kinds: list[str], cuts: list[int], layers: int = LAYERS) 
 def scores_of(pipeline: Pipeline) -> dict[int, float]:
     wanted = {1: SamplingParams(temperature=0, logprobs=20)}
     pipeline.prefill(1, PROMPT, chunk=20, samplings=wanted)
-    [drawn] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])
-    return dict(drawn.logprobs.top)
+    [sampled] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])
+    return dict(sampled.logprobs.top)
 
 
 def save_changed(

@@ -1,4 +1,4 @@
-"""What guessing gains over slow links: python -m tests.executors.speculation_gain MODEL_DIR
+"""What speculation gains over slow links: python -m tests.executors.speculation_gain MODEL_DIR
 
 One request alone in a pipeline of engines in this process. Every hop, the way back included, takes
 some milliseconds more: that much is slept. Prints tokens per second without and with guesses.
@@ -84,7 +84,7 @@ def main() -> None:
     arguments = parser.parse_args()
     pipeline = DelayedPipeline(arguments.model, arguments.stages)
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
-    print(f"{'prompt':12} {'ms a hop':>8} {'plain':>8} {'guessing':>8} {'gain':>6} {'passes':>7}")
+    print(f"{'prompt':12} {'ms a hop':>8} {'plain':>8} {'drafts':>8} {'gain':>6} {'passes':>7}")
     for name, messages in CONVERSATIONS.items():
         prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
         for delay in DELAYS_MS:

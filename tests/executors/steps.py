@@ -47,9 +47,9 @@ def wire_step(planned: PlannedStep, session: int) -> tuple[Step, bytes]:
     return step, tokens.tobytes()
 
 
-def sampled_tokens(planned: PlannedStep, drawn: StepOutput) -> list[SampledToken]:
+def sampled_tokens(planned: PlannedStep, sampled: StepOutput) -> list[SampledToken]:
     """What the last stage drew in a step, as the scheduler takes it."""
     return [
         SampledToken(request, position, token)  # type: ignore[arg-type]
-        for (request, position), token in zip(sample_positions(planned.rows), drawn, strict=True)
+        for (request, position), token in zip(sample_positions(planned.rows), sampled, strict=True)
     ]

@@ -32,12 +32,12 @@ class Counting:
 
 @pytest.mark.parametrize("suppressed", [0.0, -mx.inf])
 @pytest.mark.parametrize(("wrong", "expected"), [(0.0, True), (1.0, False)])
-def test_whether_several_positions_may_be_guessed_is_tried_where_tokens_are_barred_too(
+def test_the_speculation_trial_also_works_with_suppressed_tokens(
     suppressed: float, wrong: float, expected: bool
 ) -> None:
     stage = cast(MlxStage, Counting(suppressed, wrong))
     assert supports_speculation(stage, mx.float32) == expected
 
 
-def test_broken_weights_say_nothing_about_guesses() -> None:
+def test_broken_weights_say_nothing_about_speculation() -> None:
     assert supports_speculation(cast(MlxStage, Counting(mx.nan, 1.0)), mx.float32)

@@ -19,7 +19,7 @@ def begun(tables: BlockTables, request: int, blocks: Sequence[int], length: int)
     tables.written(request, 0, length)
 
 
-def test_a_table_is_what_was_granted_in_order() -> None:
+def test_a_table_is_what_was_allocated_in_order() -> None:
     tables = BlockTables(8)
     tables.open([new_request(1)], [NewBlocks(1, (5, 2)), NewBlocks(9, (3,))])
     tables.open([], [NewBlocks(1, (7,))])
@@ -31,7 +31,7 @@ def test_a_table_is_what_was_granted_in_order() -> None:
     assert (tables.used, tables.kept) == (0, 2)
 
 
-def test_hits_are_copied_unless_they_stay_at_their_place() -> None:
+def test_hits_are_copied_unless_they_stay_at_their_index() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4, 6], 2 * BLOCK_TOKENS)
     tables.release([1])
@@ -78,7 +78,7 @@ def test_what_was_given_away_or_lost_is_no_hit() -> None:
         tables.check([new_request(3, [1])], [NewBlocks(3, (0,))], {})
 
 
-def test_what_is_taken_back_is_no_hit_any_more() -> None:
+def test_what_is_rolled_back_is_no_hit_any_more() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4], BLOCK_TOKENS)
     tables.written(1, BLOCK_TOKENS - 4, BLOCK_TOKENS - 2)

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from pxd.executors.mlx.cut_values import (
-    Carried,
+    CarriedValue,
     arguments_of,
     arrays_in,
     at,
@@ -20,10 +20,10 @@ from pxd.wire import Row, Step, Tensor
 
 USES = ((1, (1,)),)
 VALUES = [
-    Carried(USES, (0, 1, 2, 3), (4, 5), None),
-    Carried(USES, (1, 2, 0), (3,), mx.float32),
-    Carried(USES, (0, 2, 1, 3), (2, 3), None),
-    Carried(USES, (1, 0), (), mx.int32),
+    CarriedValue(USES, (0, 1, 2, 3), (4, 5), None),
+    CarriedValue(USES, (1, 2, 0), (3,), mx.float32),
+    CarriedValue(USES, (0, 2, 1, 3), (2, 3), None),
+    CarriedValue(USES, (1, 0), (), mx.int32),
 ]
 SHAPES = [(2, 6, 4, 5), (3, 2, 6), (2, 2, 6, 3), (6, 2)]
 

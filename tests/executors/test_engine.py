@@ -40,7 +40,7 @@ from tests.executors.steps import sampled_tokens, wire_step
 
 VOCABULARY, CONTEXT, BLOCKS = 50, 3 * BLOCK_TOKENS, 6
 GREEDY = SamplingParams(temperature=0)
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Slots(PagedKVCache):
@@ -119,18 +119,18 @@ class Driven:
 
     def report(self, word: CopyDone | OffloadedBlocks) -> None:
         self.copied.put(word)
-        assert self.may_go_on.wait(PATIENCE_S)
+        assert self.may_go_on.wait(TIMEOUT_S)
 
     def reported(self) -> tuple[int, tuple[int, ...]]:
         """The event that is done next, and the slots that failed."""
-        word = self.copied.get(timeout=PATIENCE_S)
+        word = self.copied.get(timeout=TIMEOUT_S)
         if isinstance(word, OffloadedBlocks):
-            word = self.copied.get(timeout=PATIENCE_S)
+            word = self.copied.get(timeout=TIMEOUT_S)
         assert isinstance(word, CopyDone)
         return word.event, word.failed
 
     def step(self, rows: Sequence[tuple[int, int, Sequence[int], int]], **more: Any) -> Any:
-        """Run rows of (request, position, tokens, draws)."""
+        """Run rows of (request, position, tokens, num_samples)."""
         tokens = [token for row in rows for token in row[2]]
         step = Step(
             pipeline="p",
@@ -155,12 +155,12 @@ def opened(request: int, *blocks: int, **more: Any) -> dict[str, Any]:
     }
 
 
-def test_what_is_drawn_follows_from_all_positions_before() -> None:
+def test_what_is_sampled_follows_from_all_positions_before() -> None:
     driven = Driven()
     assert (driven.info.kv_tokens, driven.info.can_rollback) == (BLOCKS * BLOCK_TOKENS, True)
     assert driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0)) == ()
     assert driven.step([(1, 70, [3, 5], 2)]) == (23, 28)
-    # The second was a guess, and wrong.
+    # The second was a draft token, and rejected.
     assert driven.step([(1, 71, [7], 1)]) == (30,)
     assert driven.refused([(1, 71, [7], 1)]).code == "bad-step"
 
@@ -191,8 +191,8 @@ def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
         planned = scheduler.schedule()
         if planned is None:
             return False
-        drawn = driven.engine.step(*wire_step(planned, session=0))
-        for result in scheduler.step_done(planned.number, sampled_tokens(planned, drawn)):
+        sampled = driven.engine.step(*wire_step(planned, session=0))
+        for result in scheduler.step_done(planned.number, sampled_tokens(planned, sampled)):
             answers[result.request] += result.tokens
         return True
 
@@ -239,7 +239,7 @@ def test_a_step_that_fails_loses_those_that_took_part(error: Exception, code: st
 
 
 @pytest.mark.parametrize("last", [True, False])
-def test_what_is_not_finite_is_told_by_request(last: bool) -> None:
+def test_what_is_not_finite_is_reported_by_request(last: bool) -> None:
     driven = Driven(last)
     driven.step([(1, 0, [1], 0)], **opened(1, 0))
     driven.step([(2, 0, [1], 0)], **opened(2, 2))
@@ -284,7 +284,7 @@ def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
 
 
 @in_memory
-def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
+def test_a_load_that_is_sent_twice_is_written_once() -> None:
     driven = Driven(make=OffloadableSlots, offload_bytes=1 << 20)
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
@@ -297,7 +297,9 @@ def test_a_load_that_is_sent_twice_is_put_in_place_once() -> None:
 
 
 @in_memory
-def test_a_tier_is_no_larger_than_the_memory_that_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offloading_takes_no_more_than_the_memory_that_is_free(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     room = 3 * OffloadableSlots.block_bytes + 1
     monkeypatch.setattr(hardware, "memory_available", lambda: RESERVE + room)
     assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.offload_slots == 3
@@ -305,7 +307,7 @@ def test_a_tier_is_no_larger_than_the_memory_that_is_free(monkeypatch: pytest.Mo
     assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.offload_slots == 0
 
 
-def test_a_stage_that_does_not_give_its_blocks_has_no_tier() -> None:
+def test_a_cache_without_a_block_format_is_not_offloaded() -> None:
     driven = Driven(offload_bytes=1 << 20)
     assert driven.info.offload_slots == 0
     error = driven.refused([], store=BlockCopy(0, (0,), (0,)))

@@ -1,4 +1,4 @@
-"""The second tier with real engines and a real file: answers stay what they are without it."""
+"""KV offloading with real engines and a real file: outputs stay what they are without it."""
 
 import errno
 import os
@@ -37,7 +37,7 @@ from tests.tiny_models import VOCABULARY, make_tiny_model
 REQUESTS = 24
 GREEDY = SamplingParams(temperature=0)
 NAMES = bytes(32), bytes([1] * 32)
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 KINDS = [kind for kind in ("mlx", "torch") if kind in installed_kinds()]
 
 pytestmark = pytest.mark.slow
@@ -94,7 +94,7 @@ class Served:
 
     def take_reports(self, *, wait: bool = False) -> None:
         while wait or not self.engines.copied.empty():
-            stage, word = self.engines.copied.get(timeout=PATIENCE_S)
+            stage, word = self.engines.copied.get(timeout=TIMEOUT_S)
             wait = False
             if word.session != self.engines.session:
                 continue
@@ -186,7 +186,7 @@ def test_a_hit_is_loaded_from_a_file_that_only_this_user_can_read(
 
 
 @each_kind
-def test_a_stage_that_skips_layers_has_a_tier(model: Path, tmp_path: Path, kind: str) -> None:
+def test_a_stage_that_skips_layers_can_offload(model: Path, tmp_path: Path, kind: str) -> None:
     engines = open_engines(model, (2,), tmp_path, kind)
     longer = Backend(kind).engine(lambda word: engines.copied.put((0, word)))
     spec = LoadSpec(
@@ -280,7 +280,7 @@ def test_no_error_of_a_copy_leaves_a_request_waiting(
     assert first == second
 
 
-def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> None:
+def test_no_directory_and_no_space_mean_no_offloading(model: Path, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for directory, size in ((tmp_path / "file" / "cache", 32 << 20), (tmp_path, 1000)):
         engine = Backend("mlx").engine()
@@ -290,7 +290,7 @@ def test_no_directory_and_no_room_mean_no_tier(model: Path, tmp_path: Path) -> N
         assert engine.load(spec, lambda _: None).offload_slots == 0
 
 
-def test_caches_of_several_kinds_have_no_tier(tmp_path: Path) -> None:
+def test_caches_of_several_kinds_are_not_offloaded(tmp_path: Path) -> None:
     path = make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
     engine = Backend("mlx").engine()
     spec = LoadSpec(
@@ -332,7 +332,7 @@ def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind:
     )
     engine.step(filled, tokens.tobytes())
     engine.step(empty_step(4, store=BlockCopy(9, (0, 1), (slots, 1), NAMES)), b"")
-    words = [engines.copied.get(timeout=PATIENCE_S)[1] for _ in range(6)]
+    words = [engines.copied.get(timeout=TIMEOUT_S)[1] for _ in range(6)]
     assert words == [
         OffloadedBlocks(pipeline="p", session=1, blocks={}),
         CopyDone(pipeline="p", session=1, event=5, failed=(0,)),

@@ -43,9 +43,9 @@ async def answer_mixed(path: Path) -> list[int]:
             )
             made = await run_step(first, step, np.array(tokens, "<i4").tobytes())
             assert isinstance(made, tuple), made
-            drawn = await run_step(last, *made)
-            assert isinstance(drawn, Sampled), drawn
-            tokens = [drawn.tokens[0].token]
+            sampled = await run_step(last, *made)
+            assert isinstance(sampled, Sampled), sampled
+            tokens = [sampled.tokens[0].token]
             answer += tokens
     return answer
 

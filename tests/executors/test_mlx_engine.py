@@ -56,7 +56,7 @@ def test_a_long_prompt_is_taken_in_pieces(
     monkeypatch.setattr(passes, "MAX_SCORES", 5 * 19 * hidden)
     pieces: list[int] = []
 
-    def counted(*args: Any, **kwargs: Any) -> list[list[passes.Chunk]]:
+    def counted(*args: Any, **kwargs: Any) -> list[list[passes.RowChunk]]:
         found = passes.split_batch(*args, **kwargs)
         pieces.extend(chunk.end - chunk.start for chunks in found for chunk in chunks)
         return found
@@ -73,14 +73,14 @@ def test_a_greedy_token_is_the_same_with_its_log_probabilities(model: Path) -> N
     sequence = list(PROMPT)
     whole = mlx_lm.load(str(model))[0]
     for token in wanted:
-        [drawn] = pipeline.step([(1, len(sequence) - 1, sequence[-1:], True)])
+        [sampled] = pipeline.step([(1, len(sequence) - 1, sequence[-1:], True)])
         logits = np.array(whole(mx.array([sequence]))[0, -1].astype(mx.float32)).astype(float)
         expected = logits - np.log(np.exp(logits - logits.max()).sum()) - logits.max()
-        assert drawn.token == token == drawn.logprobs.top[0][0]
-        assert drawn.logprobs.token == drawn.logprobs.top[0][1]
+        assert sampled.token == token == sampled.logprobs.top[0][0]
+        assert sampled.logprobs.token == sampled.logprobs.top[0][1]
         # Prefilled in one piece, in the model's bfloat16, other roundings come out.
-        assert drawn.logprobs.token == pytest.approx(expected[token], abs=0.05)
-        assert [value for _, value in drawn.logprobs.top] == pytest.approx(
+        assert sampled.logprobs.token == pytest.approx(expected[token], abs=0.05)
+        assert [value for _, value in sampled.logprobs.top] == pytest.approx(
             sorted(expected, reverse=True)[:3], abs=0.05
         )
         sequence.append(token)

@@ -40,7 +40,7 @@ from tests.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 DEADLINE_S = 240
-CODINGS: tuple[ActivationQuant, ...] = ("fp8", "int8")
+QUANTS: tuple[ActivationQuant, ...] = ("fp8", "int8")
 NAME = bytes(range(32))
 QUESTIONS = {
     "What is 12 plus 30?": "42",
@@ -57,7 +57,7 @@ class Chain:
     def __init__(self, executors: Sequence[Any], session: int = 1) -> None:
         self.executors, self.session = executors, session
         self._numbers = itertools.count()
-        self.codings: set[ActivationQuant | None] = set()
+        self.quants: set[ActivationQuant | None] = set()
 
     async def step(self, rows: Sequence[Row], tokens: Sequence[int], opened: bool = False) -> Any:
         body: Any = np.array(tokens, "<i4").tobytes()
@@ -77,7 +77,7 @@ class Chain:
             answer = await run_step(executor, result, body)
             if isinstance(answer, tuple):
                 result, body = answer
-                self.codings.add(result.tensor.quant)
+                self.quants.add(result.tensor.quant)
             else:
                 result = answer
         assert isinstance(result, Sampled), result
@@ -121,19 +121,19 @@ async def test_the_demo_model_answers_a_batch_through_two_processes() -> None:
 
 async def test_a_worker_that_stands_still_in_a_step_is_killed() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with open_executor("mlx", patience=StepWatchdog(least=2.0)) as executor:
+        async with open_executor("mlx", watchdog=StepWatchdog(min_s=2.0)) as executor:
             spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=8, kv_bytes=1 << 26)
             await executor.load(spec, lambda _: None)
             chain = Chain([executor])
             await chain.step([Row(1, 0, 3, 1)], [5, 6, 7], opened=True)
             os.kill(executor.pid, signal.SIGSTOP)
-            with pytest.raises(ExecutorDied, match="no answer for"):
+            with pytest.raises(ExecutorDied, match="no reply for"):
                 await chain.step([Row(1, 3, 1, 1)], [8])
             assert executor.hung
 
 
-async def test_the_demo_model_answers_right_with_coded_hidden_states() -> None:
-    """Also where a stage takes what is coded and codes it again."""
+async def test_the_demo_model_answers_right_with_quantised_hidden_states() -> None:
+    """Also where a stage dequantises its input and quantises its output."""
     tokenizer = ChatTokenizer.load(DEMO_DIRECTORY)
     with trio.fail_after(DEADLINE_S):
         async with contextlib.AsyncExitStack() as stack:
@@ -143,17 +143,17 @@ async def test_the_demo_model_answers_right_with_coded_hidden_states() -> None:
                 spec = LoadSpec(path=str(DEMO_DIRECTORY), start=start, end=end, kv_bytes=1 << 26)
                 await executor.load(spec, lambda _: None)
                 executors.append(executor)
-            for session, quant in enumerate(CODINGS):
+            for session, quant in enumerate(QUANTS):
                 for executor in executors:
-                    executor.send_as(quant)
+                    executor.set_wire_quant(quant)
                 chain = Chain(executors, session)
                 answers = await answer_all(chain, tokenizer, list(QUESTIONS))
                 for answer, wanted in zip(answers, QUESTIONS.values(), strict=True):
                     assert wanted in answer
-                assert chain.codings == {quant}
+                assert chain.quants == {quant}
 
 
-async def test_a_block_goes_to_the_second_tier_and_comes_back(tmp_path: Path) -> None:
+async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
     """Into another request, which then goes on as the first one did."""
     tokens = list(range(1, 1 + BLOCK_TOKENS))
 

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 from pxd.engine import sampling as reference
 from pxd.engine.sampling import ConstraintError, SamplingState
 from pxd.executors.array_ops import ArrayOps
-from pxd.executors.protocol import SampleResult, Scored
+from pxd.executors.protocol import SampleResult, TokenWithLogprobs
 from pxd.executors.sampler import Sampler, gumbel_noise
 from pxd.executors.step_errors import NotFinite
 from pxd.wire import MIN_LOGPROB, SamplingParams
@@ -137,7 +137,7 @@ def test_logits_that_are_not_finite_are_refused(ops: ArrayOps, bad: list[float])
 def test_logprobs_are_those_of_the_raw_logits(ops: ArrayOps, values: list[float], top: int) -> None:
     params = SamplingParams(temperature=3, logit_bias=((2, 5.0),), logprobs=top)
     [result] = sample(ops, [values], [SamplingState(params, VOCABULARY)], [1])
-    assert isinstance(result, Scored)
+    assert isinstance(result, TokenWithLogprobs)
     total = math.log(math.fsum(math.exp(value) for value in values))
     expected = [max(value - total, MIN_LOGPROB) for value in values]
     assert result.logprobs.token == pytest.approx(expected[result.token], abs=1e-5)

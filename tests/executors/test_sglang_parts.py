@@ -20,7 +20,7 @@ from pxd.executors.runner import ForwardBatch
 from pxd.executors.sglang import required_release
 from pxd.executors.sglang.model_code import DISABLED, can_be_staged, read_config
 from pxd.executors.sglang.passes import split_batch
-from pxd.executors.sglang.stage_view import TIED_HEAD, make_view
+from pxd.executors.sglang.stage_view import TIED_LM_HEAD, make_view
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.weights.safetensors import read_header
 from pxd.wire import Row
@@ -124,10 +124,10 @@ def test_a_last_stage_has_a_copy_of_a_tied_embedding(tmp_path: Path) -> None:
     path.write_bytes(data[:begin] + embedding + data[begin + info.nbytes :])
 
     index, config = view_of(source, tmp_path / "last", 2, 3)
-    assert index["lm_head.weight"] == TIED_HEAD
+    assert index["lm_head.weight"] == TIED_LM_HEAD
     assert config["tie_word_embeddings"] is False
-    copied = (tmp_path / "last" / TIED_HEAD).read_bytes()
-    assert read_header(tmp_path / "last" / TIED_HEAD)["lm_head.weight"].shape == info.shape
+    copied = (tmp_path / "last" / TIED_LM_HEAD).read_bytes()
+    assert read_header(tmp_path / "last" / TIED_LM_HEAD)["lm_head.weight"].shape == info.shape
     assert copied.endswith(embedding)
     # Where embedding and projection are in one place they share it.
     index, config = view_of(source, tmp_path / "whole", 0, 3)
@@ -190,7 +190,7 @@ def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("DerivedForCausalLM", True, "plain,staged"),
     ],
 )
-def test_a_models_code_tells_whether_it_can_be_a_stage(
+def test_a_models_code_shows_whether_it_can_be_a_stage(
     code: None, name: str, staged: bool, others: str
 ) -> None:
     assert can_be_staged({"architectures": [name]}) == staged
@@ -238,7 +238,7 @@ async def test_sglang_is_only_taken_when_it_is_asked_for(monkeypatch: pytest.Mon
 
 def test_a_node_offers_what_its_ranks_have_together() -> None:
     device = Device(kind="cuda", memory=80, tflops=100.0, bandwidth=2.0, executors=("sglang",))
-    assert executor_choice.spread(device, 1) == device
-    assert executor_choice.spread(device, 4) == Device(
+    assert executor_choice.combined_device(device, 1) == device
+    assert executor_choice.combined_device(device, 4) == Device(
         kind="cuda", memory=320, tflops=400.0, bandwidth=8.0, executors=("sglang",)
     )

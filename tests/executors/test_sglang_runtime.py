@@ -21,7 +21,7 @@ def test_a_stage_is_one_of_up_to_three_parts(
     assert parts_of(start, end, 6) == (place, parts)
 
 
-def test_who_stands_for_the_pipeline_transports_nothing() -> None:
+def test_the_pipeline_group_stub_transports_nothing() -> None:
     group = PipelineGroupStub(SimpleNamespace(local_rank=0, device="cpu"), 1, 3)
     assert (group.is_first_rank, group.is_last_rank, group.ranks) == (False, False, [0, 1, 2])
     assert PipelineGroupStub(SimpleNamespace(local_rank=0, device="cpu"), 2, 3).is_last_rank
@@ -73,7 +73,7 @@ def test_what_was_never_written_is_named(value: torch.Tensor) -> None:
         _check_weights(model_of(good=torch.ones(4, 4), bad=value))
 
 
-def test_numbers_of_the_checkpoint_are_not_taken_for_gaps() -> None:
+def test_values_of_the_checkpoint_are_not_taken_for_gaps() -> None:
     poisoned = torch.ones(288, 8)
     poisoned[7] = torch.nan
     scattered = torch.full((4, 8), torch.nan)

@@ -250,7 +250,7 @@ def test_a_cut_through_a_transformation_counts_it_once() -> None:
     assert mx.array_equal(hidden, wanted).item()
 
 
-def test_the_trial_tells_which_models_can_decode_in_batches() -> None:
+def test_the_trial_finds_which_models_can_decode_in_batches() -> None:
     def absolute(model: Toy, tokens: mx.array, hidden: mx.array, caches: Any) -> mx.array:
         """Takes the number of columns for the position."""
         for layer, cache in zip(model.layers, caches, strict=True):

@@ -34,7 +34,7 @@ def likeliest(model: Any, text: list[int]) -> dict[int, float]:
 
 # Windows and two kinds of rotation; sinks; compressed keys and values; softcaps. Most with experts.
 @pytest.mark.parametrize("architecture", ["gemma3_text", "gpt_oss", "deepseek_v3", "gemma2"])
-def test_numbers_are_those_of_transformers(
+def test_logits_are_those_of_transformers(
     tmp_path: Path, architecture: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = make_torch_model(architecture, tmp_path / architecture)
@@ -46,12 +46,12 @@ def test_numbers_are_those_of_transformers(
     text = list(PROMPT)
     pipeline.prefill(1, text, chunk=20, samplings={1: SamplingParams(temperature=0, logprobs=5)})
     for _ in range(3):
-        [drawn] = pipeline.step([(1, len(text) - 1, text[-1:], True)])
+        [sampled] = pipeline.step([(1, len(text) - 1, text[-1:], True)])
         wanted = likeliest(own, text)
-        for token, score in drawn.logprobs.top:
+        for token, score in sampled.logprobs.top:
             assert score == pytest.approx(wanted[token], abs=2e-3)
         # Not the likeliest, which a model of random weights may repeat for ever.
-        text.append((drawn.token + 17) % 250)
+        text.append((sampled.token + 17) % 250)
 
 
 def test_experts_are_stacked_from_the_files_of_the_own_layers(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class Engines:
-    """Stages in order; hidden states travel as bytes. `copied` has (stage, report) of the tier."""
+    """Stages in order; hidden states travel as bytes. `copied` has (stage, report) of copies."""
 
     def __init__(self, path: Path, cuts: Sequence[int], kind: str = "mlx", **options: Any) -> None:
         self.stages: list[Engine] = []
@@ -162,7 +162,7 @@ def test_everybody_gets_what_it_would_get_alone(
     scheduler = Scheduler(
         SchedulerConfig(
             kv_tokens=blocks * 64,
-            # All of those who run guess while there are no more than this.
+            # All running requests get draft tokens while there are no more than this.
             max_in_flight=6 if draft_tokens else len(cuts) + 1,
             max_running=8 if draft_tokens else 16,
             prefill_chunk=chunk,

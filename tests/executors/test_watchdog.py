@@ -14,46 +14,46 @@ def test_before_anything_is_known_it_is_long() -> None:
 
 
 def test_it_grows_with_the_step() -> None:
-    patience = StepWatchdog()
-    patience.took(1, 0.05)
-    assert patience.limit(1) == MIN_S
-    assert patience.limit(40) == 0.05 * 32 * FACTOR
-    assert patience.limit(4096) == MAX_S
+    watchdog = StepWatchdog()
+    watchdog.record(1, 0.05)
+    assert watchdog.limit(1) == MIN_S
+    assert watchdog.limit(40) == 0.05 * 32 * FACTOR
+    assert watchdog.limit(4096) == MAX_S
 
 
-def test_a_figure_of_the_same_size_counts_more_than_one_of_another() -> None:
-    patience = StepWatchdog()
-    patience.took(1, 0.05)
-    patience.took(2048, 4.0)
-    assert patience.limit(2048) == 4.0 * FACTOR
-    assert patience.limit(4096) == 8.0 * FACTOR
-    assert patience.limit(1) == MIN_S
+def test_a_duration_of_the_same_size_counts_more_than_one_of_another() -> None:
+    watchdog = StepWatchdog()
+    watchdog.record(1, 0.05)
+    watchdog.record(2048, 4.0)
+    assert watchdog.limit(2048) == 4.0 * FACTOR
+    assert watchdog.limit(4096) == 8.0 * FACTOR
+    assert watchdog.limit(1) == MIN_S
 
 
 def test_it_learns_at_once_that_steps_take_longer_and_forgets_it_slowly() -> None:
-    patience = StepWatchdog()
-    patience.took(1, 0.01)
-    patience.took(1, 5.0)
-    assert patience.limit(1) == 100.0
+    watchdog = StepWatchdog()
+    watchdog.record(1, 0.01)
+    watchdog.record(1, 5.0)
+    assert watchdog.limit(1) == 100.0
     for _ in range(1000):
-        patience.took(1, 0.01)
-    assert patience.limit(1) == MIN_S
+        watchdog.record(1, 0.01)
+    assert watchdog.limit(1) == MIN_S
 
 
 def test_a_step_without_rows_says_nothing() -> None:
-    patience = StepWatchdog()
-    patience.took(0, 0.0001)
-    assert patience.limit(1) == MAX_S
+    watchdog = StepWatchdog()
+    watchdog.record(0, 0.0001)
+    assert watchdog.limit(1) == MAX_S
 
 
 @given(steps, st.integers(0, 1 << 20))
 def test_no_step_as_usual_is_ever_taken_for_a_hang(
     known: list[tuple[int, float]], positions: int
 ) -> None:
-    patience = StepWatchdog()
+    watchdog = StepWatchdog()
     for size, seconds in known:
-        patience.took(size, seconds)
-    limit = patience.limit(positions)
+        watchdog.record(size, seconds)
+    limit = watchdog.limit(positions)
     assert MIN_S <= limit <= MAX_S
     latest = {size.bit_length(): seconds for size, seconds in known if size}
     usual = latest.get(max(1, positions).bit_length(), 0.0)
@@ -61,13 +61,13 @@ def test_no_step_as_usual_is_ever_taken_for_a_hang(
 
 
 @given(steps, st.integers(1, 1 << 20), st.integers(1, 1 << 20))
-def test_without_figures_of_its_size_a_larger_step_may_take_longer(
+def test_without_durations_of_its_size_a_larger_step_may_take_longer(
     known: list[tuple[int, float]], one: int, other: int
 ) -> None:
-    patience = StepWatchdog()
+    watchdog = StepWatchdog()
     sizes = {one.bit_length(), other.bit_length()}
     for size, seconds in known:
         if size.bit_length() not in sizes and size.bit_length() < min(sizes):
-            patience.took(size, seconds)
+            watchdog.record(size, seconds)
     small, large = sorted((one, other))
-    assert patience.limit(small) <= patience.limit(large)
+    assert watchdog.limit(small) <= watchdog.limit(large)

@@ -65,7 +65,7 @@ async def test_a_failed_load_leaves_the_worker_usable(path: str, message: str) -
             assert (await executor.load(SPEC, lambda _: None)).kv_tokens == 77
 
 
-async def test_copies_are_reported_besides_the_answers() -> None:
+async def test_copies_are_reported_besides_the_replies() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
@@ -81,13 +81,13 @@ async def test_copies_are_reported_besides_the_answers() -> None:
     assert sorted(events) == list(range(100, 120))
 
 
-async def test_a_coding_counts_for_the_steps_behind_it() -> None:
+async def test_a_wire_quant_applies_to_later_steps() -> None:
     answers: list[str | None] = []
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
             for quant in (None, "fp8", "int8", None):
-                executor.send_as(quant)
+                executor.set_wire_quant(quant)
                 result = await run_step(executor, make_step("quant"), BODY)
                 assert isinstance(result, tuple)
                 answers.append(result[0].tensor.quant)
@@ -248,33 +248,33 @@ async def test_an_exit_is_explained_by_code_and_last_output() -> None:
 async def test_a_worker_that_hangs_is_killed() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(reply_timeout=1.0) as executor:
-            with pytest.raises(ExecutorDied, match="no answer for 1 s"):
+            with pytest.raises(ExecutorDied, match="no reply for 1 s"):
                 await executor.load(LoadSpec(path="/slow", start=0, end=1), lambda _: None)
 
 
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=StepWatchdog(least=0.5)) as executor:
+        async with fake_executor(watchdog=StepWatchdog(min_s=0.5)) as executor:
             await executor.load(SPEC, lambda _: None)
             await run_step(executor, make_step("echo"), BODY)
-            with pytest.raises(ExecutorDied, match=r"no answer for 0\.5 s"):
+            with pytest.raises(ExecutorDied, match=r"no reply for 0\.5 s"):
                 await run_step(executor, make_step("sleep:600"), BODY)
             assert executor.hung
 
 
 async def test_a_worker_that_is_frozen_between_steps_is_a_hang() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=StepWatchdog(least=0.5)) as executor:
+        async with fake_executor(watchdog=StepWatchdog(min_s=0.5)) as executor:
             await executor.load(SPEC, lambda _: None)
             await run_step(executor, make_step("echo"), BODY)
             os.kill(executor.pid, signal.SIGSTOP)
-            with pytest.raises(ExecutorDied, match=r"no answer for 0\.5 s"):
+            with pytest.raises(ExecutorDied, match=r"no reply for 0\.5 s"):
                 await executor.memory()
 
 
 async def test_a_step_that_takes_long_for_the_first_time_is_none() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=StepWatchdog(least=0.1)) as executor:
+        async with fake_executor(watchdog=StepWatchdog(min_s=0.1)) as executor:
             await executor.load(SPEC, lambda _: None)
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)
@@ -283,7 +283,7 @@ async def test_a_step_that_takes_long_for_the_first_time_is_none() -> None:
 
 async def test_a_refused_step_says_nothing_of_how_long_steps_take() -> None:
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor(patience=StepWatchdog(least=0.1)) as executor:
+        async with fake_executor(watchdog=StepWatchdog(min_s=0.1)) as executor:
             await executor.load(SPEC, lambda _: None)
             assert isinstance(await run_step(executor, make_step("starve"), BODY), Nack)
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)

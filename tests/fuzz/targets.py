@@ -14,7 +14,7 @@ import pxd.p2p
 import pxd.serving
 from pxd import wire
 from pxd.api.dialects import chat_completions, completions, messages, ollama, responses
-from pxd.executors.worker_messages import Command, ResponseFormatter, command_decoder, reply_decoder
+from pxd.executors.worker_messages import Command, WorkerReply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
 from pxd.p2p import rpc_calls
@@ -85,7 +85,7 @@ def _headers() -> Iterator[Target]:
     for name, kind, decoder in (
         ("frame headers", wire.Frame, wire.frame_decoder),
         ("command headers", Command, command_decoder),
-        ("reply headers", ResponseFormatter, reply_decoder),
+        ("reply headers", WorkerReply, reply_decoder),
     ):
         yield Target(
             name,
@@ -276,7 +276,7 @@ def all_targets() -> list[Target]:
             "replies",
             _frames(reply_decoder),
             (wire.WireError, StreamClosed),
-            _framed(ResponseFormatter),
+            _framed(WorkerReply),
         ),
         Target("yamux", _mux, (ProtocolViolation,), _MUX),
         Target(

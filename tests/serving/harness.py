@@ -262,7 +262,7 @@ class ArithmeticExecutor:
         self.checks += 1
         take(Checked(seconds=0.001, fault=self.fault))
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
         self._next_coding = quant
 
     async def run(self) -> None:

@@ -16,10 +16,10 @@ from pxd.executors.protocol import (
     MemoryReport,
     ModelDescription,
     Progress,
-    Scored,
     StageInfo,
     StepOutput,
     StepRejected,
+    TokenWithLogprobs,
 )
 from pxd.executors.worker_messages import (
     Describe,
@@ -30,8 +30,8 @@ from pxd.executors.worker_messages import (
     LoadProgress,
     Memory,
     ReadMemory,
-    ResponseFormatter,
-    SendAs,
+    SetWireQuant,
+    WorkerReply,
     reply_decoder,
 )
 from pxd.executors.worker_process import worker_environment
@@ -56,7 +56,7 @@ class RemoteEngine:
                 stdin=subprocess.DEVNULL,
                 env={**worker_environment(), scratch.VARIABLE: str(self._scratch)},
             )
-        self._frames: FrameSocket[ResponseFormatter] = FrameSocket(self._ours, reply_decoder)
+        self._frames: FrameSocket[WorkerReply] = FrameSocket(self._ours, reply_decoder)
 
     def close(self) -> None:
         self._frames.close()
@@ -64,11 +64,11 @@ class RemoteEngine:
         self.process.wait(TIMEOUT_S)
         scratch.remove(self._scratch)
 
-    def _ask(self, command: Any) -> tuple[ResponseFormatter, Buffer]:
+    def _ask(self, command: Any) -> tuple[WorkerReply, Buffer]:
         self._frames.send(command)
         return self._answer(lambda _: None)
 
-    def _answer(self, progress: Progress) -> tuple[ResponseFormatter, Buffer]:
+    def _answer(self, progress: Progress) -> tuple[WorkerReply, Buffer]:
         while True:
             reply, body = self._frames.receive()
             if isinstance(reply, LoadProgress):
@@ -102,15 +102,17 @@ class RemoteEngine:
                 raise StepRejected(reply.code, reply.reason, reply.requests)
             case Sampled():
                 return tuple(
-                    drawn.token if drawn.logprobs is None else Scored(drawn.token, drawn.logprobs)
-                    for drawn in reply.tokens
+                    sampled.token
+                    if sampled.logprobs is None
+                    else TokenWithLogprobs(sampled.token, sampled.logprobs)
+                    for sampled in reply.tokens
                 )
             case Step():
                 return reply.tensor, answer
         raise AssertionError(reply)
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
-        self._frames.send(SendAs(quant))
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
+        self._frames.send(SetWireQuant(quant))
 
     def memory(self) -> MemoryReport:
         reply, _ = self._ask(ReadMemory())

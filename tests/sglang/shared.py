@@ -43,7 +43,7 @@ class SharedEngine:
             progress(1.0)
         _loaded.move_to_end(spec)
         self._engine, info = _loaded[spec]
-        self.send_as(None)
+        self.set_wire_quant(None)
         self.release(())
         while len(_loaded) > MAX_PROCESSES:
             _loaded.popitem(last=False)[1][0].close()
@@ -66,8 +66,8 @@ class SharedEngine:
         )
         self.step(empty, b"")
 
-    def send_as(self, quant: ActivationQuant | None) -> None:
-        self._there.send_as(quant)
+    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
+        self._there.set_wire_quant(quant)
 
     def memory(self) -> MemoryReport:
         return self._there.memory()

@@ -50,7 +50,7 @@ class Stages:
         proposer: PromptLookup | None = None,
         **options: Any,
     ) -> dict[int, list[int]]:
-        """Everybody's answer. Up to two steps are in flight, or more where there is guessing."""
+        """Each request's output. Up to two steps are in flight, or more with speculation."""
         self.session += 1
         flights = 2 if proposer is None else 6
         config = SchedulerConfig(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)

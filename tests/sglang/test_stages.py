@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 
 from pxd.engine.blocks import blocks_for
 from pxd.engine.requests import EngineRequest
-from pxd.executors.protocol import ExecutorError, LoadSpec, Scored, StepRejected
+from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.test_under_load import Knowing
 from tests.sglang.remote import RemoteEngine, opened
@@ -73,7 +73,7 @@ class Direct:
         self.stages = stages
         stages.session += 1
         self.numbers, self.blocks = itertools.count(), itertools.count()
-        self.granted: dict[int, int] = {}
+        self.allocated: dict[int, int] = {}
 
     def step(
         self,
@@ -82,7 +82,7 @@ class Direct:
         releases: Sequence[int] = (),
         new_blocks: Sequence[NewBlocks] | None = None,
     ) -> tuple[Any, ...]:
-        """Run rows of (request, position, tokens, draws)."""
+        """Run rows of (request, position, tokens, num_samples)."""
         return self.stages.step(*self.made(rows, sampling, releases, new_blocks))
 
     def made(
@@ -92,14 +92,14 @@ class Direct:
         releases: Sequence[int] = (),
         new_blocks: Sequence[NewBlocks] | None = None,
     ) -> tuple[Step, bytes]:
-        new = [r for r in dict.fromkeys(row[0] for row in rows) if r not in self.granted]
+        new = [r for r in dict.fromkeys(row[0] for row in rows) if r not in self.allocated]
         tokens = np.array([token for row in rows for token in row[2]], "<i4")
         made = []
         for request, position, some, _ in rows:
-            has = self.granted.setdefault(request, 0)
+            has = self.allocated.setdefault(request, 0)
             wanted = max(0, blocks_for(position + len(some)) - has)
             made.append(NewBlocks(request, tuple(next(self.blocks) for _ in range(wanted))))
-            self.granted[request] += wanted
+            self.allocated[request] += wanted
         step = Step(
             pipeline="p",
             session=self.stages.session,
@@ -120,7 +120,7 @@ class Direct:
         return caught.value
 
 
-def test_answers_are_those_of_transformers(case: Case) -> None:
+def test_outputs_are_those_of_transformers(case: Case) -> None:
     assert Direct(case.stages).step([(1, 0, PROMPT, 1)]) == tuple(case.reference.answer(PROMPT, 1))
     requests = requests_of(random.Random(1), 6)
     wanted = {r.number: case.reference.answer(r.tokens, r.max_new) for r in requests}
@@ -136,11 +136,11 @@ def test_logits_are_those_of_transformers_at_any_chunk_boundary(case: Case) -> N
     for first in (1, 7, 19):
         direct = Direct(case.stages)
         direct.step([(1, 0, PROMPT[:first], 0)])
-        (drawn,) = direct.step([(1, first, PROMPT[first:], 1)], SCORED)
-        assert isinstance(drawn, (int, Scored))
+        (sampled,) = direct.step([(1, first, PROMPT[first:], 1)], SCORED)
+        assert isinstance(sampled, (int, TokenWithLogprobs))
     direct = Direct(case.stages)
-    (drawn,) = direct.step([(1, 0, PROMPT, 1)], SCORED)
-    for token, logprob in drawn.logprobs.top:
+    (sampled,) = direct.step([(1, 0, PROMPT, 1)], SCORED)
+    for token, logprob in sampled.logprobs.top:
         assert logprob == pytest.approx(float(wanted[token]), abs=1e-3)
 
 
@@ -154,12 +154,12 @@ def test_a_hidden_state_that_is_a_little_off_changes_the_logits(case: Case) -> N
         tensor, hidden = first.step(step, body)
         body = (np.frombuffer(hidden, "<f4") * np.float32(factor)).tobytes()
         step = msgspec.structs.replace(step, tensor=tensor)
-        (drawn,) = Stages(rest, 0).step(step, body)
-        scores.append(drawn.logprobs.top)
+        (sampled,) = Stages(rest, 0).step(step, body)
+        scores.append(sampled.logprobs.top)
     assert scores[0] == scores[1] != scores[2]
 
 
-def test_draws_depend_on_nothing_but_seed_and_position(case: Case) -> None:
+def test_samples_depend_on_nothing_but_seed_and_position(case: Case) -> None:
     requests = [
         msgspec.structs.replace(
             request, sampling=SamplingParams(temperature=0.9, top_p=0.95, seed=request.number)
@@ -205,7 +205,7 @@ def test_requests_end_with_their_release_and_with_the_session(case: Case) -> Non
     assert last.memory().requests == 1
 
 
-def test_hidden_states_that_are_not_finite_are_told_by_request(case: Case) -> None:
+def test_hidden_states_that_are_not_finite_are_reported_by_request(case: Case) -> None:
     if len(case.stages.engines) == 1:
         pytest.skip("hidden states do not leave the only stage")
     *_, last = case.stages.engines
@@ -231,15 +231,15 @@ def test_hidden_states_that_are_not_finite_are_told_by_request(case: Case) -> No
 
 
 @pytest.mark.parametrize("quant", ["fp8", "int8"])
-def test_hidden_states_are_coded_as_was_said_last(case: Case, quant: Any) -> None:
+def test_hidden_states_are_quantised_as_was_set_last(case: Case, quant: Any) -> None:
     first, *rest = case.stages.engines
     if not rest:
         pytest.skip("there is nothing between the stages")
     plain, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
-    first.send_as(quant)
-    coded, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
-    first.send_as(None)
-    assert (plain, coded) == (Tensor("f32", (20, 64)), Tensor("f32", (20, 64), quant))
+    first.set_wire_quant(quant)
+    quantized, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
+    first.set_wire_quant(None)
+    assert (plain, quantized) == (Tensor("f32", (20, 64)), Tensor("f32", (20, 64), quant))
 
 
 def test_a_pipeline_may_mix_executors(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Runs a stage with MLX and mlx-lm."""
+"""The MLX backend, on mlx-lm."""
 
 import resource
 

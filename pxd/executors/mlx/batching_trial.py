@@ -1,7 +1,7 @@
 """Tests whether a model can decode several requests in one batch, when a stage is loaded.
 
 Some models' code does not work with mlx-lm's left-padded batch caches: it fails, combines masks
-with the wrong dimension, or silently computes wrong numbers. So each stage tries it once.
+with the wrong dimension, or silently computes wrong values. So each stage tries it once.
 """
 
 import logging
@@ -28,7 +28,7 @@ def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
         return False
     try:
         _try_shapes(stage, dtype)
-        error, noise = _try_numbers(stage, dtype)
+        error, noise = _try_values(stage, dtype)
     except (AttributeError, IndexError, RuntimeError, TypeError, ValueError) as failure:
         log.info("requests will decode one by one; as a batch this model fails: %s", failure)
         return False
@@ -40,7 +40,7 @@ def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
 
 
 def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
-    """Whether several positions in one pass get the same results as one by one.
+    """Whether several tokens in one pass get the same results as one by one.
 
     One known model has masks that are right only for whole prompts.
     """
@@ -49,12 +49,14 @@ def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
     wanted = mx.concatenate(
         [stage.forward(inputs[:, i : i + 1], alone) for i in range(SHORT)], axis=1
     )
-    # Skip the check if sums are not finite: some models bar tokens with minus infinity.
+    # Skip the check if sums are not finite: some models suppress tokens with -inf.
     if not mx.isfinite(mx.logsumexp(wanted, axis=-1)).all().item():
         return True  # Nothing to compare; steps will report the error.
     error = _distance(stage.forward(inputs, together), wanted)
     if not error <= (TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE):
-        log.info("no guesses: a pass of several positions differs by %.3g of the output", error)
+        log.info(
+            "no speculative decoding: a pass of several tokens differs by %.3g of the output", error
+        )
         return False
     return True
 
@@ -67,7 +69,8 @@ def _chooses_blocks(stage: MlxStage) -> bool:
 
 
 def dummy_inputs(stage: MlxStage, batch: int, length: int, dtype: mx.Dtype) -> mx.array:
-    """Inputs of the right shape that are the same every time."""
+    """Fixed inputs: int32 ``(batch, length)`` for a first stage, else ``(batch, length, width)`` of
+    `dtype`."""
     key = mx.random.key(length)
     if stage.first:
         return mx.random.randint(0, stage.vocab_size, (batch, length), key=key)
@@ -100,7 +103,7 @@ def _try_shapes(stage: MlxStage, dtype: mx.Dtype) -> None:
             cache.filter(mx.array([1, 2]))
 
 
-def _try_numbers(stage: MlxStage, dtype: mx.Dtype) -> tuple[float, float]:
+def _try_values(stage: MlxStage, dtype: mx.Dtype) -> tuple[float, float]:
     """Return (error of a batch that needs padding, error of one that needs none)."""
     short, long = _filled(stage, SHORT, dtype), _filled(stage, LONG, dtype)
     # Merging copies, so the separate caches can continue from the same state.
@@ -118,6 +121,6 @@ def _try_numbers(stage: MlxStage, dtype: mx.Dtype) -> tuple[float, float]:
 def _distance(a: mx.array, b: mx.array) -> float:
     """Norm of the difference, relative to the norm of `b`; ignores infinities in `b`."""
     a, b = a.astype(mx.float32), b.astype(mx.float32)
-    # Some models bar tokens with minus infinity.
+    # Some models suppress tokens with -inf.
     a, b = mx.where(mx.isinf(b), 0, a), mx.where(mx.isinf(b), 0, b)
     return float(np.array(mx.linalg.norm(a - b) / mx.linalg.norm(b)))

@@ -1,8 +1,8 @@
-"""Maps the head's KV block numbers to storage on stages that keep each request's KV contiguous.
+"""Maps the head's KV block ids to storage on stages that keep each request's KV contiguous.
 
-The head names blocks; this module tracks which segment of KV holds each one. A segment belongs to
-one request and holds block i of its table at positions [i * BLOCK_TOKENS, (i + 1) * BLOCK_TOKENS).
-It outlives the request until the head has allocated all of its blocks to others.
+The head allocates blocks; this module tracks which segment of KV holds each one. A segment belongs
+to one request and holds block i of its table at positions [i * BLOCK_TOKENS, (i + 1) *
+BLOCK_TOKENS). It outlives the request until the head has allocated all of its blocks to others.
 """
 
 from collections.abc import Iterable, Mapping

@@ -13,7 +13,8 @@ from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 
 
 def weights_of(stage: MlxStage) -> dict[str, mx.array]:
-    """The weights that a stage has read, by name. A checksum of any other would load it."""
+    """The weights that a stage has read, by name, in their own shapes and dtypes. A checksum of any
+    other would load it."""
     everything: dict[str, mx.array] = dict(tree_flatten(stage.model.parameters()))
     if not isinstance(stage, PartialMlxStage):
         return everything
@@ -32,6 +33,7 @@ def weights_of(stage: MlxStage) -> dict[str, mx.array]:
 
 
 def checksum(array: mx.array) -> int:
+    """A CRC of the bits of an array of any shape and dtype."""
     if not array.size:
         return 0
     # Not flattened: no dimension may have 2**31 elements.

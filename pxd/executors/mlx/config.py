@@ -34,7 +34,7 @@ _UNCHANGED = frozenset({"architectures", "eos_token_id", "quantization", "quanti
 def read_config(path: Path, *, tied: bool = True) -> Config:
     """The configuration of the model in `path` for mlx-lm's classes. Raises `ExecutorError`.
 
-    `tied` False says that the files have a separate output projection, whatever the setting says.
+    `tied` False says that the files have a separate `lm_head`, whatever the setting says.
     """
     config = load_config(path)
     if config.get("model_file") is not None:
@@ -58,11 +58,11 @@ def read_config(path: Path, *, tied: bool = True) -> Config:
 
 def _check_quantization(config: Config) -> None:
     """Raises `ExecutorError` for quantised weights that neither mlx-lm nor pxd can read."""
-    said = config["quantization_config"]
+    quantization = config["quantization_config"]
     if isinstance(config.get("quantization"), dict) or format_of(config) is not None:
         return
-    method = said.get("quant_method") if isinstance(said, dict) else said
-    if method not in _READ_BY_MLX_LM and not is_mxfp8(said):
+    method = quantization.get("quant_method") if isinstance(quantization, dict) else quantization
+    if method not in _READ_BY_MLX_LM and not is_mxfp8(quantization):
         raise ExecutorError(
             f"it is quantised with {method}, which the mlx executor cannot read; use the original "
             "model with `pxd models use --quantize 4`"
@@ -146,7 +146,7 @@ def _spelled_out(config: Config) -> Config:
     usual = rotary_of(config, "full_attention") or rotary
     kind = usual.get("rope_type") or usual.get("type") or "default"
     config["rope_scaling"] = None if kind == "default" else {**usual, "type": kind}
-    for names, setting in _PLACES.items():
+    for names, setting in _ROPE_ALIASES.items():
         if usual.get(setting) is not None:
             config |= dict.fromkeys(names, usual[setting])
     local = rotary_of(config, "sliding_attention") or {}
@@ -157,7 +157,7 @@ def _spelled_out(config: Config) -> Config:
 
 _GRANITE_TYPES = {"linear_attention": "mamba", "full_attention": "attention"}
 
-_PLACES = {
+_ROPE_ALIASES = {
     ("rope_theta", "rotary_emb_base"): "rope_theta",
     ("partial_rotary_factor", "rotary_pct"): "partial_rotary_factor",
 }

@@ -13,7 +13,7 @@ from pxd.executors.mlx.cut_values import Arguments, Path
 
 
 @dataclass
-class Call:
+class LayerCall:
     """One layer's call in a dry run."""
 
     layer: int
@@ -27,10 +27,11 @@ class Call:
     handed_on: mx.array  # what the next layer gets instead of `hidden`
 
 
-class Crossings:
+class CutAnalysis:
     """Finds the values, besides the hidden state, that cross each cut of a model."""
 
-    def __init__(self, calls: Sequence[Call], tokens: mx.array, logits: mx.array) -> None:
+    def __init__(self, calls: Sequence[LayerCall], tokens: mx.array, logits: mx.array) -> None:
+        """`tokens`, int32 ``(1, n)``, and `logits`, float ``(1, n, vocab)``, are the dry run's."""
         self._count = len(calls)
         named = {"given_0": tokens, f"made_{self._count}": logits}
         for call in calls:
@@ -38,26 +39,26 @@ class Crossings:
             named[f"given_{call.layer + 1}"] = call.handed_on
         hidden = {id(array) for array in named.values()}
         self.uses: list[list[tuple[int, Path]]] = []  # by value: the layers that got it, and where
-        numbers: dict[int, int] = {}
+        value_ids: dict[int, int] = {}
         for call in calls:
             for path, array in call.arrays.items():
                 if id(array) in hidden:
                     continue
-                if id(array) not in numbers:
-                    numbers[id(array)] = len(self.uses)
+                if id(array) not in value_ids:
+                    value_ids[id(array)] = len(self.uses)
                     named[f"value_{len(self.uses)}"] = array
                     self.uses.append([])
-                self.uses[numbers[id(array)]].append((call.layer, path))
-        self._makers: dict[int, int] = {}
+                self.uses[value_ids[id(array)]].append((call.layer, path))
+        self._producers: dict[int, int] = {}
         self._returned: defaultdict[int, set[int]] = defaultdict(set)
         for call in calls:
             given = {id(array) for array in call.arrays.values()}
             for array in call.returned:
-                if id(array) in numbers:
-                    self._returned[numbers[id(array)]].add(call.layer)
+                if id(array) in value_ids:
+                    self._returned[value_ids[id(array)]].add(call.layer)
             for array in (*call.returned, *call.made):
-                if id(array) in numbers and id(array) not in given:
-                    self._makers.setdefault(numbers[id(array)], call.layer)
+                if id(array) in value_ids and id(array) not in given:
+                    self._producers.setdefault(value_ids[id(array)], call.layer)
         self._sources = sources_of(named)
         self._levels: dict[int, frozenset[int]] = {}
 
@@ -84,16 +85,16 @@ class Crossings:
         levels = self._levels_of(value)
         if not levels or min(levels) >= cut:
             return True
-        if max(levels) < cut and self._is_given(value, user, cut):
+        if max(levels) < cut and self._is_argument(value, user, cut):
             found.add(value)
             return True
         # Code between layers can compute a value only from inputs that this stage knows.
-        maker = self._makers.get(value, -1)
-        return cut <= maker <= user and all(
-            self._is_known(inner, maker, cut, found) for inner in self._sources[source]
+        producer = self._producers.get(value, -1)
+        return cut <= producer <= user and all(
+            self._is_known(inner, producer, cut, found) for inner in self._sources[source]
         )
 
-    def _is_given(self, value: int, user: int, cut: int) -> bool:
+    def _is_argument(self, value: int, user: int, cut: int) -> bool:
         """Whether `user` gets it as an argument, or from a layer that returned its own argument."""
         layers = {layer for layer, _ in self.uses[value] if layer >= cut}
         return user in layers or any(layer < user for layer in layers & self._returned[value])
@@ -118,7 +119,8 @@ _EDGE = re.compile(
 def sources_of(arrays: Mapping[str, mx.array]) -> dict[str, set[str]]:
     """The arrays that each array is computed from, as far back as the nearest named ones.
 
-    Nothing is evaluated. MLX shows its graphs only as DOT text, so this parses that.
+    They may have any shape and dtype; nothing is evaluated. MLX shows its graphs only as DOT text,
+    so this parses that.
     """
     text = io.StringIO()
     mx.export_to_dot(text, **arrays)

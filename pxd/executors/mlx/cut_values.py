@@ -20,11 +20,11 @@ Path = tuple[Any, ...]
 """Where an array is in a call: a position or keyword, then items or attributes inside it."""
 
 PARTS = 3
-"""How many 16-bit numbers add up to a float32: its 24 significant bits are 3 times 8."""
+"""How many 16-bit floats add up to a float32: its 24 significant bits are 3 times 8."""
 
 
 @dataclass(frozen=True)
-class Carried:
+class CarriedValue:
     """Describes a value that is sent along with the hidden state."""
 
     uses: tuple[tuple[int, Path], ...]  # the layers that receive it, and where
@@ -33,22 +33,23 @@ class Carried:
     dtype: mx.Dtype | None  # None if it is the hidden state's own
 
     @property
-    def numbers(self) -> int:
-        """How many numbers the value has for each position."""
+    def size(self) -> int:
+        """How many elements the value has for each token."""
         return math.prod(self.rest)
 
     def parts(self, hidden: mx.Dtype) -> int:
-        """How many numbers of the hidden state's type encode each number of the value."""
+        """How many elements of the hidden state's dtype encode each element of the value."""
         return 1 if self.dtype is None or hidden == mx.float32 else PARTS
 
 
-def columns(carried: Sequence[Carried], hidden: mx.Dtype) -> int:
+def columns(carried: Sequence[CarriedValue], hidden: mx.Dtype) -> int:
     """How many columns these values add to a hidden state of this type."""
-    return sum(one.numbers * one.parts(hidden) for one in carried)
+    return sum(one.size * one.parts(hidden) for one in carried)
 
 
-def pack(hidden: mx.array, carried: Sequence[Carried], values: Sequence[mx.array]) -> mx.array:
-    """Append values to hidden states ``(batch, n, hidden)`` as columns."""
+def pack(hidden: mx.array, carried: Sequence[CarriedValue], values: Sequence[mx.array]) -> mx.array:
+    """Append values to float hidden states ``(batch, n, hidden)``. Returns ``(batch, n, hidden +
+    columns)`` of the same dtype."""
     found = [hidden]
     for one, value in zip(carried, values, strict=True):
         rest = value.transpose(one.order).reshape(*hidden.shape[:2], -1)
@@ -59,12 +60,13 @@ def pack(hidden: mx.array, carried: Sequence[Carried], values: Sequence[mx.array
 
 
 def unpack(
-    packed: mx.array, carried: Sequence[Carried], hidden_size: int
+    packed: mx.array, carried: Sequence[CarriedValue], hidden_size: int
 ) -> tuple[mx.array, list[mx.array]]:
-    """Undo `pack`: return the hidden states and the values."""
+    """Undo `pack` for float ``(batch, n, hidden + columns)``: return the hidden states ``(batch, n,
+    hidden)``, and the values in their original shapes and dtypes."""
     values, begin = [], hidden_size
     for one in carried:
-        end = begin + one.numbers * one.parts(packed.dtype)
+        end = begin + one.size * one.parts(packed.dtype)
         parts = list(mx.split(packed[..., begin:end], one.parts(packed.dtype), axis=-1))
         begin, whole = end, parts.pop()
         while parts:
@@ -86,7 +88,7 @@ def copied(arguments: Arguments) -> Arguments:
 
 
 def arrays_in(arguments: Arguments) -> dict[Path, mx.array]:
-    """All arrays in a call's arguments, except those in caches."""
+    """All arrays in a call's arguments, of any shape and dtype, except those in caches."""
     return dict(found for key, value in arguments.items() for found in _walk(value, (key,)))
 
 
@@ -94,8 +96,8 @@ def _walk(value: Any, path: Path) -> Iterator[tuple[Path, mx.array]]:
     if isinstance(value, mx.array):
         yield path, value
     elif isinstance(value, list | tuple):
-        for place, item in enumerate(value):
-            yield from _walk(item, (*path, place))
+        for index, item in enumerate(value):
+            yield from _walk(item, (*path, index))
     elif _is_bundle(value):
         for name, item in vars(value).items():
             if isinstance(item, mx.array):
@@ -119,7 +121,7 @@ def at(path: Path, arguments: Arguments) -> Any:
 
 
 def replaced(holder: Any, steps: Sequence[Any], value: mx.array) -> Any:
-    """Copy an argument, with `value` in place of the array at `steps`."""
+    """Copy an argument, with `value`, of any shape and dtype, replacing the array at `steps`."""
     if not steps:
         return value
     step, *rest = steps

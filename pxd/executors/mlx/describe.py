@@ -13,7 +13,7 @@ from pxd.executors.mlx.split import MlxSplitPlan, plan_split
 from pxd.executors.mlx.stage import vocab_size_of
 from pxd.executors.protocol import ExecutorError, ModelDescription
 
-DRY_RUN_BYTES = 4  # a skeleton's numbers are float32
+DRY_RUN_BYTES = 4  # a skeleton's weights are float32
 
 
 def describe(path: Path) -> ModelDescription:
@@ -40,10 +40,10 @@ def describe(path: Path) -> ModelDescription:
         ) from error
     dtype: mx.Dtype = getattr(mx, checkpoint.dtype)
     kv_bytes = [0] * plan.layers
-    for place in set(plan.cache_of.values()):
+    for index in set(plan.cache_of.values()):
         # A cache that several layers share counts for the first of them.
-        first = min(layer for layer, used in plan.cache_of.items() if used == place)
-        kv_bytes[first] = plan.token_bytes[place] * dtype.size // DRY_RUN_BYTES
+        first = min(layer for layer, used in plan.cache_of.items() if used == index)
+        kv_bytes[first] = plan.token_bytes[index] * dtype.size // DRY_RUN_BYTES
     return describe_with(
         checkpoint,
         hidden_size=plan.hidden_size

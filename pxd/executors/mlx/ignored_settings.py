@@ -14,7 +14,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 
 _ACTIVATIONS = ("hidden_act", "hidden_activation", "activation_function", "mlp_hidden_act")
-_TELLING = (
+_SIGNIFICANT = (
     *_ACTIVATIONS,
     "add_cross_attention",
     "attn_logit_softcapping",
@@ -57,7 +57,7 @@ def check_ignored(model: nn.Module, config: Config) -> None:
         return
     usual = CONFIG_MAPPING[text["model_type"]]().to_dict()
     words = set(re.findall(r"\w+", "".join(_sources(model))))
-    for name in _TELLING:
+    for name in _SIGNIFICANT:
         if name not in text or name not in usual or name in words:
             continue
         value = text[name]

@@ -42,7 +42,7 @@ Weights = dict[str, mx.array]
 ARRAYS_AT_A_TIME = 16
 
 _ANY = {"group_size": 64, "bits": 8}
-"""Has mlx-lm look at the weights themselves: each may be packed in another way."""
+"""Makes mlx-lm inspect the weights themselves: each may be packed in another way."""
 
 
 class LoadedStage(NamedTuple):
@@ -96,12 +96,12 @@ def load_stage(
     start: int,
     end: int,
     progress: Progress,
-    check_room: Callable[[int], None] = lambda _: None,
+    check_memory: Callable[[int], None] = lambda _: None,
 ) -> LoadedStage:
     """Load layers [start, end). Raises `ExecutorError`, also for a range that is not allowed.
 
-    `check_room` gets the number of bytes that the weights will take, before they are read. Whatever
-    it raises is passed on.
+    `check_memory` gets the number of bytes that the weights will take, before they are read.
+    Whatever it raises is passed on.
     """
     # Garbage must not take memory during loading.
     gc.collect()
@@ -122,7 +122,7 @@ def load_stage(
     own = [layer.parameters() for layer in stage.own_layers]
     arrays = [array for _, array in tree_flatten(own)]
     total = sum(array.nbytes for array in arrays) or 1
-    check_room(ends + total)
+    check_memory(ends + total)
     done = 0
     # Converting a weight takes several times its size for a moment.
     count = ARRAYS_AT_A_TIME if loading.other is None else 1
@@ -146,8 +146,8 @@ def check_weights(directory: Path, checkpoint: Checkpoint) -> nn.Module:
 def first_values(
     directory: Path, checkpoint: Checkpoint, names: Collection[str], count: int
 ) -> dict[str, np.ndarray]:
-    """The first `count` numbers of each parameter in `names`, as mlx-lm computes with them. Raises
-    `ExecutorError`."""
+    """The first values of each parameter in `names`, as float32 ``(count,)``, as mlx-lm computes
+    with them. Raises `ExecutorError`."""
     parameters = dict(tree_flatten(check_weights(directory, checkpoint).parameters()))
     if unknown := {*names} - parameters.keys():
         raise ExecutorError(f"mlx-lm's model has no {listed(unknown)}")
@@ -299,7 +299,7 @@ class _Loading:
 
 
 def _is_copy(name: str, weights: Weights) -> bool:
-    """Whether this is an output projection that equals the embedding, for a model whose code uses
+    """Whether this is an `lm_head` that equals the embedding, for a model whose code uses
     the embedding instead."""
     return LM_HEAD.search(name) is not None and any(
         EMBEDDING.search(other) and other != name and mx.array_equal(weight, weights[name]).item()

@@ -16,7 +16,7 @@ MAX_SCORES = 1 << 32
 with a `head_dim` of 64, this keeps its scores to 256 MiB for any prompt."""
 
 
-class Chunk(NamedTuple):
+class RowChunk(NamedTuple):
     """Tokens [start, end) of the batch, which belong to one row and begin at `position`."""
 
     row: int
@@ -27,21 +27,23 @@ class Chunk(NamedTuple):
     sampled: bool  # whether the logits of these tokens are needed
 
 
-def split_batch(batch: ForwardBatch, hidden_size: int, *, batch_decodes: bool) -> list[list[Chunk]]:
+def split_batch(
+    batch: ForwardBatch, hidden_size: int, *, batch_decodes: bool
+) -> list[list[RowChunk]]:
     """The chunks of each pass, in the order in which to run them. Only decodes share a pass."""
-    prefills: list[Chunk] = []
-    verifies: list[Chunk] = []
-    decodes: list[Chunk] = []
+    prefills: list[RowChunk] = []
+    verifies: list[RowChunk] = []
+    decodes: list[RowChunk] = []
     start = 0
     for index, row in enumerate(batch.rows):
         # The last token of a prompt is a normal decode: the logits before it are never needed.
         unsampled, end = row.count - row.num_samples, start + row.count
         if unsampled:
             prefills.append(
-                Chunk(index, row.request, row.position, start, start + unsampled, False)
+                RowChunk(index, row.request, row.position, start, start + unsampled, False)
             )
         if row.num_samples:
-            chunk = Chunk(
+            chunk = RowChunk(
                 index, row.request, row.position + unsampled, start + unsampled, end, True
             )
             (decodes if row.num_samples == 1 else verifies).append(chunk)
@@ -58,7 +60,7 @@ def split_batch(batch: ForwardBatch, hidden_size: int, *, batch_decodes: bool) -
     return [*passes, together] if together else passes
 
 
-def _limited(chunk: Chunk, hidden_size: int) -> list[Chunk]:
+def _limited(chunk: RowChunk, hidden_size: int) -> list[RowChunk]:
     """Split a chunk if its attention would take too much memory."""
     if mx.default_device().type != mx.DeviceType.cpu:
         return [chunk]

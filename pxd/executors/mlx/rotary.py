@@ -18,8 +18,9 @@ _KINDS = frozenset({"default", "linear", "llama3", "yarn", "longrope", "proporti
 
 
 class Rotary(nn.Module):
-    """Rotates pairs of the first columns. `lengths` are the positions per radian of each pair, and
-    `factor` multiplies these columns."""
+    """RoPE on the first `dims` columns of float ``(batch, heads, n, head_dim)``. `lengths`, float
+    ``(dims / 2,)``, are the positions per radian of each pair; `factor` multiplies these
+    columns."""
 
     def __init__(self, lengths: np.ndarray, factor: float, *, traditional: bool) -> None:
         super().__init__()
@@ -58,15 +59,15 @@ def _correct(layer: nn.Module, path: str, built: nn.Module, settings: Config, te
     kind = settings.get("rope_type") or settings.get("type") or "default"
     if kind not in _KINDS:
         return
-    lengths, factor = _wanted(kind, settings, _dims(built, kind, settings, text), text)
-    had, had_factor = _numbers(built)
+    lengths, factor = _expected_params(kind, settings, _dims(built, kind, settings, text), text)
+    had, had_factor = _current_params(built)
     if had.shape == lengths.shape and np.allclose(had, lengths, 1e-4) and had_factor == factor:
         return
     *parents, name = path.split(".")
-    place: Any = layer
+    owner: Any = layer
     for parent in parents:
-        place = place[int(parent)] if isinstance(place, list) else place[parent]
-    place[name] = Rotary(lengths, factor, traditional=getattr(built, "traditional", False))
+        owner = owner[int(parent)] if isinstance(owner, list) else owner[parent]
+    owner[name] = Rotary(lengths, factor, traditional=getattr(built, "traditional", False))
 
 
 def _dims(built: Any, kind: str, settings: Config, text: Config) -> int:
@@ -78,7 +79,7 @@ def _dims(built: Any, kind: str, settings: Config, text: Config) -> int:
     return int(size * part)
 
 
-def _numbers(built: Any) -> tuple[np.ndarray, float]:
+def _current_params(built: Any) -> tuple[np.ndarray, float]:
     """The arguments with which `Rotary` would do the same."""
     factor = float(getattr(built, "mscale", None) or getattr(built, "_scale", None) or 1.0)
     if "_freqs" in built:
@@ -90,10 +91,12 @@ def _plain(theta: float, dims: int) -> np.ndarray:
     return np.asarray(theta ** (np.arange(0, dims, 2) / dims))
 
 
-def _wanted(kind: str, settings: Config, dims: int, text: Config) -> tuple[np.ndarray, float]:
+def _expected_params(
+    kind: str, settings: Config, dims: int, text: Config
+) -> tuple[np.ndarray, float]:
     theta, scale = settings.get("rope_theta", 10000.0), settings.get("factor") or 1.0
-    most = text.get("max_position_embeddings") or 0
-    trained = settings.get("original_max_position_embeddings") or most
+    max_positions = text.get("max_position_embeddings") or 0
+    trained = settings.get("original_max_position_embeddings") or max_positions
     lengths, factor = _plain(theta, dims), settings.get("attention_factor")
     if kind == "linear":
         return lengths * scale, 1.0
@@ -108,12 +111,12 @@ def _wanted(kind: str, settings: Config, dims: int, text: Config) -> tuple[np.nd
     if kind == "yarn":
         return _yarn(settings, dims, trained), _yarn_factor(settings) if factor is None else factor
     if kind == "longrope":
-        scale = settings.get("factor") or most / trained
+        scale = settings.get("factor") or max_positions / trained
         if factor is None:
             factor = math.sqrt(1 + math.log(scale) / math.log(trained)) if scale > 1 else 1.0
         # Use one factor for all positions: results must not depend on how long a request gets.
         return lengths * np.array(
-            settings["long_factor" if most > trained else "short_factor"]
+            settings["long_factor" if max_positions > trained else "short_factor"]
         ), factor
     return lengths, 1.0
 
@@ -121,11 +124,14 @@ def _wanted(kind: str, settings: Config, dims: int, text: Config) -> tuple[np.nd
 def _yarn(settings: Config, dims: int, trained: int) -> np.ndarray:
     theta, lengths = settings["rope_theta"], _plain(settings["rope_theta"], dims)
 
-    def place(turns: float) -> float:
+    def correction_dim(turns: float) -> float:
         """The index of the pair that makes this many turns within the trained length."""
         return dims * math.log(trained / (turns * 2 * math.pi)) / (2 * math.log(theta))
 
-    low, high = place(settings.get("beta_fast") or 32), place(settings.get("beta_slow") or 1)
+    low, high = (
+        correction_dim(settings.get("beta_fast") or 32),
+        correction_dim(settings.get("beta_slow") or 1),
+    )
     if settings.get("truncate", True):
         low, high = math.floor(low), math.ceil(high)
     low, high = max(low, 0), min(high, dims - 1)

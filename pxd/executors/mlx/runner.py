@@ -10,7 +10,7 @@ import numpy as np
 from pxd.executors.mlx.checksums import checksum, weights_of
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.ops import MlxOps
-from pxd.executors.mlx.passes import Chunk, split_batch
+from pxd.executors.mlx.passes import RowChunk, split_batch
 from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
@@ -75,7 +75,7 @@ class MlxRunner:
         )
 
     def _run_alone(
-        self, inputs: mx.array, chunk: Chunk, caches: Caches, batch: ForwardBatch
+        self, inputs: mx.array, chunk: RowChunk, caches: Caches, batch: ForwardBatch
     ) -> tuple[mx.array, mx.array | None]:
         """Return the output ``(tokens, width)``, and float32 hidden states for pooling, if needed.
 
@@ -89,8 +89,8 @@ class MlxRunner:
         return output[0], None if normed is None else normed[0].astype(mx.float32)
 
     def _run_decodes(
-        self, inputs: mx.array, chunks: list[Chunk]
-    ) -> tuple[list[Chunk], Caches, mx.array]:
+        self, inputs: mx.array, chunks: list[RowChunk]
+    ) -> tuple[list[RowChunk], Caches, mx.array]:
         """Return the chunks in the order of their batch, its caches, and its output ``(requests,
         width)``."""
         by_request = {chunk.request: chunk for chunk in chunks}

@@ -62,11 +62,11 @@ def _own_mask(layer: nn.Module, window: int) -> None:
     signature = inspect.signature(kind.__call__)
 
     def call(self: Any, x: Any, *args: Any, **kwargs: Any) -> Any:
-        given = signature.bind(self, x, *args, **kwargs)
-        mask, cache = (given.arguments.get(name) for name in ("mask", "cache"))
+        bound = signature.bind(self, x, *args, **kwargs)
+        mask, cache = (bound.arguments.get(name) for name in ("mask", "cache"))
         as_array = mask is not None and not isinstance(mask, str)
         own = create_attention_mask(x, cache, window or None, return_array=as_array)
-        given.arguments["mask"] = own
-        return kind.__call__(*given.args, **given.kwargs)
+        bound.arguments["mask"] = own
+        return kind.__call__(*bound.args, **bound.kwargs)
 
     layer.__class__ = type(kind.__name__, (kind,), {"__call__": call})

@@ -16,10 +16,10 @@ import mlx.core as mx
 import mlx.nn as nn
 from mlx_lm.models.cache import make_prompt_cache
 
-from pxd.executors.mlx.cut_analysis import Call, Crossings
+from pxd.executors.mlx.cut_analysis import CutAnalysis, LayerCall
 from pxd.executors.mlx.cut_values import (
     Arguments,
-    Carried,
+    CarriedValue,
     arguments_of,
     arrays_in,
     copied,
@@ -46,7 +46,9 @@ class MlxSplitPlan:
     cache_of: dict[int, int] = field(default_factory=dict)  # by layer, the index of its cache
     tuples: int | None = None  # how many values a layer returns; None for the hidden state alone
     hidden_at: Any = 0  # the layer argument that holds the hidden state
-    carried: dict[int, tuple[Carried, ...]] = field(default_factory=dict)  # extra values, by cut
+    carried: dict[int, tuple[CarriedValue, ...]] = field(
+        default_factory=dict
+    )  # extra values, by cut
     arguments: dict[int, Arguments] = field(default_factory=dict)  # by layer, if any are carried
 
 
@@ -92,16 +94,16 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
     shape = calls[0].hidden.shape
     if len(shape) != 3 or shape[:2] != (1, DRY_RUN_TOKENS):
         raise CannotSplit(f"its hidden state has the unusual shape {shape}")
-    places = {id(cache): place for place, cache in enumerate(caches)}
+    indices = {id(cache): index for index, cache in enumerate(caches)}
     cache_of = {
-        call.layer: places[id(argument)]
+        call.layer: indices[id(argument)]
         for call in calls
         for argument in (*call.arguments.values(), *call.filled)
-        if id(argument) in places
+        if id(argument) in indices
     }
-    carried = _carried(model, found, calls, Crossings(calls, tokens, logits))
-    for place in set(cache_of.values()):
-        users = [layer for layer, used in cache_of.items() if used == place]
+    carried = _carried(model, found, calls, CutAnalysis(calls, tokens, logits))
+    for index in set(cache_of.values()):
+        users = [layer for layer, used in cache_of.items() if used == index]
         for cut in range(min(users) + 1, max(users) + 1):
             carried.pop(cut, None)
     return MlxSplitPlan(
@@ -121,23 +123,23 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
 
 def _dry_run(
     model: nn.Module, found: LayerList, caches: list[Any], tokens: mx.array
-) -> tuple[list[Call], mx.array]:
-    calls: list[Call] = []
+) -> tuple[list[LayerCall], mx.array]:
+    calls: list[LayerCall] = []
 
     def probe(number: int, layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
         empty = [cache for cache in caches if cache.empty()]
-        given = arguments_of(args, kwargs)
+        passed = arguments_of(args, kwargs)
         # Copy them now, because layers may change their arguments.
-        arguments, arrays = copied(given), arrays_in(given)
+        arguments, arrays = copied(passed), arrays_in(passed)
         output = layer(*args, **kwargs)
         hidden = output if isinstance(output, mx.array) else output[0]
         fresh = mx.zeros(hidden.shape, hidden.dtype)
         calls.append(
-            Call(
+            LayerCall(
                 layer=number,
                 arguments=arguments,
                 arrays=arrays,
-                made=list(arrays_in(given).values()),
+                made=list(arrays_in(passed).values()),
                 # A cache counts as used by the layer that gets it or fills it.
                 filled=[cache for cache in empty if not cache.empty()],
                 output=output,
@@ -160,7 +162,7 @@ def _dry_run(
     return calls, logits
 
 
-def _hidden_at(calls: list[Call]) -> Any:
+def _hidden_at(calls: list[LayerCall]) -> Any:
     """Where layers receive the hidden state: usually as the first argument, under any name."""
     for before, after in pairwise(calls):
         for key, value in after.arguments.items():
@@ -170,12 +172,12 @@ def _hidden_at(calls: list[Call]) -> Any:
 
 
 def _carried(
-    model: nn.Module, found: LayerList, calls: list[Call], crossings: Crossings
-) -> dict[int, tuple[Carried, ...]]:
+    model: nn.Module, found: LayerList, calls: list[LayerCall], analysis: CutAnalysis
+) -> dict[int, tuple[CarriedValue, ...]]:
     """What crosses each cut besides the hidden state; cuts that are not listed are not allowed."""
-    values = {cut: crossings.carried(cut) for cut in range(1, len(calls))}
+    values = {cut: analysis.carried(cut) for cut in range(1, len(calls))}
     wanted = frozenset().union(*(each for each in values.values() if each))
-    known = _described(model, found, calls, crossings, sorted(wanted)) if wanted else {}
+    known = _described(model, found, calls, analysis, sorted(wanted)) if wanted else {}
     return {
         cut: tuple(known[value] for value in sorted(each))
         for cut, each in values.items()
@@ -186,14 +188,13 @@ def _carried(
 def _described(
     model: nn.Module,
     found: LayerList,
-    calls: list[Call],
-    crossings: Crossings,
+    calls: list[LayerCall],
+    analysis: CutAnalysis,
     wanted: Sequence[int],
-) -> dict[int, Carried]:
+) -> dict[int, CarriedValue]:
     """Describe the values that have a separate part for each position.
 
-    A second run, continuing a first one in bfloat16, shows which axis is which and the number
-    types.
+    A second run, continuing a first one in bfloat16, shows which axis is which and the dtypes.
     """
     parameters = model.parameters()
     model.set_dtype(mx.bfloat16)
@@ -205,12 +206,12 @@ def _described(
         model.update(parameters)
     known = {}
     for value in wanted:
-        layer, path = crossings.uses[value][0]
+        layer, path = analysis.uses[value][0]
         array = later[layer].arrays[path]
         order = axes_of(calls[layer].arrays[path].shape, array.shape)
         if order is not None:
-            known[value] = Carried(
-                uses=tuple(crossings.uses[value]),
+            known[value] = CarriedValue(
+                uses=tuple(analysis.uses[value]),
                 order=order,
                 rest=tuple(array.shape[axis] for axis in order[2:]),
                 dtype=None if array.dtype == later[layer].hidden.dtype else array.dtype,

@@ -3,7 +3,7 @@
 The model's `__call__` still handles masks, scales and layer order. Stand-ins that do nothing
 replace the layers of other stages, each at its own index. The one before `start` inserts the
 incoming hidden state; the last own layer is tapped for the outgoing one. What the model computes
-around that (embedding of dummy tokens, norm, head) is never evaluated and so costs nothing.
+around that (embedding of dummy tokens, norm, `lm_head`) is never evaluated and so costs nothing.
 """
 
 from collections import defaultdict
@@ -18,7 +18,7 @@ from mlx_lm.models.cache import make_prompt_cache
 
 from pxd.executors.checkpoints import check_skip
 from pxd.executors.mlx.cut_values import (
-    Carried,
+    CarriedValue,
     Path,
     arguments_of,
     at,
@@ -61,9 +61,11 @@ class MlxStage:
         return make_prompt_cache(self.model)
 
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
-        """Build the graph for token ids ``(batch, n)`` or hidden states ``(batch, n, hidden)``.
+        """Build the graph for int32 token ids ``(batch, n)`` or hidden states ``(batch, n,
+        width)``.
 
-        Returns hidden states, or logits ``(batch, n, vocab_size)`` on the last stage, unevaluated.
+        Returns hidden states ``(batch, n, width)``, or from the last stage logits ``(batch, n,
+        vocab)``, in the model's dtype. Nothing is evaluated.
         """
         return self.model(inputs, cache=caches)
 
@@ -91,8 +93,8 @@ class MlxStage:
         inner.__class__ = type(kind.__name__, (kind,), {"__call__": call})
 
     def forward_normed(self, inputs: mx.array, caches: Caches) -> tuple[mx.array, mx.array | None]:
-        """Like `forward`, with the hidden states that the model's projection gets; None if its code
-        does not show them."""
+        """Like `forward`, and also return the input of `lm_head`, ``(batch, n, hidden)`` in the
+        model's dtype; None if the model's code does not expose it."""
         # Kept only here: whoever holds them makes MLX copy the caches instead of extending them.
         normed: list[mx.array] = []
         self._normed = normed
@@ -108,7 +110,7 @@ class PartialMlxStage(MlxStage):
 
     A request's caches are those of the own layers, then *shadows*: one for each kind of attention
     cache that only other stages own. The model makes masks from some cache of each kind, and a
-    shadow has the right length while holding one number per position.
+    shadow has the right length while holding one element per token.
     """
 
     def __init__(self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int) -> None:
@@ -120,25 +122,27 @@ class PartialMlxStage(MlxStage):
         self._all_layers = list(found.layers)
         # During a forward pass: the hidden state on its way in or out, and the carried values.
         self._hidden: Any = None
-        self._values: dict[Carried, mx.array] = {}
+        self._values: dict[CarriedValue, mx.array] = {}
         self._cut(start)
 
     def _cut(self, start: int) -> None:
-        """Put stand-ins in the place of all layers but [start, end)."""
+        """Replace all layers but [start, end) with stand-ins."""
         plan, end = self._plan, self._end
         self._start, self.own_layers = start, self._all_layers[start:end]
-        self._brings, self._sends = plan.carried.get(start, ()), plan.carried.get(end, ())
+        self._incoming, self._outgoing = plan.carried.get(start, ()), plan.carried.get(end, ())
         self._choose_caches()
-        taken: defaultdict[int, dict[Path, Carried]] = defaultdict(dict)
-        for one in self._sends:
-            if one not in self._brings:
+        taken: defaultdict[int, dict[Path, CarriedValue]] = defaultdict(dict)
+        for one in self._outgoing:
+            if one not in self._incoming:
                 # Take a value once: later layers may not get it, as this one returns nothing.
                 user, path = next(use for use in one.uses if use[0] >= end)
                 taken[user][path] = one
         self._layers[:] = self._all_layers
         for number, layer in enumerate(self._all_layers):
             if not start <= number < end:
-                self._layers[number] = Standin(layer, partial(self._pass_by, number, taken[number]))
+                self._layers[number] = Standin(
+                    layer, partial(self._skip_layer, number, taken[number])
+                )
 
     def skip_to(self, layer: int) -> None:
         check_skip(self._plan.splits, self.start, self._end, layer)
@@ -149,12 +153,12 @@ class PartialMlxStage(MlxStage):
         """Start to capture the outgoing hidden state, and to feed carried values to layers. The
         layers involved leave the parameter tree."""
         for number, layer in enumerate(self.own_layers, self._start):
-            fed = {path: one for one in self._brings for user, path in one.uses if user == number}
+            fed = {path: one for one in self._incoming for user, path in one.uses if user == number}
             if fed or (number == self._end - 1 and not self.last):
                 self._layers[number] = Standin(layer, partial(self._run_own, number, layer, fed))
 
-    def _pass_by(
-        self, number: int, taken: Mapping[Path, Carried], *args: Any, **kwargs: Any
+    def _skip_layer(
+        self, number: int, taken: Mapping[Path, CarriedValue], *args: Any, **kwargs: Any
     ) -> Any:
         """Stand in for another stage's layer: pass the input on, or insert the hidden state.
 
@@ -169,7 +173,12 @@ class PartialMlxStage(MlxStage):
         return hidden if self._plan.tuples is None else (hidden, *extras)
 
     def _run_own(
-        self, number: int, layer: nn.Module, fed: Mapping[Path, Carried], *args: Any, **kwargs: Any
+        self,
+        number: int,
+        layer: nn.Module,
+        fed: Mapping[Path, CarriedValue],
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         """Run a layer, with carried values in place of the model's own arguments."""
         arguments = arguments_of(args, kwargs)
@@ -177,7 +186,7 @@ class PartialMlxStage(MlxStage):
         for (key, *steps), one in fed.items():
             arguments[key] = replaced(arguments[key], steps, self._values[one])
         output = layer(
-            *(arguments[place] for place in range(len(args))),
+            *(arguments[index] for index in range(len(args))),
             **{name: arguments[name] for name in kwargs},
         )
         if number == self._end - 1:
@@ -185,54 +194,55 @@ class PartialMlxStage(MlxStage):
         return output
 
     def width(self, dtype: mx.Dtype, *, incoming: bool) -> int:
-        return self.hidden_size + columns(self._brings if incoming else self._sends, dtype)
+        return self.hidden_size + columns(self._incoming if incoming else self._outgoing, dtype)
 
     def _choose_caches(self) -> None:
         plan = self._plan
         own = {plan.cache_of[i] for i in range(self._start, self._end) if i in plan.cache_of}
         if self.first:  # caches that no layer uses belong to the embedding
             own |= set(range(len(plan.kinds))) - set(plan.cache_of.values())
-        self._places = sorted(own)  # indices of the request's caches in the model's list
+        self._cache_indices = sorted(own)  # indices of the request's caches in the model's list
         self._own = len(own)
         # Index in the model's list -> index in the request's list; the others get a fresh cache.
-        self._held = {place: i for i, place in enumerate(self._places)}
-        by_kind = {plan.kinds[place]: i for place, i in reversed(self._held.items())}
-        for place, kind in enumerate(plan.kinds):
-            if place in own:
+        self._held = {index: i for i, index in enumerate(self._cache_indices)}
+        by_kind = {plan.kinds[index]: i for index, i in reversed(self._held.items())}
+        for index, kind in enumerate(plan.kinds):
+            if index in own:
                 continue
             if kind not in by_kind and kind[0] in ("KVCache", "RotatingKVCache"):
-                by_kind[kind] = len(self._places)
-                self._places.append(place)
+                by_kind[kind] = len(self._cache_indices)
+                self._cache_indices.append(index)
             if kind in by_kind:
-                self._held[place] = by_kind[kind]
+                self._held[index] = by_kind[kind]
 
     def make_caches(self) -> Caches:
         full = make_prompt_cache(self.model)
-        return [full[place] for place in self._places]
+        return [full[index] for index in self._cache_indices]
 
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
+        """The shapes and dtypes are those of `MlxStage.forward`."""
         batch, count = inputs.shape[:2]
         tokens = inputs
         if not self.first:
-            self._hidden, values = unpack(inputs, self._brings, self.hidden_size)
-            self._values = dict(zip(self._brings, values, strict=True))
+            self._hidden, values = unpack(inputs, self._incoming, self.hidden_size)
+            self._values = dict(zip(self._incoming, values, strict=True))
             tokens = mx.zeros((batch, count), mx.int32)
         # A cache that is never evaluated must not accumulate a graph, so use new ones each time.
         fresh = make_prompt_cache(self.model) if len(self._held) < len(self._plan.kinds) else []
         logits = self.model(
             tokens,
             cache=[
-                caches[self._held[place]] if place in self._held else fresh[place]
-                for place in range(len(self._plan.kinds))
+                caches[self._held[index]] if index in self._held else fresh[index]
+                for index in range(len(self._plan.kinds))
             ],
         )
         for shadow in caches[self._own :]:
-            marks = mx.zeros((batch, 1, count, 1))
-            shadow.update_and_fetch(marks, marks)
-        hidden, values = self._hidden, [self._values[one] for one in self._sends]
+            dummy = mx.zeros((batch, 1, count, 1))
+            shadow.update_and_fetch(dummy, dummy)
+        hidden, values = self._hidden, [self._values[one] for one in self._outgoing]
         self._hidden, self._values = None, {}
         if self.last:
             return logits
         if hidden is None:
             raise RuntimeError("the model did not call the last layer of this stage")
-        return pack(hidden, self._sends, values)
+        return pack(hidden, self._outgoing, values)

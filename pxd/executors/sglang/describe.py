@@ -34,14 +34,14 @@ def describe(path: Path) -> ModelDescription:
         checkpoint,
         hidden_size=config.hidden_size,
         context=config.context_len,
-        kv_bytes_per_token=(_token_numbers(config) * item_bytes,) * checkpoint.layers,
+        kv_bytes_per_token=(_elements_per_token(config) * item_bytes,) * checkpoint.layers,
         splits=tuple(range(1, checkpoint.layers)) if staged else (),
         why_whole="SGLang cannot run it as pipeline stages",
     )
 
 
-def _token_numbers(config: Any) -> int:
-    """How many numbers one position takes in one layer."""
+def _elements_per_token(config: Any) -> int:
+    """How many elements the KV of one token has in one layer."""
     from sglang.srt.configs.model_config import AttentionArch
 
     if config.attention_arch == AttentionArch.MLA:

@@ -15,7 +15,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.describe import INDEX_NAME, Checkpoint
 
-TIED_HEAD = "model-tied-head.safetensors"
+TIED_LM_HEAD = "model-tied-head.safetensors"
 
 
 def make_view(
@@ -24,7 +24,7 @@ def make_view(
     """Make a view of layers [start, end) of the model in `source` in the empty directory `target`.
 
     A last stage that is not the first has no embedding to share, so it gets a copy of a tied one
-    under the head's name. Raises `ExecutorError`, and `OSError` if there is no room for that.
+    as its `lm_head`. Raises `ExecutorError`, and `OSError` if there is no disk space for that.
     """
     files = checkpoint.files_for(start, end)
     index = {tensor: file for tensor, file in checkpoint.shards.items() if file in files}
@@ -32,8 +32,8 @@ def make_view(
         (target / file).symlink_to((source / file).resolve())
     if end - start < checkpoint.layers:
         if checkpoint.tied and end == checkpoint.layers:
-            _copy_head(target, checkpoint, index)
-            index["lm_head.weight"] = TIED_HEAD
+            _copy_lm_head(target, checkpoint, index)
+            index["lm_head.weight"] = TIED_LM_HEAD
         config = {**config, "tie_word_embeddings": False}
         if isinstance(config.get("text_config"), dict):
             config["text_config"] = {**config["text_config"], "tie_word_embeddings": False}
@@ -41,12 +41,12 @@ def make_view(
     (target / "config.json").write_text(json.dumps(config))
 
 
-def _copy_head(target: Path, checkpoint: Checkpoint, index: dict[str, str]) -> None:
-    """Write the embedding to a separate file, as the projection."""
-    # Layers for drafting may have embeddings too.
+def _copy_lm_head(target: Path, checkpoint: Checkpoint, index: dict[str, str]) -> None:
+    """Write the embedding to a separate file, as `lm_head`."""
+    # Multi-token prediction layers may have embeddings too.
     own = (tensor for tensor in index if not checkpoint.is_left_out(tensor))
     name = next((tensor for tensor in own if tensor.endswith("embed_tokens.weight")), None)
     if name is None:
         raise ExecutorError("the checkpoint lacks lm_head.weight and model.embed_tokens.weight")
     with safe_open(target / index[name], framework="pt") as file:
-        save_file({"lm_head.weight": file.get_tensor(name)}, target / TIED_HEAD)
+        save_file({"lm_head.weight": file.get_tensor(name)}, target / TIED_LM_HEAD)

@@ -22,7 +22,7 @@ def refusing_unused(checkpoint: Checkpoint, start: int, end: int) -> Iterator[No
             return False
         if (layer := checkpoint.layer_of(name)) is not None:
             return start <= layer < end
-        # A tied projection is skipped with reason, and the embedding by all stages but the first.
+        # A tied `lm_head` is skipped with reason, and the embedding by all stages but the first.
         known = name.endswith("lm_head.weight") or EMBEDDING.search(name)
         return end == checkpoint.layers and not known
 
@@ -49,9 +49,9 @@ def _untouched() -> Iterator[set[str]]:
         def __torch_function__(
             cls, run: Any, _types: Any, args: Any = (), kwargs: Any = None
         ) -> Any:
-            for given in tree_leaves((args, kwargs)):
-                if isinstance(given, cls):
-                    unused.discard(given.stored_as)
+            for argument in tree_leaves((args, kwargs)):
+                if isinstance(argument, cls):
+                    unused.discard(argument.stored_as)
             with torch._C.DisableTorchFunctionSubclass():
                 return run(*args, **(kwargs or {}))
 

@@ -1,7 +1,8 @@
 """Computes attention for transformers' models over KV that pxd stores itself.
 
 A model passes its new keys and values to its cache, then calls the attention function that its
-configuration names. Both lead to the same `AttentionBackend`, which knows whose positions they are.
+configuration names. Both lead to the same `AttentionBackend`, which knows the request of each
+token.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,7 +18,7 @@ from pxd.executors.torch.cpu.linear import is_slow
 
 NAME = "pxd"
 MAX_SCORES = 1 << 28
-"""The most that heads times positions times context may be: attention scores then take 1 GiB."""
+"""The max of heads times queries times context: attention scores then take 1 GiB."""
 
 
 Expand = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor]]
@@ -36,24 +37,27 @@ class AttentionParams(NamedTuple):
     def expanded(
         self, keys: torch.Tensor, values: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Turn cached keys and values into float ``(rows, kv_heads, m, head_dim)``."""
         return (keys, values) if self.expand is None else self.expand(keys, values)
 
 
 class AttentionBackend(Protocol):
-    """Keeps keys and values during one forward pass. Also works as transformers' `Cache`."""
+    """Stores KV and computes attention during one forward pass. Also works as transformers'
+    `Cache`."""
 
     def update(
         self, keys: torch.Tensor, values: torch.Tensor, layer: int, *args: Any, **kwargs: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Keep ``(1, heads, positions, numbers)`` of each, and return what attention gets."""
+        """Store float keys and values ``(1, kv_heads, tokens, head_dim)``, and return them."""
 
     def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
-        """For queries ``(1, heads, positions, numbers)`` return ``(positions, heads, numbers)``."""
+        """For float queries ``(1, heads, tokens, head_dim)``, return ``(tokens, heads, head_dim)``
+        of the same dtype."""
 
 
 class TransformersCacheShim:
-    """Answers what models ask a cache besides `update`. Every pass seems to start at position 0,
-    because the model gets its positions separately and the keeper makes the masks."""
+    """The methods of transformers' `Cache` besides `update`. Every pass seems to start at position
+    0, because the model gets its positions separately and the backend makes the masks."""
 
     is_compileable = False
     is_sliding = (False,)
@@ -71,7 +75,7 @@ class TransformersCacheShim:
         return -1
 
 
-_backend: ContextVar[AttentionBackend | None] = ContextVar("keeper")
+_backend: ContextVar[AttentionBackend | None] = ContextVar("attention_backend")
 
 
 @contextmanager
@@ -98,7 +102,7 @@ def _attend(
 ) -> tuple[torch.Tensor, None]:
     backend = _backend.get()
     if backend is None:
-        raise RuntimeError("no keeper is set for the keys and values of this pass")
+        raise RuntimeError("no attention backend is set for this pass")
     expand = getattr(module, "expand_kv", None)
     params = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand)
     return backend.attend(module.layer_idx, query, params)[None], None
@@ -112,36 +116,39 @@ def attention(
     keys: torch.Tensor,
     values: torch.Tensor,
     params: AttentionParams,
-    last: torch.Tensor,
+    positions: torch.Tensor,
 ) -> torch.Tensor:
-    """Compute attention of ``(rows, heads, n, numbers)`` to ``(rows, kv heads, m, numbers)``.
+    """Attend with float queries ``(rows, heads, n, head_dim)`` to keys and values ``(rows,
+    kv_heads, m, head_dim)``.
 
-    Query i of a row is at position ``last[row, i]`` and sees the keys up to there. Returns ``(rows,
-    heads, n, numbers)``. Memory is bounded, however long the rows are.
+    Each query sees the keys up to its entry in `positions`, int64 ``(rows, n)``. Returns ``(rows,
+    heads, n, head_dim)`` of the queries' dtype. Memory is bounded, however long the rows are.
     """
     rows, heads, count = queries.shape[:3]
-    most = max(1, MAX_SCORES // (rows * heads * keys.shape[2]))
-    place = torch.arange(keys.shape[2], device=keys.device)
+    max_queries = max(1, MAX_SCORES // (rows * heads * keys.shape[2]))
+    key_positions = torch.arange(keys.shape[2], device=keys.device)
     parts = []
-    for begin in range(0, count, most):
-        some = last[:, begin : begin + most, None]
-        sees = place <= some
+    for begin in range(0, count, max_queries):
+        some = positions[:, begin : begin + max_queries, None]
+        mask = key_positions <= some
         if params.window is not None:
-            sees &= place > some - params.window
-        parts.append(_masked(queries[:, :, begin : begin + most], keys, values, params, sees))
+            mask &= key_positions > some - params.window
+        parts.append(
+            _masked(queries[:, :, begin : begin + max_queries], keys, values, params, mask)
+        )
     return parts[0] if len(parts) == 1 else torch.cat(parts, dim=2)
 
 
 def causal(
     queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, params: AttentionParams
 ) -> torch.Tensor:
-    """Compute attention for as many queries as keys, from position 0 on."""
+    """Like `attention`, with the same shapes and dtypes, for n = m queries from position 0 on."""
     count = queries.shape[2]
     plain = params.softcap is None and params.sinks is None
     if plain and (params.window is None or params.window >= count):
         return _plain(queries, keys, values, params)
-    last = torch.arange(count, device=keys.device).expand(queries.shape[0], count)
-    return attention(queries, keys, values, params, last)
+    positions = torch.arange(count, device=keys.device).expand(queries.shape[0], count)
+    return attention(queries, keys, values, params, positions)
 
 
 def _plain(
@@ -149,9 +156,9 @@ def _plain(
     keys: torch.Tensor,
     values: torch.Tensor,
     params: AttentionParams,
-    sees: torch.Tensor | None = None,
+    mask: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Compute attention without softcap and sinks. Without `sees`, it is causal."""
+    """Compute attention without softcap and sinks. Without `mask`, it is causal."""
     kind = queries.dtype
     if is_slow(keys, queries.shape[2]):
         queries, keys, values = queries.float(), keys.float(), values.float()
@@ -159,8 +166,8 @@ def _plain(
         queries,
         keys,
         values,
-        sees,
-        is_causal=sees is None,
+        mask,
+        is_causal=mask is None,
         scale=params.scale,
         enable_gqa=queries.shape[1] != keys.shape[1],
     ).to(kind)
@@ -171,11 +178,11 @@ def _masked(
     keys: torch.Tensor,
     values: torch.Tensor,
     params: AttentionParams,
-    sees: torch.Tensor,
+    mask: torch.Tensor,
 ) -> torch.Tensor:
-    """Compute attention; `sees` ``(rows, n, m)`` says which keys each query may attend to."""
+    """Compute attention; `mask` ``(rows, n, m)`` says which keys each query may attend to."""
     if params.softcap is None and params.sinks is None:
-        return _plain(queries, keys, values, params, sees[:, None])
+        return _plain(queries, keys, values, params, mask[:, None])
     heads, grouped = queries.shape[1], queries.shape[1] // keys.shape[1]
     keys = keys.repeat_interleave(grouped, dim=1)
     values = values.repeat_interleave(grouped, dim=1)
@@ -183,31 +190,33 @@ def _masked(
     scores = (queries @ keys.transpose(-1, -2) * scale).float()
     if params.softcap is not None:
         scores = params.softcap * torch.tanh(scores / params.softcap)
-    scores = scores.masked_fill(~sees[:, None], -torch.inf)
+    scores = scores.masked_fill(~mask[:, None], -torch.inf)
     if params.sinks is not None:
         sinks = params.sinks.float().reshape(1, heads, 1, 1)
         scores = torch.cat([scores, sinks.expand(*scores.shape[:-1], 1)], dim=-1)
-    shares = scores.softmax(dim=-1)[..., : keys.shape[2]]
-    return shares.to(values.dtype) @ values
+    probabilities = scores.softmax(dim=-1)[..., : keys.shape[2]]
+    return probabilities.to(values.dtype) @ values
 
 
 class UncachedAttention(TransformersCacheShim):
-    """Computes one sequence in one pass, and remembers only the shape of a position's KV.
+    """Computes one sequence in one pass, and remembers only the shape of a token's KV.
 
-    `shapes` has (heads, key numbers, value numbers) for each layer.
+    `shapes` has (kv_heads, key head_dim, value head_dim) for each layer.
     """
 
     def __init__(self) -> None:
         self.shapes: dict[int, tuple[int, int, int]] = {}
-        self._given: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
+        self._kv: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
 
     def update(
         self, keys: torch.Tensor, values: torch.Tensor, layer: int, *_args: Any, **_kwargs: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
+        """See `AttentionBackend.update` for shapes and dtypes."""
         self.shapes[layer] = keys.shape[1], keys.shape[3], values.shape[3]
-        self._given[layer] = keys, values
+        self._kv[layer] = keys, values
         return keys, values
 
     def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
-        keys, values = params.expanded(*self._given[layer])
+        """See `AttentionBackend.attend` for shapes and dtypes."""
+        keys, values = params.expanded(*self._kv[layer])
         return causal(queries, keys, values, params)[0].transpose(0, 1)

@@ -33,14 +33,14 @@ def try_attention(stage: TorchStage) -> None:
     model's own code. Raises `ExecutorError`.
 
     Some models change attention outside the function that they call, which would silently give
-    wrong numbers here.
+    wrong values here.
     """
     inputs = _dummy_inputs(stage, TRIAL_TOKENS)
-    places = torch.arange(TRIAL_TOKENS, device=stage.device)
+    positions = torch.arange(TRIAL_TOKENS, device=stage.device)
     stage.model.set_attn_implementation("eager")
     try:
         with _recorded(stage) as own_layers:
-            own = stage.forward(inputs, places, None, places)
+            own = stage.forward(inputs, positions, None, positions)
     finally:
         stage.model.set_attn_implementation(NAME)
     fuse(stage.model)
@@ -99,11 +99,11 @@ def _recorded(stage: TorchStage, instead: Outputs | None = None) -> Iterator[Out
         yield found
 
 
-def _distance(got: torch.Tensor, wanted: torch.Tensor) -> float:
+def _distance(got: torch.Tensor, expected: torch.Tensor) -> float:
     """The difference of ``(positions, n)`` as a share of the norm of `wanted`."""
-    got, wanted = got.float(), wanted.float()
+    got, expected = got.float(), expected.float()
     # Use the median: if experts score almost equally, rounding sends some positions to others.
-    return float(((got - wanted).norm(dim=-1) / wanted.norm(dim=-1)).median())
+    return float(((got - expected).norm(dim=-1) / expected.norm(dim=-1)).median())
 
 
 def _dummy_inputs(stage: TorchStage, count: int) -> torch.Tensor:

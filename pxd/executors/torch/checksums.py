@@ -11,7 +11,8 @@ from pxd.executors.torch.packed import packed_in
 
 
 def weights_of(model: nn.Module) -> dict[str, torch.Tensor]:
-    """All weights in memory, by name. Buffers are left out: models may change them."""
+    """All weights in memory, by name, in their own shapes and dtypes. Buffers are left out: models
+    may change them."""
     found: dict[str, torch.Tensor] = dict(model.named_parameters())
     for name, module in model.named_modules():
         if not any(module.children()) or hasattr(module, "packed_weights"):
@@ -21,6 +22,7 @@ def weights_of(model: nn.Module) -> dict[str, torch.Tensor]:
 
 
 def checksum(tensor: torch.Tensor) -> int:
+    """A CRC of the bits of a tensor of any shape and dtype."""
     # In the order of memory, so that transposed weights are not copied.
     order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
     words = tensor.detach().permute(order).reshape(-1).view(torch.uint8)

@@ -1,4 +1,4 @@
-"""Chooses the device that PyTorch computes on, and tells how much memory is free."""
+"""Chooses the device that PyTorch computes on, and reports how much memory is free."""
 
 import torch
 

@@ -85,7 +85,7 @@ def load_stage(
         }
         if shared or end < checkpoint.layers:
             # transformers cannot share packed weights; and without the last layer, there is no
-            # projection to share them with.
+            # `lm_head` to share them with.
             config = copy.deepcopy(config)
             config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
         made: Any = stage_class(model_class(config), plan, start, end, packed | shared | experts)

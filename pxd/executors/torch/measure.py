@@ -23,9 +23,9 @@ def measure(executor: str = "torch") -> Device:
         memory = int(torch.cuda.get_device_properties(device).total_memory)
 
     def product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
-        numbers = getattr(torch, dtype)
-        x = torch.ones(rows, inputs, dtype=numbers, device=device)
-        weight = torch.ones(outputs, inputs, dtype=numbers, device=device)
+        torch_dtype = getattr(torch, dtype)
+        x = torch.ones(rows, inputs, dtype=torch_dtype, device=device)
+        weight = torch.ones(outputs, inputs, dtype=torch_dtype, device=device)
         wait_for(device)
 
         def run() -> None:

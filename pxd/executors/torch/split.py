@@ -1,6 +1,6 @@
 """Finds out by a dry run between which layers a model may be cut into stages.
 
-Tensors on PyTorch's meta device have shapes and gradients but no numbers, so a model of any size
+Tensors on PyTorch's meta device have shapes and gradients but no data, so a model of any size
 runs in a moment and without memory. The dry run replaces every layer's output with a fresh tensor
 before the next layer sees it. If a layer's output has a gradient to anything but its own input,
 that crosses a cut.
@@ -25,7 +25,7 @@ class TorchSplitPlan(NamedTuple):
     hidden_size: int
     vocab_size: int
     splits: tuple[int, ...]  # layers before which the model may be cut
-    shapes: dict[int, tuple[int, int, int]]  # by layer, of one position's keys and values
+    shapes: dict[int, tuple[int, int, int]]  # by layer: kv_heads, key and value head_dim
     front: list[str]  # modules with weights that run before the last layer
     back: list[str]  # modules with weights that run after the last layer
     idle: list[str]  # modules with weights that never run
@@ -133,7 +133,7 @@ class _Run:
         return leaf
 
     def sources(self, result: torch.Tensor) -> set[int]:
-        """The layers whose fresh input tensors `result` is computed from."""
+        """The layers from whose fresh inputs `result`, of any shape, is computed."""
         found: set[int] = set()
         open_nodes, seen = [result.grad_fn], set()
         while open_nodes:

@@ -30,7 +30,7 @@ class _Boundary:
         self.layers = layers
 
 
-class _Absent(nn.Module):
+class _OtherStageLayer(nn.Module):
     """A layer of another stage: passes its input on, or inserts the hidden state."""
 
     def __init__(self, layer: nn.Module, boundary: _Boundary | None, tuples: bool) -> None:
@@ -47,12 +47,12 @@ class _Absent(nn.Module):
         return (hidden,) if self._tuples else hidden
 
 
-class _Removed(nn.Module):
+class _RemovedModule(nn.Module):
     """Replaces an unneeded module at an end of the model; its output is never used."""
 
-    def forward(self, given: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
+    def forward(self, inputs: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         # For positions or tokens, return something that can be added to hidden states.
-        return given if given.is_floating_point() else torch.zeros((), device=given.device)
+        return inputs if inputs.is_floating_point() else torch.zeros((), device=inputs.device)
 
 
 def stage_class(
@@ -69,8 +69,8 @@ def stage_class(
         base.__init__(self, config)
         self.stage_boundary = _cut(self, plan, start, end)
         for name, weight in packed.items():
-            place, _, own = name.rpartition(".")
-            if hasattr(module := self.get_submodule(place), own):
+            parent, _, own = name.rpartition(".")
+            if hasattr(module := self.get_submodule(parent), own):
                 weight.put_into(module, own)
 
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
@@ -82,7 +82,7 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
     for number in range(plan.layers):
         if not start <= number < end:
             brings_in = boundary if number == start - 1 else None
-            layers[number] = _Absent(layers[number], brings_in, plan.tuples)
+            layers[number] = _OtherStageLayer(layers[number], brings_in, plan.tuples)
     tied = model.config.get_text_config().tie_word_embeddings
     removed = list(plan.idle)
     if start > 0:
@@ -90,7 +90,7 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
         removed += [
             name
             for name in plan.front
-            # The last stage's projection shares its weights.
+            # The last stage's `lm_head` shares its weights.
             if not (end == plan.layers and tied and model.get_submodule(name) is embedding)
         ]
     if end < plan.layers:
@@ -99,7 +99,7 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
     elif model.base_model is not model:
         model.base_model.register_forward_hook(_tap(boundary))
     for name in removed:
-        model.set_submodule(name, _Removed())
+        model.set_submodule(name, _RemovedModule())
     return boundary
 
 
@@ -111,7 +111,8 @@ def _tap(boundary: _Boundary) -> Any:
 
 
 class TorchStage:
-    """Layers [start, end) with their weights; the first stage embeds, the last one projects."""
+    """Layers [start, end) with their weights; the first stage has the embedding, the last
+    `lm_head`."""
 
     def __init__(self, model: Any, plan: TorchSplitPlan, start: int, end: int) -> None:
         self.model = model
@@ -125,14 +126,16 @@ class TorchStage:
         self.own_layers = {number: self._boundary.layers[number] for number in range(start, end)}
         self._threads = ThreadCount(torch.get_num_threads())
         self.normed: torch.Tensor | None = None
-        """What the last stage projected in its latest pass, ``(n, hidden)``; None if unknown."""
+        """The input of `lm_head` in the latest pass, ``(n, hidden)``; None if unknown."""
 
     def skip_to(self, first: int) -> None:
         """Run only the own layers from `first` on. Raises `ExecutorError`."""
         check_skip(self._plan.splits, *self._range, first)
         for number, layer in self.own_layers.items():
             self._boundary.layers[number] = (
-                _Absent(layer, self._boundary, self._plan.tuples) if number < first else layer
+                _OtherStageLayer(layer, self._boundary, self._plan.tuples)
+                if number < first
+                else layer
             )
 
     @contextmanager
@@ -149,23 +152,25 @@ class TorchStage:
         inputs: torch.Tensor,
         positions: torch.Tensor,
         backend: AttentionBackend | None,
-        wanted: torch.Tensor,
+        logits_indices: torch.Tensor,
     ) -> torch.Tensor:
-        """Run token ids ``(n,)`` or hidden states ``(n, hidden)`` at `positions` ``(n,)``.
+        """Run integer token ids ``(n,)`` or float hidden states ``(n, hidden)`` at `positions`,
+        int64 ``(n,)``.
 
-        Returns hidden states ``(n, hidden)``; the last stage returns logits ``(wanted,
-        vocabulary)`` for the places in `wanted`. Without a `keeper`, attention is the model's own.
+        Returns hidden states ``(n, hidden)`` in the model's dtype. The last stage returns float
+        logits ``(m, vocab)`` for `logits_indices`, int64 ``(m,)``. Without a `backend`, attention
+        is the model's own.
         """
-        given: dict[str, Any] = {"position_ids": positions[None], "logits_to_keep": wanted}
+        kwargs: dict[str, Any] = {"position_ids": positions[None], "logits_to_keep": logits_indices}
         if self.first:
-            given["input_ids"] = inputs[None].long()
+            kwargs["input_ids"] = inputs[None].long()
         else:
-            given["inputs_embeds"] = self._boundary.incoming = inputs[None].to(self.dtype)
+            kwargs["inputs_embeds"] = self._boundary.incoming = inputs[None].to(self.dtype)
         if not self.last:
-            given["logits_to_keep"] = 1
-        keeps = backend is not None
+            kwargs["logits_to_keep"] = 1
+        use_cache = backend is not None
         with torch.inference_mode(), attention_backend(backend), adapted(self._threads):
-            logits = self.model(**given, past_key_values=backend, use_cache=keeps).logits
+            logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits
         outgoing = self._boundary.outgoing
         self._boundary.incoming = self._boundary.outgoing = None
         if self.last:

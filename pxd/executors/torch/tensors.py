@@ -15,18 +15,18 @@ _TO_TORCH: dict[DType, torch.dtype] = {
     "i32": torch.int32,
 }
 
-_GREATEST: dict[ActivationQuant, float] = {"fp8": 448.0, "int8": 127.0}
+_QUANT_MAX: dict[ActivationQuant, float] = {"fp8": 448.0, "int8": 127.0}
 _ROUNDED_DOWN = 1 - 2.0**-22
-"""Keeps a scale times the greatest coded number from exceeding the original number, which might be
-the greatest possible one."""
+"""Keeps a dequantised value from exceeding the original, which might be the largest finite one."""
 
 _MIN_SCALE = 2.0**-126
-"""The least normal f32. Rows of numbers below 2**-117 would need a smaller one and become zeros."""
+"""The smallest normal f32. Rows of values below 2**-117 would need a smaller one and become
+zeros."""
 
 
 def from_wire(tensor: Tensor, body: Buffer, device: torch.device) -> torch.Tensor:
-    """Decode a tensor. `body` must have the size that `tensor` gives; the wire checks that. On a
-    CPU, uncoded numbers share its memory."""
+    """Decode to the shape and dtype of `tensor`. `body` must have the size that `tensor` gives; the
+    wire checks that. On a CPU, unquantised values share its memory."""
     if not tensor.nbytes:
         return torch.zeros(tensor.shape, dtype=_TO_TORCH[tensor.dtype], device=device)
     # PyTorch warns about read-only memory.
@@ -36,8 +36,8 @@ def from_wire(tensor: Tensor, body: Buffer, device: torch.device) -> torch.Tenso
         return data.view(_TO_TORCH[tensor.dtype]).reshape(tensor.shape)
     scales = data[: tensor.scale_bytes].view(torch.float32)[:, None]
     values = data[tensor.scale_bytes :].reshape(tensor.shape)
-    coded = values.view(torch.float8_e4m3fn if tensor.quant == "fp8" else torch.int8)
-    return (coded.to(torch.float32) * scales).to(_TO_TORCH[tensor.dtype])
+    quantized = values.view(torch.float8_e4m3fn if tensor.quant == "fp8" else torch.int8)
+    return (quantized.to(torch.float32) * scales).to(_TO_TORCH[tensor.dtype])
 
 
 def _is_writable(body: Buffer) -> bool:
@@ -45,38 +45,40 @@ def _is_writable(body: Buffer) -> bool:
 
 
 def dtype_of(array: torch.Tensor) -> DType:
-    """Raises `TypeError` for a type that the wire format does not support."""
+    """The wire dtype of a float array of any shape. Raises `TypeError` for a type that the wire
+    format does not support."""
     dtype = _FROM_TORCH.get(array.dtype)
     if dtype is None:
-        raise TypeError(f"numbers of type {array.dtype} cannot be sent")
+        raise TypeError(f"values of type {array.dtype} cannot be sent")
     return dtype
 
 
 def to_wire(array: torch.Tensor, quant: ActivationQuant | None = None) -> tuple[Tensor, memoryview]:
-    """Encode ``(rows, columns)`` with `coding`, or unchanged if it is None. Raises `TypeError` like
-    `dtype_of`.
+    """Encode float ``(tokens, hidden)``, quantised per token unless `quant` is None. Raises
+    `TypeError` like `dtype_of`.
 
-    If any number is not finite, all are sent uncoded; the last stage reports whose it is.
+    If any value is not finite, none is quantised, so that the engine can find its request.
     """
     dtype, shape = dtype_of(array), tuple(array.shape)
     if quant is not None:
         tensor = Tensor(dtype, shape, quant)
-        coded = _coded(array, quant).cpu().numpy()
-        if np.isfinite(coded[: tensor.scale_bytes].view("<f4")).all():
-            return tensor, coded.data
+        quantized = _quantize(array, quant).cpu().numpy()
+        if np.isfinite(quantized[: tensor.scale_bytes].view("<f4")).all():
+            return tensor, quantized.data
     data = array.contiguous().view(torch.uint8).flatten().cpu().numpy()
     return Tensor(dtype, shape), data.data
 
 
-def _coded(array: torch.Tensor, quant: ActivationQuant) -> torch.Tensor:
-    """Encode numbers as bytes; some scales are not finite if some numbers are not."""
-    numbers = array.to(torch.float32)
-    # The bits of magnitudes sort like the numbers themselves, with NaN above all.
-    magnitudes = numbers.view(torch.int32) & 0x7FFFFFFF
-    greatest = magnitudes.amax(dim=-1, keepdim=True).view(torch.float32)
-    scales = greatest * (_ROUNDED_DOWN / _GREATEST[quant])
+def _quantize(array: torch.Tensor, quant: ActivationQuant) -> torch.Tensor:
+    """Return uint8 ``(bytes,)``: float32 scales, then codes. A scale is not finite if a value of
+    its row is not."""
+    floats = array.to(torch.float32)
+    # The bits of magnitudes sort like the values, with NaN above all.
+    magnitudes = floats.view(torch.int32) & 0x7FFFFFFF
+    amax = magnitudes.amax(dim=-1, keepdim=True).view(torch.float32)
+    scales = amax * (_ROUNDED_DOWN / _QUANT_MAX[quant])
     scales = torch.where(scales < _MIN_SCALE, 0.0, scales)
-    numbers = numbers * torch.where(scales > 0, 1 / scales, 0.0)
+    floats = floats * torch.where(scales > 0, 1 / scales, 0.0)
     fp8 = quant == "fp8"
-    values = numbers.to(torch.float8_e4m3fn) if fp8 else numbers.round().to(torch.int8)
+    values = floats.to(torch.float8_e4m3fn) if fp8 else floats.round().to(torch.int8)
     return torch.cat([scales.view(torch.uint8).flatten(), values.view(torch.uint8).flatten()])

@@ -270,7 +270,7 @@ class StageRunner:
         # If the executor has died, all of its steps are nacked together.
         with contextlib.suppress(ExecutorDied):
             if self._sent_quant != self._quant:
-                self._executor.send_as(self._quant)
+                self._executor.set_wire_quant(self._quant)
                 self._sent_quant = self._quant
             self._executor.submit(step, body, self._take)
 

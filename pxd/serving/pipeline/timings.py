@@ -223,7 +223,7 @@ class PipelineTimings:
         sent, work, prompts = self._sent.pop(step)
         seconds = now - max(sent, self._returned_at)
         self._returned_at = now
-        self._watchdog.took(work, seconds)
+        self._watchdog.record(work, seconds)
         self._work.append((seconds, sum(len(result.tokens) for result in results)))
         if step == self._lone_step:
             self.lone.add(self._lone_draft_tokens, now - sent)

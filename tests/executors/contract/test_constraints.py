@@ -20,7 +20,7 @@ from tests.tiny_models import make_tiny_model
 
 LAYERS = 6
 PROMPT = list(range(30, 50))
-MOST = 80
+MAX_TOKENS = 80
 
 pytestmark = pytest.mark.slow
 
@@ -116,7 +116,7 @@ def go_on(
     text = [*PROMPT, *answer]
     options = {"samplings": {1: sampling}, "histories": {1: History(output=tuple(answer))}}
     pipeline.prefill(1, text, **options)
-    while len(text) < len(PROMPT) + MOST and text[-1] not in ends:
+    while len(text) < len(PROMPT) + MAX_TOKENS and text[-1] not in ends:
         text += pipeline.step([(1, len(text) - 1, text[-1:], 1)], **options)
     pipeline.release([1])
     return text[len(PROMPT) :]
@@ -133,7 +133,7 @@ def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> Samp
 
 @settings(max_examples=settings().max_examples // 3, deadline=None)
 @given(schema=schemas, temperature=st.sampled_from([0.0, 1.0]), seed=st.integers(0, 99))
-def test_answers_fit_and_are_the_same_on_any_pipeline(
+def test_outputs_fit_and_are_the_same_on_any_pipeline(
     pipelines: list[Pipeline],
     vocabulary: Vocabulary,
     schema: Schema,

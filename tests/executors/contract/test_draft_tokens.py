@@ -1,4 +1,4 @@
-"""An engine with rows of several draws: what it draws, takes back, and refuses."""
+"""An engine with rows of several samples: what it samples, rolls back, and refuses."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,9 +10,9 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
-from pxd.executors.protocol import LoadSpec, Scored, StepRejected
+from pxd.executors.protocol import LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
-from tests.executors.pipeline import GREEDY, Pipeline, granted, new_engine
+from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
 from tests.tiny_models import make_tiny_model
 
 LAYERS = 6
@@ -29,7 +29,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("cuts", [(), (3,), (2, 4)])
 @pytest.mark.parametrize("temperature", [0.0, 0.9])
-def test_several_draws_are_those_of_as_many_steps(
+def test_several_samples_are_those_of_as_many_steps(
     kind: str, model: Path, cuts: Sequence[int], temperature: float
 ) -> None:
     sampling = {1: SamplingParams(temperature=temperature, seed=7)}
@@ -42,27 +42,27 @@ def test_several_draws_are_those_of_as_many_steps(
 
     pipeline.prefill(1, PROMPT, samplings=sampling)
     begin = len(PROMPT) - 1
-    drawn = pipeline.step([(1, begin, text[begin : begin + 9], 9)])
-    assert list(drawn) == text[begin + 1 : begin + 10]
-    # Of these guesses the third is wrong: up to it the draws are right, and it is taken back.
+    sampled = pipeline.step([(1, begin, text[begin : begin + 9], 9)])
+    assert list(sampled) == text[begin + 1 : begin + 10]
+    # The third draft token is wrong: the samples up to it are right, and it is rolled back.
     draft_tokens = text[begin + 9 : begin + 15]
     draft_tokens[3] = (draft_tokens[3] + 1) % 200
-    drawn = pipeline.step([(1, begin + 9, draft_tokens, 6)])
-    assert list(drawn[:3]) == text[begin + 10 : begin + 13]
-    drawn = pipeline.step([(1, begin + 12, text[begin + 12 : begin + 15], 3)])
-    assert list(drawn) == text[begin + 13 : begin + 16]
-    # All of them may be taken back, too, by a row without guesses.
+    sampled = pipeline.step([(1, begin + 9, draft_tokens, 6)])
+    assert list(sampled[:3]) == text[begin + 10 : begin + 13]
+    sampled = pipeline.step([(1, begin + 12, text[begin + 12 : begin + 15], 3)])
+    assert list(sampled) == text[begin + 13 : begin + 16]
+    # All of them may be rolled back, too, by a row without draft tokens.
     assert pipeline.step([(1, begin + 13, text[begin + 13 : begin + 14], 1)]) == (text[begin + 14],)
 
 
-def test_who_guesses_and_who_does_not_share_a_step(kind: str, model: Path) -> None:
+def test_rows_with_and_without_draft_tokens_share_a_step(kind: str, model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, (3,), kinds=[kind])
     prompts = [[5, 6, 7, 8], [9, 8, 7, 6, 5, 4], [3, 1, 4, 1, 5]]
     texts = [p + pipeline.generate(p, 12, request=10 + n) for n, p in enumerate(prompts)]
     at = [len(prompt) - 1 for prompt in prompts]
     for number, prompt in enumerate(prompts):
         pipeline.prefill(number, prompt)
-    # Together at first, so that the one who guesses must be taken out of the batch.
+    # Together at first, so that the one with draft tokens must be taken out of the batch.
     for num_samples in ((1, 1, 1), (1, 4, 1), (2, 1, 1), (1, 1, 5)):
         rows = [
             (n, at[n], texts[n][at[n] : at[n] + num_samples[n]], num_samples[n])
@@ -73,20 +73,20 @@ def test_who_guesses_and_who_does_not_share_a_step(kind: str, model: Path) -> No
         at = [place + count for place, count in zip(at, num_samples, strict=True)]
 
 
-def test_each_draw_has_its_log_probabilities(kind: str, model: Path) -> None:
+def test_each_sample_has_its_log_probabilities(kind: str, model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
     sampling = {1: SamplingParams(temperature=0, logprobs=2)}
     pipeline.prefill(1, PROMPT, samplings=sampling)
     text, scores = list(PROMPT), []
     for _ in range(3):
-        (drawn,) = pipeline.step([(1, len(text) - 1, text[-1:], 1)])
-        text.append(drawn.token)
-        scores.append(drawn)
+        (sampled,) = pipeline.step([(1, len(text) - 1, text[-1:], 1)])
+        text.append(sampled.token)
+        scores.append(sampled)
     pipeline.release([1])
     pipeline.prefill(1, PROMPT, samplings=sampling)
     together = pipeline.step([(1, len(PROMPT) - 1, text[len(PROMPT) - 1 : -1], 3)])
-    assert all(isinstance(drawn, Scored) for drawn in together)
-    assert [drawn.token for drawn in together] == [drawn.token for drawn in scores]
+    assert all(isinstance(sampled, TokenWithLogprobs) for sampled in together)
+    assert [sampled.token for sampled in together] == [sampled.token for sampled in scores]
     for one, other in zip(together, scores, strict=True):
         assert one.logprobs.token == pytest.approx(other.logprobs.token, abs=1e-3)
 
@@ -106,7 +106,7 @@ def run(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewRequest] 
         rows=tuple(rows),
         tensor=Tensor("i32", (count,)),
         new_requests=tuple(new_requests),
-        new_blocks=tuple(granted(new_request.request) for new_request in new_requests),
+        new_blocks=tuple(allocated(new_request.request) for new_request in new_requests),
     )
     return engine.step(step, np.ones(count, "<i4").tobytes())
 
@@ -118,7 +118,7 @@ def refused(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewReque
     return str(caught.value)
 
 
-def test_only_guesses_are_taken_back_and_only_once(kind: str, model: Path) -> None:
+def test_only_draft_tokens_are_rolled_back_and_only_once(kind: str, model: Path) -> None:
     engine, can_rollback = loaded(kind, model)
     assert can_rollback
     run(engine, [Row(1, 0, 4, 0)], [NewRequest(1, GREEDY)])
@@ -130,7 +130,7 @@ def test_only_guesses_are_taken_back_and_only_once(kind: str, model: Path) -> No
     run(engine, [Row(1, 7, 1, 1)])
 
 
-def test_too_many_draws_are_refused(kind: str, model: Path) -> None:
+def test_too_many_samples_are_refused(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
     num_samples = 1 + MAX_DRAFT_TOKENS
     count = MAX_SAMPLES // num_samples + 1
@@ -139,7 +139,7 @@ def test_too_many_draws_are_refused(kind: str, model: Path) -> None:
     assert f"{count * num_samples} samples" in reason
 
 
-def test_penalties_are_not_drawn_for_guesses(kind: str, model: Path) -> None:
+def test_penalties_rule_out_draft_tokens(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
     sampling = SamplingParams(presence_penalty=1.0)
     new_request = NewRequest(1, sampling, history=history_of(sampling, [1, 2], 1))
@@ -148,7 +148,7 @@ def test_penalties_are_not_drawn_for_guesses(kind: str, model: Path) -> None:
     assert "penalties" in refused(engine, [Row(1, 2, 2, 2)])
 
 
-def test_positions_taken_back_do_not_count_as_capacity(kind: str, model: Path) -> None:
+def test_positions_rolled_back_do_not_count_as_capacity(kind: str, model: Path) -> None:
     engine = new_engine(kind)
     per_token = sum(Backend(kind).describe(model).kv_bytes_per_token)
     kv_bytes = 2 * BLOCK_TOKENS * per_token
@@ -161,7 +161,7 @@ def test_positions_taken_back_do_not_count_as_capacity(kind: str, model: Path) -
     assert "129 positions" in refused(engine, [Row(0, 124, 5, 5)])
 
 
-def test_windows_take_back_or_say_that_they_cannot(kind: str, tmp_path: Path) -> None:
+def test_windows_roll_back_or_say_that_they_cannot(kind: str, tmp_path: Path) -> None:
     if kind == "toy":
         pytest.skip("it runs no model with sliding windows")
     engine, can_rollback = loaded(
@@ -177,7 +177,7 @@ def test_windows_take_back_or_say_that_they_cannot(kind: str, tmp_path: Path) ->
         run(engine, [Row(1, 0, 2, 1)], [NewRequest(1, GREEDY)])
 
 
-def test_a_draft_takes_back_any_position(kind: str, model: Path) -> None:
+def test_a_draft_request_rolls_back_any_position(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
     run(engine, [Row(1, 0, 4, 1)], [NewRequest(1, GREEDY, drafts=True)])
     second = run(engine, [Row(1, 4, 1, 1)])

@@ -86,8 +86,8 @@ def test_requests_of_different_lengths_decode_together(kind: str, model: Path) -
         pipeline.prefill(n, prompt)
     texts = {n: list(prompt) for n, prompt in prompts.items()}
     for order in ((0, 1, 2), (2, 0, 1), (1, 2, 0), (1,), (0, 2), (1, 0, 2), (2, 1), (0, 1), (0, 2)):
-        drawn = pipeline.step([(n, len(texts[n]) - 1, texts[n][-1:], True) for n in order])
-        for n, token in zip(order, drawn, strict=True):
+        sampled = pipeline.step([(n, len(texts[n]) - 1, texts[n][-1:], True) for n in order])
+        for n, token in zip(order, sampled, strict=True):
             texts[n].append(token)
     for n, prompt in prompts.items():
         made = texts[n][len(prompt) :]
@@ -109,8 +109,8 @@ def test_a_hidden_state_that_is_off_by_a_hundredth_shows(kind: str, model: Path)
         given = (hidden * np.float32(factor)).astype("<f4").tobytes()
         request = msgspec.structs.replace(rows[0], request=number)
         more = opened(number, [number])
-        [drawn] = last.step(step(number, [request], tensor, **more), given)
-        return list(drawn.logprobs.top)
+        [sampled] = last.step(step(number, [request], tensor, **more), given)
+        return list(sampled.logprobs.top)
 
     right = scores(1, 1.0)
     assert scores(2, 1.0) == right
@@ -118,7 +118,7 @@ def test_a_hidden_state_that_is_off_by_a_hundredth_shows(kind: str, model: Path)
     assert off > 1e-5
 
 
-def test_figures_of_a_stage(kind: str, model: Path) -> None:
+def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     described = Backend(kind).describe(model)
     checkpoint = describe_checkpoint(model)
     assert (described.layers, described.splits) == (LAYERS, (1, 2, 3, 4, 5))
@@ -213,7 +213,7 @@ def test_greedy_is_the_same_with_log_probabilities(kind: str, model: Path) -> No
     wanted = pipeline.generate(PROMPT, 3)
     assert pipeline.generate(PROMPT, 3) == wanted
     pipeline.prefill(1, PROMPT, samplings={1: SamplingParams(temperature=0, logprobs=3)})
-    [drawn] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])
-    assert drawn.token == wanted[0] == drawn.logprobs.top[0][0]
-    assert drawn.logprobs.token == drawn.logprobs.top[0][1]
+    [sampled] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])
+    assert sampled.token == wanted[0] == sampled.logprobs.top[0][0]
+    assert sampled.logprobs.token == sampled.logprobs.top[0][1]
     assert GREEDY.logprobs is None

@@ -16,7 +16,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
-from pxd.executors.protocol import ExecutorError, LoadSpec, Scored, StepRejected
+from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import (
     ActivationQuant,
@@ -29,7 +29,7 @@ from pxd.wire import (
     Tensor,
 )
 from tests.executors.contract.loading import LAYERS, Editor, edited_copy, load
-from tests.executors.pipeline import GREEDY, Pipeline, granted, new_engine, torch_weight_bytes
+from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine, torch_weight_bytes
 from tests.executors.toy.runner import ToyRunner
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
@@ -63,7 +63,7 @@ def make_step(
         rows=tuple(rows),
         tensor=tensor,
         new_requests=tuple(NewRequest(number, GREEDY) for number in new_requests),
-        new_blocks=tuple(map(granted, dict.fromkeys(new_requests))),
+        new_blocks=tuple(map(allocated, dict.fromkeys(new_requests))),
         releases=tuple(releases),
     )
 
@@ -145,12 +145,12 @@ def test_scales_that_are_none_are_rejected_and_harm_nobody(
     assert engine.memory().requests == 1
 
 
-def test_hidden_states_are_coded_as_was_said_last(kind: str, model: Path) -> None:
+def test_hidden_states_are_quantised_as_was_set_last(kind: str, model: Path) -> None:
     engine = load(kind, model, 0, 2)
     tensor, body = tokens(2)
     sent: list[Tensor] = []
     for position, quant in enumerate([None, "fp8", "int8", None]):
-        engine.send_as(quant)
+        engine.set_wire_quant(quant)
         opened = [] if position else [1]
         step = make_step([Row(1, 2 * position, 2, False)], tensor, opened)
         sent.append(engine.step(step, body)[0])
@@ -192,7 +192,7 @@ def test_a_step_without_rows_releases_and_answers(kind: str, model: Path) -> Non
         assert engine.memory().requests == 0
 
 
-def test_it_tells_what_it_holds_and_what_it_keeps(kind: str, model: Path) -> None:
+def test_it_reports_what_it_holds_and_what_it_keeps(kind: str, model: Path) -> None:
     engine = load(kind, model)
     tensor, body = tokens(BLOCK_TOKENS + 1)
     engine.step(make_step([Row(0, 0, BLOCK_TOKENS + 1, 0)], tensor, [0]), body)
@@ -256,7 +256,7 @@ PENALTIES = {
 }
 
 
-def test_penalties_are_the_same_alone_in_a_batch_and_after_an_opening_in_the_middle(
+def test_penalties_are_the_same_alone_in_a_batch_and_after_reopening_in_the_middle(
     kind: str,
     model: Path,
 ) -> None:
@@ -278,8 +278,10 @@ def test_penalties_are_the_same_alone_in_a_batch_and_after_an_opening_in_the_mid
                     begin(number)
             for group in groups:
                 rows = [(n, len(sequences[n]) - 1, sequences[n][-1:], True) for n in group]
-                for number, drawn in zip(group, pipeline.step(rows), strict=True):
-                    sequences[number].append(drawn.token if isinstance(drawn, Scored) else drawn)
+                for number, sampled in zip(group, pipeline.step(rows), strict=True):
+                    sequences[number].append(
+                        sampled.token if isinstance(sampled, TokenWithLogprobs) else sampled
+                    )
         return sequences
 
     alone = run([[1], [2], [3], [4]])

@@ -1,4 +1,4 @@
-"""Arrays through the bytes of a frame and back, exactly or coded."""
+"""Arrays through the bytes of a frame and back, exactly or quantised."""
 
 import math
 from typing import Any
@@ -17,14 +17,14 @@ from pxd.wire import ActivationQuant, Buffer, Tensor
 DTYPES = {"bf16": mx.bfloat16, "f16": mx.float16, "f32": mx.float32}
 # Half a unit in the last place of each type, relative, and that of its least numbers.
 ROUNDING = {"bf16": 2.0**-8, "f16": 2.0**-11, "f32": 2.0**-23}
-LEAST = {"bf16": 2.0**-126, "f16": 2.0**-24, "f32": 2.0**-126}
+SMALLEST = {"bf16": 2.0**-126, "f16": 2.0**-24, "f32": 2.0**-126}
 FLUSHED = 2.0**-117
 """Numbers of rows with nothing greater may become zeros."""
 
-codings = st.sampled_from(["fp8", "int8"])
+quants = st.sampled_from(["fp8", "int8"])
 shapes = st.tuples(st.integers(1, 5), st.integers(1, 70))
 everything = hnp.arrays(np.float32, shapes, elements=st.floats(width=32, allow_nan=False))
-# Rows of one magnitude each, for numbers drawn freely are nearly all lost beside the greatest.
+# Rows of one magnitude each, for arbitrary values are nearly all lost beside the largest.
 alike = st.builds(
     lambda numbers, exponents: (numbers * 2.0 ** np.array(exponents)[:, None]).astype(np.float32),
     hnp.arrays(np.float32, (3, 40), elements=st.floats(-1, 1, width=32)),
@@ -102,8 +102,8 @@ def e4m3(byte: int) -> float:
 
 @example(np.array([[0, 1e-44, -1e-44], [0, 1e-39, 1e-41]], np.float32), "f32", "int8", "mlx")
 @example(np.array([[0, 1e-44, -1e-44], [0, 1e-39, 1e-41]], np.float32), "bf16", "fp8", "mlx")
-@given(everything | alike, st.sampled_from(sorted(DTYPES)), codings, kinds)
-def test_what_a_coding_changes_is_bounded(
+@given(everything | alike, st.sampled_from(sorted(DTYPES)), quants, kinds)
+def test_what_quantisation_changes_is_bounded(
     array: np.ndarray, dtype: str, quant: ActivationQuant, kind: str
 ) -> None:
     sent = mx.array(array).astype(DTYPES[dtype])
@@ -120,14 +120,14 @@ def test_what_a_coding_changes_is_bounded(
         step = greatest / 127 / 2 * np.ones_like(numbers)
     else:
         step = np.maximum(np.abs(numbers) / 16, greatest / 448 * 2.0**-10)
-    allowed = step * 1.001 + np.abs(numbers) * ROUNDING[dtype] + LEAST[dtype]
+    allowed = step * 1.001 + np.abs(numbers) * ROUNDING[dtype] + SMALLEST[dtype]
     allowed = np.where(greatest < FLUSHED, greatest, allowed)
     assert (np.abs(as_f32(back) - numbers) <= allowed).all()
     assert (as_f32(back)[numbers == 0] == 0).all()
 
 
 @given(everything, st.sampled_from(sorted(DTYPES)), kinds)
-def test_uncoded_is_bit_by_bit(array: np.ndarray, dtype: str, kind: str) -> None:
+def test_unquantised_is_bit_by_bit(array: np.ndarray, dtype: str, kind: str) -> None:
     sent = mx.array(array).astype(DTYPES[dtype])
     tensor, back = round_trip(sent, None, kind)
     assert tensor == Tensor(dtype, array.shape)  # type: ignore[arg-type]
@@ -160,7 +160,7 @@ def test_a_row_does_not_depend_on_those_beside_it(kind: str, quant: ActivationQu
 
 
 @pytest.mark.parametrize("quant", ["fp8", "int8"])
-def test_the_greatest_number_of_all_stays_finite(kind: str, quant: ActivationQuant) -> None:
+def test_the_largest_value_stays_finite(kind: str, quant: ActivationQuant) -> None:
     for dtype in DTYPES.values():
         greatest = mx.finfo(dtype).max
         _, back = round_trip(mx.array([[greatest, -greatest, 1.0]]).astype(dtype), quant, kind)

@@ -48,7 +48,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[int]]:
 
 
 @pytest.mark.parametrize("cuts", [(), (2, 4)], ids=["one stage", "three stages"])
-def test_greedy_answers_are_those_of_transformers(
+def test_greedy_outputs_are_those_of_transformers(
     kind: str, saved: tuple[Path, list[int]], cuts: tuple[int, ...]
 ) -> None:
     path, wanted = saved
@@ -78,15 +78,15 @@ def test_prompts_are_scored_and_embedded_as_by_transformers(
     begins = range(0, len(PROMPT), 100)
     scored = {1: SamplingParams(temperature=0, logprobs=1)}
     tasks = {1: Score(tuple(PROMPT[1:]))}
-    drawn = [
+    sampled = [
         each
         for begin in begins
         for each in pipeline.step(
             [(1, begin, PROMPT[begin : begin + 100], 100)], scored, tasks=tasks
         )
     ]
-    assert [each.token for each in drawn[:-1]] == PROMPT[1:]
-    found = [each.logprobs.token for each in drawn[:-1]]
+    assert [each.token for each in sampled[:-1]] == PROMPT[1:]
+    found = [each.logprobs.token for each in sampled[:-1]]
     assert found == pytest.approx(wanted.tolist(), abs=0.02)
     for number, (pooling, vector) in enumerate(vectors.items(), 2):
         pooled = {number: Embed(pooling)}

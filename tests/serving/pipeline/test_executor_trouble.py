@@ -158,7 +158,7 @@ async def test_a_hang_is_a_death_that_is_counted_apart(clock: MockClock) -> None
         await cluster.ready(cluster.publish(*NAMES))
         executor = cluster.nodes["b"].executors[0]
         executor.hung = True
-        executor.die("no answer for 30 s, so it was killed")
+        executor.die("no reply for 30 s, so it was killed")
         await cluster.until(lambda: cluster.members["b"].record.stages[0].restarts == 1)
         assert cluster.members["b"].record.stages[0].hangs == 1
         await cluster.until(lambda: cluster.members["b"].record.stages[0].state == "ready")

@@ -1,6 +1,6 @@
-"""What coding hidden states on their way between stages does to a model's logits.
+"""What quantising hidden states on their way between stages does to a model's logits.
 
-    python -m tests.executors.coding_effect DIRECTORY [--cuts 9 18] [--tokens 512]
+    python -m tests.executors.activation_quant_effect DIRECTORY [--cuts 9 18] [--tokens 512]
 
 Prints a table over random tokens, which says most of models with random weights.
 """
@@ -63,15 +63,15 @@ def _logits(
     return np.array(state[0].astype(mx.float32))
 
 
-def effect(exact: np.ndarray, coded: np.ndarray) -> Effect:
-    p, q = _log_softmax(exact), _log_softmax(coded)
+def effect(exact: np.ndarray, quantized: np.ndarray) -> Effect:
+    p, q = _log_softmax(exact), _log_softmax(quantized)
     divergences = (np.exp(p) * (p - q)).sum(axis=-1)
     return Effect(
-        worst=float(np.abs(exact - coded).max()),
+        worst=float(np.abs(exact - quantized).max()),
         deviation=float(exact.std()),
         divergence=float(divergences.mean()),
         worst_divergence=float(divergences.max()),
-        agreement=float((exact.argmax(axis=-1) == coded.argmax(axis=-1)).mean()),
+        agreement=float((exact.argmax(axis=-1) == quantized.argmax(axis=-1)).mean()),
     )
 
 
@@ -88,7 +88,7 @@ def main() -> None:
     arguments = parser.parse_args()
     stages = load_stages(arguments.directory, arguments.cuts)
     draw = np.random.default_rng(0)
-    texts = draw.integers(0, stages[-1].vocabulary, (4, arguments.tokens // 4)).tolist()
+    texts = draw.integers(0, stages[-1].vocab_size, (4, arguments.tokens // 4)).tolist()
     print(f"{'':6}", *(f"{name:>16}" for name in Effect._fields))
     exact = logits(stages, texts, None)
     for quant in get_args(ActivationQuant):

@@ -8,7 +8,7 @@ from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
 from pxd.wire import ActivationQuant
-from tests.executors.coding_effect import effect, load_stages, logits
+from tests.executors.activation_quant_effect import effect, load_stages, logits
 
 ANSWERED = {
     "What is 12 plus 30?": "42",
@@ -31,8 +31,8 @@ def texts() -> list[list[int]]:
 def test_the_demo_models_logits_hardly_change(cuts: Sequence[int]) -> None:
     stages = load_stages(DEMO_DIRECTORY, cuts)
     exact = logits(stages, texts(), None)
-    codings: tuple[ActivationQuant, ...] = ("fp8", "int8")
-    for quant in codings:
+    quants: tuple[ActivationQuant, ...] = ("fp8", "int8")
+    for quant in quants:
         found = effect(exact, logits(stages, texts(), quant))
         assert 0 < found.divergence < 0.01, quant
         assert found.agreement > 0.9, quant
