@@ -22,10 +22,13 @@ from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.runner import BlockFormat, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.stage_memory import RESERVE
+from pxd.executors.step_checks import check_finite
+from pxd.executors.step_errors import NotFinite
 from pxd.wire import (
     BlockCopy,
     Buffer,
     CopyDone,
+    DType,
     NewBlocks,
     NewRequest,
     OffloadedBlocks,
@@ -312,3 +315,39 @@ def test_a_cache_without_a_block_format_is_not_offloaded() -> None:
     assert driven.info.offload_slots == 0
     error = driven.refused([], store=BlockCopy(0, (0,), (0,)))
     assert "no KV offloading" in error.reason
+
+
+@pytest.mark.parametrize("dtype", ["bf16", "f16", "f32"])
+@pytest.mark.parametrize("bad", [np.nan, -np.nan, np.inf, -np.inf])
+def test_the_finite_check_knows_the_bits_of_each_dtype(dtype: DType, bad: float) -> None:
+    largest = {"bf16": 3.38e38, "f16": 65504, "f32": np.finfo(np.float32).max}[dtype]
+    values = np.array([[largest, -largest], [0, -0.0], [-1, bad], [1, 2]], np.float32)
+
+    def check(rows: list[Row]) -> None:
+        some = values[: sum(row.count for row in rows)]
+        typed = some.view("<u2")[:, 1::2] if dtype == "bf16" else some
+        body = (some.astype("<f2") if dtype == "f16" else typed).tobytes()
+        check_finite(rows, Tensor(dtype, some.shape), body)
+
+    check([Row(7, 0, 2, 0)])
+    with pytest.raises(NotFinite, match=r"requests \(8,\)"):
+        check([Row(7, 0, 1, 0), Row(8, 0, 2, 0), Row(9, 0, 1, 0)])
+
+
+def test_a_batch_is_laid_out_as_flat_arrays() -> None:
+    rows = [Row(5, BLOCK_TOKENS - 1, 3, 2), Row(6, 0, 1, 0), Row(6, 1, 1, 1)]
+    batch = ForwardBatch.build(rows, [(7, 2), (4,), (4,)])
+    assert batch.positions.tolist() == [63, 64, 65, 0, 1]
+    assert batch.slot_mapping.tolist() == [7 * 64 + 63, 2 * 64, 2 * 64 + 1, 4 * 64, 4 * 64 + 1]
+    assert batch.block_tables.tolist() == [[7, 2], [4, 0], [4, 0]]
+    assert (batch.query_start_loc.tolist(), batch.seq_lens.tolist()) == ([0, 3, 4, 5], [66, 1, 2])
+    assert batch.logits_indices.tolist() == [1, 2, 4]
+
+
+def test_a_block_that_is_rolled_back_is_no_prefix_hit() -> None:
+    driven = Driven()
+    driven.step([(1, 0, [1] * BLOCK_TOKENS * 2, 0)], **opened(1, 4, 0, drafts=True))
+    driven.step([(1, 3, [1], 0)])
+    driven.step([(1, 4, [1] * (BLOCK_TOKENS - 4), 0)])
+    stale = opened(2, 1, 2, 3, cached=2 * BLOCK_TOKENS, hits=(4, 0))
+    assert "block 0 does not hold" in driven.refused([(2, 128, [1], 1)], **stale).reason

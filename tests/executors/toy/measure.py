@@ -15,12 +15,5 @@ def measure() -> Device:
         return lambda: x @ weight.T
 
     memory = psutil.virtual_memory().total
-    tflops, bandwidth = measure_speed(product, memory)
-    return Device(
-        kind="cpu",
-        name="CPU",
-        memory=memory,
-        tflops=tflops,
-        bandwidth=bandwidth,
-        executors=("toy",),
-    )
+    speeds = dict(zip(("tflops", "bandwidth"), measure_speed(product, memory), strict=True))
+    return Device(kind="cpu", name="CPU", executors=("toy",), memory=memory, **speeds)
