@@ -132,11 +132,11 @@ async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.Mock
     assert trio.current_time() - began == pytest.approx(1, abs=0.1)
 
 
-@pytest.mark.parametrize("cost", ["CHOICE_BYTES", "ELEMENT_BYTES"])
+@pytest.mark.parametrize("cost", ["inference_endpoint.CHOICE_BYTES", "choice_runner.ELEMENT_BYTES"])
 def test_choices_and_embeddings_count_for_the_share_of_memory(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, cost: str
 ) -> None:
-    monkeypatch.setattr(f"pxd.api.choice_runner.{cost}", callers.MAX_MEMORY // 8)
+    monkeypatch.setattr(f"pxd.api.{cost}", callers.MAX_MEMORY // 8)
     for texts, status in ((1, 200), (5, 400)):
         response = httpx.post(f"{server.url}/v1/embeddings", json={"input": ["a"] * texts})
         assert response.status_code == status
