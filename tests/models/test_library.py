@@ -7,6 +7,7 @@ from huggingface_hub import constants
 
 from pxd.models.describe import describe_checkpoint
 from pxd.models.library import ModelLibrary
+from pxd.models.manifest import LABEL, ModelLabel, read_label
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 
 HUB = "acme/tiny"
@@ -78,3 +79,9 @@ def test_a_copy_whose_making_was_killed_can_be_removed(tmp_path: Path) -> None:
     place = write_model(store.staging_directory("acme/tiny-4bit"))
     store.discard_unfinished()
     assert not place.exists()
+
+
+def test_a_label_of_an_earlier_release_is_read(tmp_path: Path) -> None:
+    (tmp_path / LABEL).parent.mkdir()
+    (tmp_path / LABEL).write_text('{"name": "m", "fingerprint": "f", "mark": "d"}')
+    assert read_label(tmp_path) == ModelLabel("m", "f", files_digest="d")
