@@ -52,7 +52,7 @@ class _Forward(msgspec.Struct, frozen=True, tag="forward"):
 
     rows: tuple[Row, ...]
     block_tables: list[list[int]]
-    inputs: Tensor
+    tensor: Tensor  # the framing finds the size of the body under this name
 
 
 class _CopyBlocks(msgspec.Struct, frozen=True, tag="copy"):
