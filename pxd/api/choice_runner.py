@@ -21,8 +21,8 @@ from pxd.serving.requests.recovery import RequestStream
 
 REQUEST_ID = "x-request-id"
 """The response header with the id of the first choice in the daemon's log."""
-CHOICE_BYTES, LOGPROB_BYTES, ELEMENT_BYTES = 512, 160, 4
-"""Bytes that an empty choice, a log probability and an embedding element hold until sent."""
+LOGPROB_BYTES, ELEMENT_BYTES = 160, 4
+"""Bytes that a log probability and an embedding element hold until they are sent."""
 
 
 class ChoiceRunner:

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from pxd.api.callers import BYTE_S, Caller, caller_of
-from pxd.api.choice_runner import CHOICE_BYTES, REQUEST_ID, ChoiceRunner
+from pxd.api.choice_runner import REQUEST_ID, ChoiceRunner
 from pxd.api.client_disconnect import while_connected
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, Parsed, ResponseFormatter
@@ -21,6 +21,8 @@ from pxd.serving.requests.generation import (
     InvalidRequest,
 )
 
+CHOICE_BYTES = 512
+"""Bytes that an empty choice holds until it is sent."""
 _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
 

@@ -34,7 +34,7 @@ class DataPlane:
         nursery: trio.Nursery,
     ) -> None:
         self._cluster = cluster
-        self._lives: dict[str, float] = {}
+        self._incarnations: dict[str, float] = {}
         self.stages = StageHost(network, cluster, models, open_executor, settings)
         self._metrics = Metrics(log_requests=settings.log_requests)
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
@@ -85,16 +85,16 @@ class DataPlane:
     def on_change(self) -> None:
         """React to changes of members. Call it whenever a record or a state has changed."""
         members = self._cluster.members
-        lives = {
+        incarnations = {
             peer: member.record.started
             for peer, member in members.items()
             if member.state in ("alive", "suspect")
         }
-        for peer, life in self._lives.items():
-            if lives.get(peer) != life:
+        for peer, incarnation in self._incarnations.items():
+            if incarnations.get(peer) != incarnation:
                 self.heads.peer_gone(peer)
                 self.ingress.dispatch.head_lost(peer, "its head is gone")
-        self._lives = lives
+        self._incarnations = incarnations
         self.heads.on_change(members)
         self.ingress.on_change()
 

@@ -34,6 +34,7 @@ FALLBACK_TFLOPS, FALLBACK_BANDWIDTH = 1.0, 50.0
 
 
 def floats(values: object) -> Floats:
+    """`values` as a float64 array of the same shape."""
     return np.asarray(values, dtype=np.float64)
 
 

@@ -65,6 +65,6 @@ async def test_a_node_is_no_copy_of_itself_nor_of_its_former_incarnation(
     await nodes.stop(first)
     port = int(address.split("/")[4])
     again = await nodes.start(member, address, seed=SEED, port=port)
-    await eventually(lambda: "looked who has this identity" in caplog.text)
+    await eventually(lambda: "checked who has this identity" in caplog.text)
     assert not again.copied.is_set()
     assert member.peers() == {again.peer_id}

@@ -19,7 +19,7 @@ TICKET = "pxd1-the-ticket"
 def nearby(monkeypatch: pytest.MonkeyPatch, *networks: Libp2pNetwork) -> None:
     """Multicast tells of these, in this order."""
 
-    async def look_around(found: Callable[[Announcement], None]) -> None:
+    async def browse_lan(found: Callable[[Announcement], None]) -> None:
         for network in networks:
             address = Address("127.0.0.1", network.ports()[0], network.peer_id)
             # They announce themselves more than once.
@@ -27,7 +27,7 @@ def nearby(monkeypatch: pytest.MonkeyPatch, *networks: Libp2pNetwork) -> None:
             found(Announcement("stranger", network.peer_id, (address,)))
         await trio.sleep_forever()
 
-    monkeypatch.setattr(find_inviter, "look_around", look_around)
+    monkeypatch.setattr(find_inviter, "browse_lan", browse_lan)
 
 
 def pretend(network: Libp2pNetwork, code: str) -> Invitation:
@@ -84,6 +84,6 @@ async def test_it_says_why_there_is_no_ticket(
     async def fail(found: Callable[[Announcement], None]) -> None:
         raise NoMulticast("no interface")
 
-    monkeypatch.setattr(find_inviter, "look_around", fail)
+    monkeypatch.setattr(find_inviter, "browse_lan", fail)
     with pytest.raises(NoTicket, match=r"on this network \(no interface\)"):
         await find_ticket(code)
