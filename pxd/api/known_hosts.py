@@ -29,7 +29,7 @@ def known_names(settings: Settings) -> frozenset[str]:
 
 
 class KnownHosts:
-    """Middleware behind `Identify`, for nodes that ask for no key."""
+    """Middleware behind `IdentifyCaller`, for nodes that ask for no key."""
 
     def __init__(self, app: ASGIApp, names: frozenset[str]) -> None:
         self._app, self._names = app, names

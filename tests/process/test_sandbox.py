@@ -91,7 +91,8 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "start",
     [
-        f"from pxd.chat.chat_worker import *; Worker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
+        "from pxd.chat.chat_worker import *; "
+        f"TokenizerWorker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
         "from pxd.models.convert.copy_process import *; make_copy(iter(()), [], Path('copy'), 0)",
     ],
     ids=["tokenizer", "converter"],
