@@ -68,6 +68,7 @@ class GrammarMask:
         self._masked, self._unread = Masked(b"", ""), 0
 
     def allowed(self) -> NDArray[np.bool_]:
+        """Return bool ``(vocab,)``. Raises `ConstraintError`."""
         try:
             worker = self._worker or self._begin()
             while self._unread:

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 
 class MlxOps:
-    """Implements `pxd.executors.array_ops.ArrayOps`, which gives the shapes and dtypes."""
+    """Implements `pxd.executors.array_ops.ArrayOps`."""
 
     exp: Any = staticmethod(mx.exp)
     log: Any = staticmethod(mx.log)
@@ -19,37 +19,47 @@ class MlxOps:
         self.on_cpu = mx.default_device().type == mx.DeviceType.cpu
 
     def asarray(self, values: NDArray[Any]) -> mx.array:
+        """Copy bool, int32 or float32 values of any shape to the device."""
         return mx.array(values)
 
     def arange(self, n: int) -> mx.array:
+        """int32 ``(n,)``."""
         return mx.arange(n, dtype=mx.int32)
 
     def to_numpy(self, *arrays: mx.array) -> list[NDArray[Any]]:
+        """Copy bool, integer or float32 arrays of any shape to the host."""
         mx.eval(arrays)
         return [np.array(array) for array in arrays]
 
     def float32(self, x: mx.array) -> mx.array:
+        """Convert any shape and type."""
         return x.astype(mx.float32)
 
     def max(self, x: mx.array) -> mx.array:
+        """``(rows, n)`` to ``(rows, 1)`` of the same type."""
         return x.max(axis=-1, keepdims=True)
 
     def sum(self, x: mx.array) -> mx.array:
+        """float32 ``(rows, n)`` to ``(rows, 1)``."""
         return x.sum(axis=-1, keepdims=True)
 
     def argmax(self, x: mx.array) -> mx.array:
+        """Float ``(rows, n)`` to integer ``(rows, 1)``."""
         return x.argmax(axis=-1, keepdims=True)
 
     def greedy(self, x: mx.array) -> mx.array:
+        """Float logits ``(rows, vocab)`` to uint32 ``(rows, 1)``."""
         # `mlx_lm.generate_step` normalises in the model's dtype first, which can round two logits
         # to one value. It reduces its single row over all axes; other kernels round differently.
         axis = None if x.shape[0] == 1 else -1
         return self.argmax(x - mx.logsumexp(x, axis=axis, keepdims=True))
 
     def topk(self, x: mx.array, k: int) -> tuple[mx.array, mx.array]:
+        """float32 ``(rows, n)`` to sorted values and int32 indices, both ``(rows, k)``."""
         indices = mx.argpartition(-x, k - 1, axis=-1)[:, :k]
         indices = self.gather(indices, mx.argsort(-self.gather(x, indices), axis=-1))
         return self.gather(x, indices), indices.astype(mx.int32)
 
     def gather(self, x: mx.array, indices: mx.array) -> mx.array:
+        """``(rows, n)`` and integer ``(rows, m)`` to ``(rows, m)``."""
         return mx.take_along_axis(x, indices, axis=-1)

@@ -29,6 +29,8 @@ class Rotary(nn.Module):
         self._freqs = mx.array(lengths, mx.float32)
 
     def __call__(self, x: mx.array, offset: int | mx.array = 0) -> mx.array:
+        """Rotate float ``(batch, heads, tokens, head_dim)``. `offset` is the first position, for
+        all or as int32 ``(batch,)``."""
         if self.mscale != 1.0:
             x = x.at[..., : self.dims].multiply(self.mscale)
         return mx.fast.rope(

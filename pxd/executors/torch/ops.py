@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 
 class TorchOps:
-    """Implements `pxd.executors.array_ops.ArrayOps`, which gives the shapes and dtypes."""
+    """Implements `pxd.executors.array_ops.ArrayOps`."""
 
     exp = staticmethod(torch.exp)
     log = staticmethod(torch.log)
@@ -18,24 +18,31 @@ class TorchOps:
         self._device, self.on_cpu = device, device.type == "cpu"
 
     def asarray(self, values: NDArray[Any]) -> torch.Tensor:
+        """Copy bool, int32 or float32 values of any shape to the device."""
         return torch.from_numpy(values).to(self._device)
 
     def arange(self, n: int) -> torch.Tensor:
+        """int32 ``(n,)``."""
         return torch.arange(n, dtype=torch.int32, device=self._device)
 
     def to_numpy(self, *arrays: torch.Tensor) -> list[NDArray[Any]]:
+        """Copy bool, integer or float32 arrays of any shape to the host."""
         return [array.cpu().numpy() for array in arrays]
 
     def float32(self, x: torch.Tensor) -> torch.Tensor:
+        """Convert any shape and type."""
         return x.float()
 
     def max(self, x: torch.Tensor) -> torch.Tensor:
+        """``(rows, n)`` to ``(rows, 1)`` of the same type."""
         return x.amax(dim=-1, keepdim=True)
 
     def sum(self, x: torch.Tensor) -> torch.Tensor:
+        """float32 ``(rows, n)`` to ``(rows, 1)``."""
         return x.sum(dim=-1, keepdim=True)
 
     def argmax(self, x: torch.Tensor) -> torch.Tensor:
+        """Float ``(rows, n)`` to integer ``(rows, 1)``."""
         if x.is_cpu:
             # NumPy's argmax uses SIMD, and PyTorch's does not.
             return torch.from_numpy(x.float().numpy().argmax(-1, keepdims=True))
@@ -44,8 +51,10 @@ class TorchOps:
     greedy = argmax
 
     def topk(self, x: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """float32 ``(rows, n)`` to sorted values and int32 indices, both ``(rows, k)``."""
         values, indices = x.topk(k)
         return values, indices.int()
 
     def gather(self, x: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        """``(rows, n)`` and integer ``(rows, m)`` to ``(rows, m)``."""
         return x.gather(-1, indices.long())

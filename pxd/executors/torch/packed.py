@@ -55,7 +55,7 @@ class PackedWeight(ABC):
 
     @abstractmethod
     def in_memory(self) -> list[torch.Tensor]:
-        """Views of its integer or bfloat16 buffers, in the kernel's layout, once it is loaded."""
+        """Views of its integer or bfloat16 buffers, in the kernel's shapes, once it is loaded."""
 
     def load(self) -> None:
         """Read the weight, if it was not used before."""
@@ -108,9 +108,11 @@ class CpuPackedWeight(PackedWeight):
         return QuantizedMatrix(*self.stored.for_kernel(self._bits), self._bits, self.stored.order)
 
     def in_memory(self) -> list[torch.Tensor]:
+        """Integer codes and int16 scales, in the kernel's shapes."""
         return list(map(torch.from_numpy, self.matrix.arrays)) if self.multiplies else []
 
     def matmul(self, rows: torch.Tensor) -> torch.Tensor:
+        """Float ``(rows, in)`` to float32 ``(rows, out)``."""
         return torch.from_numpy(self.matrix.times(rows.float().contiguous().numpy()))
 
 
@@ -133,9 +135,11 @@ class GpuPackedWeight(PackedWeight):
         return self._copies * (4 + 32 / self.group)
 
     def in_memory(self) -> list[torch.Tensor]:
+        """int32 codes and bfloat16 scales, in the kernel's shapes."""
         return [] if self._tiles is None else [self._tiles, self._scales]
 
     def matmul(self, rows: torch.Tensor) -> torch.Tensor:
+        """Float ``(rows, in)`` to bfloat16 ``(rows, out)``."""
         if self._tiles is None:
             self._tiles, self._scales = self._made()
         if self.stored.order is not None:

@@ -82,7 +82,7 @@ class QuantizedMatrix:
 
     @property
     def arrays(self) -> tuple[np.ndarray, np.ndarray]:
-        """The memory of its codes and of its scales."""
+        """Its integer codes and its scales as int16, in the kernel's tiled shapes."""
         return self._words, self._scales
 
     def joined(self, *others: "QuantizedMatrix") -> "list[QuantizedMatrix]":
