@@ -63,7 +63,7 @@ def cut_chain(
 
     As near to proportional to compute as byte sizes and allowed cuts permit: of all cuts the one
     with the smallest squared distance from what water-filling gives for layers of mean size. None
-    only if no cut of the model fits this order. Takes len(rooms) * len(cuts)^2 steps at most.
+    only if no cut of the model fits this order. Takes len(budgets) * len(cuts)^2 steps at most.
     """
     model, cuts, last = sizes.model, sizes.cuts, len(budgets) - 1
     kv_bytes = sizes.kv_per_token(0, model.layers) * sizes.min_kv_tokens
