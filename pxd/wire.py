@@ -232,6 +232,9 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     index in the request's own block table stay where they are. The others are copied before
     anything else in this step. Only requests with penalties or a grammar have a `history`. A
     request that `drafts` runs on a draft model, so it may roll back any of its tokens.
+
+    If any stage has state (see `StateCheckpoint`), the request holds `state_blocks` while it runs,
+    which stand for the memory of that state. Their previous content is discarded.
     """
 
     request: Count
@@ -241,6 +244,19 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     history: History | None = None
     drafts: bool = False
     task: Task = Generate()
+    state_blocks: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
+
+
+class StateCheckpoint(msgspec.Struct, frozen=True, array_like=True):
+    """A request's state after `position` tokens, stored in `blocks`.
+
+    State is what layers overwrite with each token: that of recurrent layers, and the KV of some
+    sliding windows. A request can begin after a cached prefix only where its state was saved.
+    """
+
+    request: Count
+    position: Count
+    blocks: Annotated[tuple[Count, ...], msgspec.Meta(min_length=1, max_length=65536)]
 
 
 class NewBlocks(msgspec.Struct, frozen=True, array_like=True):
@@ -279,6 +295,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     of the head's scheduler: when it changes, a stage forgets all requests of the old one. `store`
     offloads blocks as they are before `new_requests`. `load` fills blocks that are already
     allocated and that no row of this step uses. Both may continue while later steps run.
+    `restores` give requests their state before their first rows; `saves` copy it after the rows.
     """
 
     pipeline: Identifier
@@ -291,6 +308,14 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     releases: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
     store: BlockCopy | None = None
     load: BlockCopy | None = None
+    restores: Annotated[tuple[StateCheckpoint, ...], msgspec.Meta(max_length=4096)] = ()
+    saves: Annotated[tuple[StateCheckpoint, ...], msgspec.Meta(max_length=4096)] = ()
+
+    @property
+    def state_blocks(self) -> list[int]:
+        """The blocks that this step takes for state. Their previous content is discarded."""
+        running = (block for new in self.new_requests for block in new.state_blocks)
+        return [*running, *(block for save in self.saves for block in save.blocks)]
 
 
 Logprob = Annotated[float, msgspec.Meta(ge=MIN_LOGPROB, le=0)]

@@ -88,6 +88,10 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether positions can be removed from the end of the KV cache."""
     shares_blocks: bool = False
     """Whether several requests can share a KV block."""
+    state_blocks: Count = 0
+    """How many KV blocks the state of one request fills; see `pxd.wire.StateCheckpoint`."""
+    max_requests: Count = 0
+    """How many requests may run at once; 0 if only KV blocks limit that."""
     wire_dtype: Literal["native", "fp8", "int8"] = "native"
     """The format in which it sends hidden states to the next stage."""
     wire_setting: Literal["native", "fp8", "int8", "auto"] = "native"

@@ -121,6 +121,11 @@ class BlockTables:
             _, held = self._held[table[index]]
             self._held[table[index]] = index, min(held, max(0, length - index * BLOCK_TOKENS))
 
+    def forget(self, blocks: Iterable[int]) -> None:
+        """Record that blocks hold no KV any more."""
+        for block in blocks:
+            self._held.pop(block, None)
+
     def release(self, requests: Iterable[int]) -> None:
         """End requests; their blocks keep their content. Unknown requests are ignored."""
         for request in requests:

@@ -8,6 +8,7 @@ import copy
 import logging
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
+from typing import cast
 
 from pxd.engine.sampling import SamplingState
 from pxd.executors.kv_offload import KVOffloader, open_offloader
@@ -23,8 +24,9 @@ from pxd.executors.protocol import (
     StepRejected,
 )
 from pxd.executors.request_state import RequestState
-from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
+from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner, StatefulKVCache
 from pxd.executors.sampler import Sampler
+from pxd.executors.state_checkpoints import Replay, StateCheckpoints
 from pxd.executors.step_checks import (
     check_copies,
     check_draft_tokens,
@@ -56,6 +58,7 @@ class Engine:
         self._load_runner, self._report = load_runner, report
         self.runner: ModelRunner | None = None
         self._requests: dict[int, RequestState] = {}
+        self._replays: dict[int, Replay] = {}
         self._offloader: KVOffloader | None = None
         self._session = _NO_SESSION
         self._quant: ActivationQuant | None = None
@@ -67,6 +70,7 @@ class Engine:
         self.runner = runner = self._load_runner(spec, progress)
         self._layers = f"layers [{spec.start}, {spec.end})"
         self._sampler = Sampler(runner.ops, Path(spec.path), runner.config.vocab_size)
+        self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
         if spec.offload_bytes:
             self._offloader = open_offloader(spec, runner.kv_cache, self._requests, self._report)
         cache = runner.kv_cache.spec
@@ -77,6 +81,8 @@ class Engine:
             offload_slots=self._offloader.slots if self._offloader is not None else 0,
             can_rollback=cache.can_rollback,
             shares_blocks=cache.shares_blocks,
+            state_blocks=cache.state_blocks,
+            max_requests=cache.max_requests,
         )
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
@@ -107,6 +113,7 @@ class Engine:
         """Free requests; unknown ones are ignored."""
         for request in requests:
             self._requests.pop(request, None)
+            self._replays.pop(request, None)
         if requests and self.runner is not None:
             self.runner.kv_cache.free(requests)
 
@@ -135,6 +142,8 @@ class Engine:
         Raises `StepRejected`."""
         runner, isolated = self._loaded(), copy.copy(self)
         isolated._requests, isolated._offloader, isolated._quant = {}, None, None
+        isolated._replays = {}
+        isolated._checkpoints = StateCheckpoints(runner.kv_cache, isolated._requests)
         dtype = "i32" if runner.config.first else runner.config.hidden_dtype
         width = 0 if dtype == "i32" else runner.input_width(dtype)
         with runner.kv_cache.scratch() as block, runner.deterministic():
@@ -156,6 +165,8 @@ class Engine:
 
     def _start_session(self, runner: ModelRunner, step: Step) -> None:
         self._requests.clear()
+        self._replays.clear()
+        self._checkpoints.clear()
         runner.kv_cache.clear()
         if self._offloader is not None:
             self._offloader.report_contents(step)
@@ -165,9 +176,10 @@ class Engine:
         """Raises `StepRejected` unless the step can run. Steps come from other nodes."""
         config, cache = runner.config, runner.kv_cache
         seq_lens = check_rows(step, self._requests)
-        check_draft_tokens(step, self._requests, can_rollback=cache.spec.can_rollback)
+        check_draft_tokens(step, self._requests, cache.spec)
         check_max_len(seq_lens, config.max_model_len)
         cache.check(step, seq_lens)
+        self._checkpoints.check(step, seq_lens)
         check_copies(step, has_offload=self._offloader is not None)
         if not step.rows:
             return
@@ -180,19 +192,41 @@ class Engine:
             check_output(step, config.hidden_bytes)
 
     def _update_cache(self, runner: ModelRunner, step: Step) -> None:
-        """Offload blocks before they are reused, open new requests, and roll back rejected draft
-        tokens."""
+        """Offload blocks before they are reused, open new requests, restore their state, and roll
+        back rejected draft tokens."""
         if self._offloader is not None and step.store is not None:
             self._offloader.store(step, step.store)
         runner.kv_cache.open(step)
         for new_request in step.new_requests:
             sampling = self._sampler.open(new_request) if runner.config.last else None
             self._requests[new_request.request] = RequestState.of(new_request, sampling)
+        self._checkpoints.open(step)
         if self._offloader is not None and step.load is not None:
             self._offloader.load(step, step.load)
         for row in step.rows:
+            replay = self._replays.pop(row.request, None)
             if row.position < self._requests[row.request].seq_len:
-                runner.kv_cache.truncate(row.request, row.position)
+                self._roll_back(runner, row.request, row.position, replay)
+                self._requests[row.request].seq_len = row.position
+
+    def _roll_back(
+        self, runner: ModelRunner, request: int, length: int, replay: Replay | None
+    ) -> None:
+        if replay is None:
+            runner.kv_cache.truncate(request, length)
+            return
+        cache = cast(StatefulKVCache, runner.kv_cache)
+        cache.truncate(request, replay.position)
+        cache.restore(request, replay.snapshot)
+        row, inputs, body = replay.up_to(request, length)
+        runner.forward(ForwardBatch.build([row], [cache.block_table(request)], inputs, body))
+        cache.commit(request, replay.position, length)
+
+    def _prepare_replays(self, cache: StatefulKVCache, step: Step, body: Buffer) -> None:
+        for row in step.rows:
+            if row.num_draft_tokens(self._requests[row.request].num_scored):
+                snapshot = cache.snapshot(row.request)
+                self._replays[row.request] = Replay.of(step, body, row.request, snapshot)
 
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
         cache = runner.kv_cache
@@ -208,12 +242,15 @@ class Engine:
             body,
             pooled={request for request, state in states.items() if state.pool is not None},
         )
+        if cache.spec.state_bytes:
+            self._prepare_replays(cast(StatefulKVCache, cache), step, body)
         output = runner.forward(forward_batch)
         for row in step.rows:
             request = self._requests[row.request]
-            request.seq_len = row.position + row.count
+            request.seq_len, request.has_state = row.position + row.count, True
             request.num_draft_tokens = row.num_draft_tokens(request.num_scored)
             cache.commit(row.request, row.position, request.seq_len)
+        self._checkpoints.save(step)
         if runner.config.last:
             return self._sample(step.rows, output, states)
         tensor, hidden_states = runner.to_wire(output.values, self._quant)
@@ -242,4 +279,5 @@ class Engine:
         lost = (*involved, *runner.kv_cache.discard(involved))
         for request in lost:
             self._requests.pop(request, None)
+            self._replays.pop(request, None)
         return lost

@@ -16,6 +16,9 @@ class PagedKVCache(ABC):
 
     It allocates `num_blocks` + 1 blocks, of which the last is for self-checks, and implements
     `copy_blocks`. For offloading, it overrides `block_format`, `read_blocks` and `write_blocks`.
+
+    A `StatefulKVCache` needs the last two as well, and adds its sizes to `spec`. Checkpoints are
+    then stored in the pool, so unwritten positions of a block may hold any bits, also those of NaN.
     """
 
     def __init__(self, num_blocks: int) -> None:
@@ -53,6 +56,7 @@ class PagedKVCache(ABC):
     def open(self, step: Step) -> None:
         if pairs := self._tables.open(step.new_requests, step.new_blocks):
             self.copy_blocks(pairs)
+        self._tables.forget(step.state_blocks)
 
     def block_table(self, request: int) -> Sequence[int]:
         return self._tables.table(request)

@@ -70,6 +70,8 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     offload_slots: int = 0  # blocks that it can offload
     can_rollback: bool = False  # it can roll back draft tokens
     shares_blocks: bool = False  # several requests can have the same block in their tables
+    state_blocks: Count = 0  # blocks that the state of one request fills
+    max_requests: Count = 0  # how many requests may be open; 0 if only blocks limit that
     warning: Reason = ""  # what looks damaged about its weights
     baseline: Baseline = Baseline()
 

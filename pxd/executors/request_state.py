@@ -16,6 +16,13 @@ class RequestState:
     drafts: bool  # it runs on a draft model, and may roll back any token
     needs_history: bool  # it has penalties or a grammar, which rule out draft tokens
     sampling: SamplingState | None  # only on the last stage
+    state_blocks: tuple[int, ...] = ()  # see `NewRequest`
+    has_state: bool = False  # it has run, or a checkpoint was restored
+
+    @property
+    def lacks_state(self) -> bool:
+        """Whether it has a cached prefix, but not yet the state that belongs to it."""
+        return self.seq_len > 0 and not self.has_state
 
     @classmethod
     def of(cls, new_request: NewRequest, sampling: SamplingState | None = None) -> "RequestState":
@@ -25,4 +32,5 @@ class RequestState:
             drafts=new_request.drafts,
             needs_history=new_request.sampling.needs_history,
             sampling=sampling,
+            state_blocks=new_request.state_blocks,
         )

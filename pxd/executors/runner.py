@@ -100,6 +100,22 @@ class CacheSpec(NamedTuple):
     prefix_cache: bool
     can_rollback: bool
     shares_blocks: bool
+    state_bytes: int = 0
+    """The max size of one request's state. If not 0, the cache is a `StatefulKVCache`."""
+    block_bytes: int = 0
+    """The size of one block, if there is state; see `stage_memory.block_bytes_of`."""
+    max_requests: int = 0
+    """For how many requests' state memory is set aside, if a pool is allocated in advance and the
+    state lies outside it. Otherwise 0: each request's `state_blocks` then stand for that memory."""
+
+    @property
+    def num_blocks(self) -> int:
+        return self.kv_tokens // BLOCK_TOKENS
+
+    @property
+    def state_blocks(self) -> int:
+        """How many blocks one request's state fills."""
+        return -(-self.state_bytes // self.block_bytes) if self.state_bytes else 0
 
 
 class BlockFormat(NamedTuple):
@@ -129,7 +145,8 @@ class KVCache(Protocol):
         has the length of every open request after the step. Changes nothing."""
 
     def open(self, step: Step) -> None:
-        """Open the step's new requests with their cached prefixes, and assign its new blocks."""
+        """Open the step's new requests with their cached prefixes, and assign its new blocks.
+        Forget the KV in `step.state_blocks`."""
 
     def block_table(self, request: int) -> Sequence[int]:
         """The request's blocks, in order; empty if the cache is not addressed by block."""
@@ -168,6 +185,36 @@ class KVCache(Protocol):
 
     def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
         """Append blocks that `read` returned to a request that has `index` full ones."""
+
+
+class StatefulKVCache(KVCache, Protocol):
+    """A `KVCache` that also has state for each request, which every token overwrites.
+
+    A request's state is empty after `open`, and goes with `free`, `discard` and `clear`. `scratch`
+    must hide it, too. `truncate` only concerns KV. The engine does the rest with the methods below
+    (`state_checkpoints.py`), and never runs a row on a state of another position.
+    """
+
+    def read_state(self, request: int) -> Buffer:
+        """A copy of the request's state, as at most `spec.state_bytes` plain bytes. Each value's
+        offset must depend only on the request's length, not on how its tokens were chunked."""
+
+    def write_state(self, request: int, data: Buffer) -> None:
+        """Set the state of a request that has not run yet to what `read_state` returned at the same
+        length. `data` is writable, and padded at its end."""
+
+    def snapshot(self, request: int) -> object:
+        """A copy of the request's state, which may be empty. It stays on the device, and later
+        forward passes must not change it."""
+
+    def restore(self, request: int, snapshot: object) -> None:
+        """Return to a snapshot, after `truncate` to its length. Each is restored at most once."""
+
+    def read_blocks(self, blocks: Sequence[int]) -> Sequence[Buffer]:
+        """The bytes that `write_blocks` has put into each block."""
+
+    def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
+        """Put `spec.block_bytes` arbitrary bytes into each block, which is in no block table."""
 
 
 class RunnerConfig(NamedTuple):

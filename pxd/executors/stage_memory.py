@@ -2,6 +2,7 @@
 
 import logging
 
+from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import Checkpoint
 
@@ -35,6 +36,16 @@ def check_fits(needed: int, free: int, advice: str) -> None:
             f"these layers take {needed / _GIB:.2f} GiB, but this machine has only "
             f"{max(0, free - RESERVE) / _GIB:.2f} GiB free for them; {advice}"
         )
+
+
+def block_bytes_of(token_bytes: int, hidden_size: int) -> int:
+    """The size of a block on a stage that keeps `token_bytes` of KV for each token.
+
+    A stage that has only state needs blocks to save it in. It counts a token as a hidden state of
+    16 bits, which is near the KV of one layer: so its state fills about as many blocks as that of
+    other stages.
+    """
+    return BLOCK_TOKENS * (token_bytes or 2 * hidden_size)
 
 
 def kv_cache_budget(planned: int, free: int, block_bytes: int, advice: str) -> int:

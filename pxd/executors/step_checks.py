@@ -6,6 +6,7 @@ import numpy as np
 
 from pxd.executors.protocol import StepRejected
 from pxd.executors.request_state import RequestState
+from pxd.executors.runner import CacheSpec
 from pxd.executors.step_errors import NotFinite
 from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, Tensor
 
@@ -74,15 +75,14 @@ def check_copies(step: Step, *, has_offload: bool) -> None:
         raise StepRejected("bad-step", "blocks to store without hashes")
 
 
-def check_draft_tokens(
-    step: Step, requests: Mapping[int, RequestState], *, can_rollback: bool
-) -> None:
+def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: CacheSpec) -> None:
     """Raises `StepRejected` for draft tokens that the cache could not roll back, or on which
     penalties or a grammar would depend. Call it after `check_rows`."""
     states = {**requests, **{new.request: RequestState.of(new) for new in step.new_requests}}
     rows = tuple(row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored))
     drafting = any(new_request.drafts for new_request in step.new_requests)
-    if (rows or drafting) and not can_rollback:
+    # State can return only to the last step, but a draft model may have to go further back.
+    if ((rows or drafting) and not cache.can_rollback) or (drafting and cache.state_bytes):
         reason = "this model's caches cannot roll back draft tokens"
         raise StepRejected("bad-step", reason, requests_of(rows))
     for row in rows:

@@ -14,6 +14,7 @@ from pxd.models.errors import ModelError
 from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
+from pxd.serving.pipeline.draft_runner import can_draft
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.readiness import readiness, stage_report
@@ -91,7 +92,7 @@ class DraftModelChooser:
             state = readiness(pipeline, self._cluster.members, tested=False)
             own = stage_report(self._cluster.record, DRAFT_PREFIX + pipeline.id)
             unable = [model.name] if state.ready and not state.can_rollback else []
-            unable += [draft.name] if own and own.state == "ready" and not own.can_rollback else []
+            unable += [draft.name] if own and own.state == "ready" and not can_draft(own) else []
             found += [
                 f"{name} cannot roll back its KV cache, so a draft model is no use"
                 for name in unable

@@ -20,6 +20,11 @@ LATE_S, LATE_FACTOR = 0.25, 10.0
 than others."""
 
 
+def can_draft(report: StageReport) -> bool:
+    """Whether a stage can roll back any of its tokens. State returns only to the last step."""
+    return report.can_rollback and not report.state_blocks
+
+
 class DraftRunner:
     """`draft` is None while none is ready. It is replaced whenever its stage restarts."""
 
@@ -35,7 +40,7 @@ class DraftRunner:
 
     def on_change(self, report: StageReport | None) -> None:
         """Start or stop drafting, according to the report of the draft model's stage."""
-        if report is None or report.state != "ready" or not report.can_rollback:
+        if report is None or report.state != "ready" or not can_draft(report):
             self.draft = None
         elif self.draft is None:
             self.draft = DraftModel(report.kv_tokens)

@@ -429,6 +429,8 @@ class StageRunner:
             offload_slots=info.offload_slots,
             can_rollback=info.can_rollback,
             shares_blocks=info.shares_blocks,
+            state_blocks=info.state_blocks,
+            max_requests=info.max_requests,
             kv_held=0,
             kv_kept=0,
             reason="",

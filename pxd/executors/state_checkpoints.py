@@ -1,0 +1,163 @@
+"""Saves and restores the state of layers that cannot return to any position: recurrent layers, and
+windows that overwrite their KV.
+
+The head decides where to save a checkpoint, and takes blocks for it from its one pool. The state is
+stored in them as bytes, so that it is evicted and offloaded like KV. A stage with less state than
+others leaves the last of these blocks empty; one without any only keeps track of them.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import cast
+
+from pxd.executors.protocol import StepRejected
+from pxd.executors.request_state import RequestState
+from pxd.executors.runner import KVCache, StatefulKVCache
+from pxd.wire import SCALE_BYTES, Buffer, Row, StateCheckpoint, Step, Tensor
+
+
+class StateCheckpoints:
+    """Knows which blocks hold checkpoints. `requests` is the engine's own table."""
+
+    def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
+        self._spec, self._requests = cache.spec, requests
+        self._cache = cast(StatefulKVCache, cache)  # used only if it has state
+        # By block: the position of its checkpoint, and its index there.
+        self._held: dict[int, tuple[int, int]] = {}
+
+    def clear(self) -> None:
+        self._held.clear()
+
+    def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
+        """Raises `StepRejected` unless every row continues from the right state. `seq_lens` are
+        those after the step."""
+        if not self._spec.state_bytes:
+            return
+        if 0 < self._spec.max_requests < len(seq_lens):
+            raise StepRejected(
+                "bad-step",
+                f"this stage has room for the state of {self._spec.max_requests} requests",
+                tuple(new.request for new in step.new_requests),
+            )
+        new_requests = {new.request: RequestState.of(new) for new in step.new_requests}
+        requests = {**self._requests, **new_requests}
+        waiting = {number for number, request in requests.items() if request.lacks_state}
+        for restore in step.restores:
+            self._check_blocks(restore)
+            wanted = [(restore.position, index) for index in range(len(restore.blocks))]
+            if (
+                restore.request not in waiting
+                or requests[restore.request].seq_len != restore.position
+                or [self._held.get(block) for block in restore.blocks] != wanted
+            ):
+                raise _rejected(restore.request, f"cannot restore position {restore.position}")
+            waiting.remove(restore.request)
+        for row in step.rows:
+            if row.request in waiting:
+                raise _rejected(row.request, "has a cached prefix, but no checkpoint for it")
+        running = {row.request for row in step.rows}
+        for save in step.saves:
+            self._check_blocks(save)
+            if save.request not in running or seq_lens[save.request] != save.position:
+                raise _rejected(save.request, f"does not end at position {save.position}")
+            running.remove(save.request)
+
+    def _check_blocks(self, checkpoint: StateCheckpoint) -> None:
+        blocks, spec = checkpoint.blocks, self._spec
+        if len(set(blocks)) != len(blocks) or len(blocks) < spec.state_blocks:
+            raise _rejected(checkpoint.request, f"needs {spec.state_blocks} blocks for its state")
+        if max(blocks) >= spec.num_blocks:
+            raise _rejected(checkpoint.request, f"has no block {max(blocks)} for its state")
+
+    def open(self, step: Step) -> None:
+        """Restore the step's checkpoints, and forget those whose blocks it reuses. Call it after
+        `KVCache.open`."""
+        for allocation in step.new_blocks:
+            self._forget(allocation.blocks)
+        self._forget(step.state_blocks)
+        if not self._spec.state_bytes:
+            return
+        for restore in step.restores:
+            if not self._held.keys() >= set(restore.blocks):
+                raise ValueError("the step overwrites a checkpoint that it restores")
+            blocks = self._cache.read_blocks(restore.blocks[: self._spec.state_blocks])
+            self._cache.write_state(restore.request, bytearray().join(blocks))
+            self._requests[restore.request].has_state = True
+
+    def save(self, step: Step) -> None:
+        """Save the step's checkpoints, after its rows have run."""
+        size = self._spec.block_bytes
+        for save in step.saves:
+            parts: list[Buffer] = []
+            if self._spec.state_bytes:
+                state = memoryview(self._cache.read_state(save.request))
+                parts = [
+                    bytearray(state[index * size : (index + 1) * size]).ljust(size, b"\0")
+                    for index in range(self._spec.state_blocks)
+                ]
+            self.write(save.position, save.blocks, parts)
+
+    def write(self, position: int, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
+        """Make `blocks` a checkpoint at `position`. `data` has at least the blocks in use here."""
+        if used := self._spec.state_blocks:
+            self._cache.write_blocks(blocks[:used], data[:used])
+        self._held.update((block, (position, index)) for index, block in enumerate(blocks))
+
+    def read(self, block: int) -> Buffer | None:
+        """The bytes of a checkpoint's block, empty if it is unused here; None for other blocks."""
+        if block not in self._held:
+            return None
+        _, index = self._held[block]
+        return self._cache.read_blocks([block])[0] if index < self._spec.state_blocks else b""
+
+    def _forget(self, blocks: Sequence[int]) -> None:
+        for block in blocks:
+            self._held.pop(block, None)
+
+
+def _rejected(request: int, reason: str) -> StepRejected:
+    return StepRejected("bad-step", f"request {request} {reason}", (request,))
+
+
+@dataclass(frozen=True)
+class Replay:
+    """A request's state before a step with draft tokens, and its inputs in that step.
+
+    To roll back, the stage restores that state and runs the accepted tokens again, as llama.cpp
+    does. That needs no round trip, and neither the head nor other stages know of it.
+    """
+
+    position: int
+    snapshot: object
+    tensor: Tensor
+    body: bytes
+
+    @classmethod
+    def of(cls, step: Step, body: Buffer, request: int, snapshot: object) -> "Replay":
+        """Keep the inputs of the rows of `request`."""
+        spans, start = [], 0
+        for row in step.rows:
+            if row.request == request:
+                spans.append((start, start + row.count))
+            start += row.count
+        position = next(row.position for row in step.rows if row.request == request)
+        return cls(position, snapshot, *_tokens_of(step.tensor, body, spans))
+
+    def up_to(self, request: int, length: int) -> tuple[Row, Tensor, bytes]:
+        """The row and inputs that lead from the snapshot to `length` tokens."""
+        count = length - self.position
+        row = Row(request, self.position, count, 0)
+        return row, *_tokens_of(self.tensor, self.body, [(0, count)])
+
+
+def _tokens_of(
+    tensor: Tensor, body: Buffer, spans: Sequence[tuple[int, int]]
+) -> tuple[Tensor, bytes]:
+    """The tokens [start, end) of each span, out of inputs ``(tokens, …)`` as on the wire."""
+    data = memoryview(body).cast("B")
+    scales, values = data[: tensor.scale_bytes], data[tensor.scale_bytes :]
+    width = len(values) // tensor.shape[0]
+    parts = [scales[start * SCALE_BYTES : end * SCALE_BYTES] for start, end in spans]
+    parts += [values[start * width : end * width] for start, end in spans]
+    count = sum(end - start for start, end in spans)
+    return Tensor(tensor.dtype, (count, *tensor.shape[1:]), tensor.quant), b"".join(parts)
