@@ -18,6 +18,7 @@ from pxd.cluster.records import Device, NodeRecord
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.backends import KINDS
+from pxd.executors.executor_choice import software
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.worker_process import quantize_model
 from pxd.notify import announced, notify
@@ -126,7 +127,7 @@ class Node:
         self._selftest = SelfTest(cluster, self.data_plane, self.models)
         self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
-        self.planner = Planner(cluster, self.models, self.plans)
+        self.planner = Planner(self.network, cluster, self.models, self.plans)
         self.served_models = ServedModels(cluster, self._model_manager, settings.model)
         self.access = AccessControl(
             self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
@@ -147,6 +148,7 @@ class Node:
             incarnation=state.incarnation,
             pxd=pxd.__version__,
             device=device,
+            software=software(settings, device),
             memory=memory_offer(settings, device),
             max_layers=settings.max_layers,
             priority=settings.priority,

@@ -217,6 +217,8 @@ def use(
         print_wrapped(
             f"{clean(result.model)} is served" + (f", but {warning}." if warning else ".")
         )
+        for lack in (n for each in status.models if each.name == result.model for n in each.lacks):
+            print_wrapped(f"Note: {clean(lack)}")
 
 
 @app.command("stop", help=STOP_HELP, short_help="Stop serving a model.")
@@ -352,7 +354,8 @@ def _until_served(status: ClusterStatus, name: str, download_rate: progress.Down
         return ""
     if model.is_blocked(status.models):
         state = "failed" if model.state == "failed" else "has to wait"
-        raise progress.CannotProceed(f"{clean(name)} {state}: {clean(model.reason)}")
+        reason = "; ".join((model.reason, *model.lacks))
+        raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
     return (
         progress.loading(status, download_rate)
         or f"{clean(name)} is {model.state}: {clean(model.reason)}"

@@ -16,6 +16,8 @@ SPARE_PREFIX = "spare-"
 DRAFT_PREFIX = "draft-"
 """Prefix of the id of a draft model's pipeline; the target pipeline's id follows."""
 
+MAX_VERDICTS = 64
+
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Total order of plans: a greater term wins, then the leader's id, then its version."""
@@ -61,6 +63,14 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return chain_of(self.stages)
 
 
+class Verdict(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """Whether the nodes whose records name `software` run a model."""
+
+    software: Annotated[str, msgspec.Meta(max_length=64)]
+    refusal: Reason = ""
+    """Why they do not, for people; empty if they do."""
+
+
 class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The plan for one model. A node may be in its pipelines, spares and retiring pipelines."""
 
@@ -93,6 +103,8 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     resumes: bool = False
     """The model was served before, but has no running pipeline now. New pipelines take requests at
     once and are tested meanwhile."""
+    verdicts: Annotated[tuple[Verdict, ...], msgspec.Meta(max_length=MAX_VERDICTS)] = ()
+    """Which nodes run it. Without any, as in plans of earlier releases, all do."""
 
     @property
     def all_pipelines(self) -> tuple[PipelinePlan, ...]:

@@ -220,6 +220,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=16)] = ()
     """Multiaddrs at which others can dial it."""
     device: Device | None = None
+    software: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """Its executor, and a digest of what else decides which models it can run."""
     memory: Count = 0
     """The bytes that the node offers to models."""
     max_layers: Count | None = None

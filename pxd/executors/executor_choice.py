@@ -9,6 +9,7 @@ GPU, so it is used only on request.
 
 import sys
 from collections.abc import Iterable
+from hashlib import sha256
 from importlib import metadata
 
 import msgspec
@@ -41,6 +42,12 @@ def releases() -> str:
     packages = ("mlx", "mlx-lm", "sglang", "torch", "transformers")
     found = [each for name in packages for each in metadata.Distribution.discover(name=name)]
     return " ".join([f"pxd {pxd.__version__}", *(f"{one.name} {one.version}" for one in found)])
+
+
+def software(settings: Settings, device: Device) -> str:
+    """Identify what decides which models a node can run; see `NodeRecord.software`."""
+    digest = sha256(f"{settings.executor} {device.kind} {releases()}".encode()).hexdigest()
+    return f"{'+'.join(device.executors)} {digest[:16]}"
 
 
 def stored_device(settings: Settings) -> Device | None:

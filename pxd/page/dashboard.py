@@ -229,7 +229,7 @@ class _Builder:
         on = f" on {listed(map(self._name, nodes))}" if nodes else ""
         words = {"serving": "is serving", "loading": "is being loaded", "failed": "has failed"}
         speeds = [row.speed for row in rows if row.speed]
-        notes = [clean(note) for note in (self._reason(model), model.warning) if note]
+        notes = [clean(note) for note in (self._reason(model), model.warning, *model.lacks) if note]
         if spares := [self._name(each.node) for each in model.spares]:
             notes.append(f"Spare, in case a machine fails: {listed(dict.fromkeys(spares))}")
         if len(model.pipelines) > MAX_DETAILS:

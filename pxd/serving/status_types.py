@@ -126,6 +126,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes of its weights."""
     capabilities: list[str] = []
     """As Ollama names them."""
+    lacks: list[str] = []
+    """Sentences on which nodes cannot run it and why, and on what it is served without."""
 
     def is_blocked(self, models: Iterable["ModelView"]) -> bool:
         """Whether waiting will not help: it failed, or it lacks memory and none of `models` is

@@ -137,6 +137,7 @@ class Overview:
             below.append(Text(f"draft: {clean(model.draft)}", GREY))
         if model.reason:
             below.append(Text(clean(model.reason), _colour(model.state)))
+        below += [Text(clean(each), GREY) for each in model.lacks]
         if model.warning:
             below.append(Text(clean(model.warning), AMBER))
         return [head, *(Padding.indent(each, 2) for each in below)]

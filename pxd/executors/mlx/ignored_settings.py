@@ -45,8 +45,7 @@ def check_ignored(model: nn.Module, config: Config) -> None:
     experts = text.get("num_experts") or text.get("moe_num_experts") or 0
     if text.get("model_type") in _CHOOSE_EXPERTS_OTHERWISE and experts > 1:
         raise ExecutorError(
-            f"mlx-lm's {text['model_type']} does not weight experts as the model's makers do; "
-            "`pxd start --executor torch` runs more models"
+            f"mlx-lm's {text['model_type']} does not weight experts as the model's makers do"
         )
     if text.get("model_type") == "glm_moe_dsa" and "shared" in (text.get("indexer_types") or ()):
         raise ExecutorError(
@@ -64,7 +63,7 @@ def check_ignored(model: nn.Module, config: Config) -> None:
         if _plain(value) != _plain(usual[name]):
             raise ExecutorError(
                 f"config.json has {name} = {value!r}, but mlx-lm's {config.get('model_type')} "
-                "ignores it; `pxd start --executor torch` runs more models"
+                "ignores it"
             )
 
 

@@ -27,15 +27,14 @@ def add_windows(model: nn.Module, config: Config) -> None:
         if plain and any(have) and have != [bool(window) for window in wanted]:
             raise ExecutorError(
                 f"config.json gives some layers a sliding window in layer_types, but mlx-lm's "
-                f"{config.get('model_type')} gives it to other layers; "
-                "`pxd start --executor torch` runs more models"
+                f"{config.get('model_type')} gives it to other layers"
             )
         return  # Its code handles windows.
     for layer, window in zip(model.layers, wanted, strict=True):
         if not {"mask", "cache"} <= inspect.signature(type(layer).__call__).parameters.keys():
             raise ExecutorError(
                 f"config.json has sliding_window, which mlx-lm's {config.get('model_type')} does "
-                "not support; `pxd start --executor torch` runs more models"
+                "not support"
             )
         _own_mask(layer, window)
 

@@ -25,7 +25,7 @@ def read_config(source: Path) -> Config:
     except ModelError as error:
         raise ExecutorError(str(error)) from error
     if isinstance(config.get("quantization"), dict):
-        raise ExecutorError("it is quantised in MLX's format, which only the mlx executor can read")
+        raise ExecutorError("it is quantised in MLX's format, which SGLang cannot read")
     named, kind = config.get("architectures"), config.get("model_type")
     if not (isinstance(named, list) and named and isinstance(named[0], str)):
         # mlx-lm's configurations may give only the model type.

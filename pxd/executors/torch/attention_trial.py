@@ -64,7 +64,7 @@ def try_attention(stage: TorchStage) -> None:
             raise ExecutorError(
                 f"{stage.model.config.model_type} uses attention that the torch executor does not "
                 f"support: its output differs by {error:.3g} of its size, and {part} alone by "
-                f"{found:.3g}; `pxd start --executor mlx` runs more kinds of models"
+                f"{found:.3g}"
             )
     log.info("the trial differs by %.3g, but no layer by over %.3g", error, max(errors.values()))
 

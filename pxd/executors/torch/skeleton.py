@@ -20,7 +20,6 @@ transformers_logging.disable_progress_bar()
 transformers_logging.set_verbosity_error()
 
 _KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention"})
-_REMEDY = "; `pxd start --executor mlx` runs more kinds of models"
 
 
 def read_config(path: Path) -> Any:
@@ -35,9 +34,7 @@ def read_config(path: Path) -> Any:
         _settle_longrope(config.get_text_config())
     except UNREADABLE as error:
         kind = raw.get("model_type")
-        raise ExecutorError(
-            f"transformers cannot run {kind} models: {_short(error)}{_REMEDY}"
-        ) from error
+        raise ExecutorError(f"transformers cannot run {kind} models: {_short(error)}") from error
     return config
 
 
@@ -62,16 +59,14 @@ def model_class(config: Any) -> type[nn.Module]:
     if unknown:
         raise ExecutorError(
             f"{config.model_type} has layers of type {unknown[0]}, "
-            f"which the torch executor does not support{_REMEDY}"
+            f"which the torch executor does not support"
         )
     mapping = AutoModelForCausalLM._model_mapping
     if type(config) not in mapping:
-        raise ExecutorError(f"transformers has no language model for {config.model_type}{_REMEDY}")
+        raise ExecutorError(f"transformers has no language model for {config.model_type}")
     found: type[nn.Module] = mapping[type(config)]
     if not getattr(found, "_supports_attention_backend", False):
-        raise ExecutorError(
-            f"transformers' {config.model_type} allows no other attention code{_REMEDY}"
-        )
+        raise ExecutorError(f"transformers' {config.model_type} allows no other attention code")
     return found
 
 

@@ -142,8 +142,14 @@ class ModelSource:
                 path = await self._metadata(name, inspection, copied or await self._meant(name))
                 # Once a model is no longer served, users may put other files at the same path.
                 files = path, await _in_thread(digest_files, path)
-                if self._described.get(name) != files:
-                    self._descriptions[name] = await self._inspect(name, path, inspection)
+                if self._described.get(name) != files or name not in self._descriptions:
+                    try:
+                        self._descriptions[name] = await self._inspect(name, path, inspection)
+                    except ExecutorError:
+                        # Other nodes may run these files, and this one tokenizes for them.
+                        self._descriptions.pop(name, None)
+                        self._described[name] = files
+                        raise
                     self._described[name] = files
             return self._descriptions[name]
 

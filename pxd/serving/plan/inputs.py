@@ -1,11 +1,11 @@
 """Turns the cluster's records into the planner's inputs."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
 from pxd.cluster.plan_memory import Claims
-from pxd.cluster.plans import ModelPlan, PipelinePlan, spare_stages
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Verdict, spare_stages
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.executors.backends import KINDS
 from pxd.planning.links import Link
@@ -122,6 +122,33 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
 def quarantined_for(record: NodeRecord) -> dict[str, str]:
     """The models that a node keeps failing to run, each with the reason."""
     return {each.model: each.reason for each in record.quarantined}
+
+
+def nodes_by_software(members: Members) -> dict[str, list[NodeRecord]]:
+    """The nodes that take part in plans. Those with the same software run the same models."""
+    found: dict[str, list[NodeRecord]] = {}
+    for record in _present(members):
+        found.setdefault(record.software, []).append(record)
+    return found
+
+
+def able_members(verdicts: Sequence[Verdict], members: Members) -> Members:
+    """The members that are known to run a model."""
+    if not verdicts:
+        return members
+    able = {each.software for each in verdicts if not each.refusal}
+    return {node: member for node, member in members.items() if member.record.software in able}
+
+
+def refusals(verdicts: Sequence[Verdict], members: Members) -> list[str]:
+    """Say which present nodes cannot run a model, and why."""
+    present = nodes_by_software(members)
+    return [
+        f"{', '.join(record.name for record in present[each.software])} cannot run it: "
+        f"{each.refusal}"
+        for each in verdicts
+        if each.refusal and each.software in present
+    ]
 
 
 def left_out(name: str, members: Members) -> str:

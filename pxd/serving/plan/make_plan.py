@@ -12,19 +12,21 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
+from pxd.p2p.network import Network
 from pxd.planning.capacity import max_copies
 from pxd.planning.memory_split import PLAN_SETTINGS
-from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.replaced_files import are_replaced
 from pxd.serving.models.source import ModelSource
 from pxd.serving.plan.inputs import (
     Key,
+    able_members,
     basis_of,
     chains_before,
     inputs_of,
     left_out,
+    nodes_by_software,
     offers_key,
     surviving_stages,
     taking_part,
@@ -32,6 +34,7 @@ from pxd.serving.plan.inputs import (
 from pxd.serving.plan.rollout import Rollout, end_unwanted
 from pxd.serving.plan.several_models import PlanRequest, plan_beside
 from pxd.serving.plan.sync import PlanSync
+from pxd.serving.plan.verdicts import Examined, Examiner
 from pxd.serving.readiness import is_starting, is_stranded, readiness, resumes
 
 log = logging.getLogger("pxd.serving.planner")
@@ -62,20 +65,12 @@ class _FullReplan(msgspec.Struct, frozen=True):
 
 
 class _Failure(msgspec.Struct, frozen=True):
-    """When a model could not be examined, and which members had it then."""
+    """When a model could not be examined, and which members had it then, and what software
+    there was."""
 
     at: float
-    holders: list[str]
+    holders: tuple[list[str], list[str]]
     plan: ModelPlan
-
-
-class _Known(msgspec.Struct, frozen=True):
-    """What is known of a model: a plan without pipelines, its cost, and a hint for people in case
-    of a shortage."""
-
-    model: ModelPlan
-    cost: ModelCost
-    hint: str = ""
 
 
 class Planner:
@@ -84,7 +79,10 @@ class Planner:
     A plan by another leader stays in force while it still fits.
     """
 
-    def __init__(self, cluster: Cluster, models: ModelSource, sync: PlanSync) -> None:
+    def __init__(
+        self, network: Network, cluster: Cluster, models: ModelSource, sync: PlanSync
+    ) -> None:
+        self._examiner = Examiner(network, cluster, models)
         self._cluster = cluster
         self._models = models
         self._sync = sync
@@ -99,6 +97,7 @@ class Planner:
                 rest = await self._replan()
             else:
                 self._full_replans.clear()
+                self._examiner.keep([])
             with trio.move_on_after(rest):
                 await event.wait()
             await self._settle()
@@ -149,7 +148,9 @@ class Planner:
             )
             for model in models
         ]
-        rest = min(rest, RETRY_S) if fixed else rest
+        # A node that is left out may only have failed to answer.
+        partly = any(len(able_members(m.verdicts, members)) < len(members) for m in models)
+        rest = min(rest, RETRY_S) if fixed or partly else rest
         rest = min(
             [rest, *(last.again - now for last in self._full_replans.values() if last.again > now)]
         )
@@ -170,6 +171,7 @@ class Planner:
         """Returns the models to plan, and the plans of those that cannot be examined."""
         requests, fixed = [], []
         names = _in_order(before, choice)
+        self._examiner.keep(names)
         self._failures = {name: self._failures[name] for name in names if name in self._failures}
         self._full_replans = {
             name: self._full_replans[name] for name in names if name in self._full_replans
@@ -177,29 +179,43 @@ class Planner:
         for name in names:
             current = self._cluster.planned(name)
             known = await self._known(name, current)
-            if isinstance(known, _Known):
-                requests.append(self._request(known, current))
+            if isinstance(known, Examined):
+                known = await self._with_verdicts(name, known, current)
+                requests.append(self._request(name, known, current))
             else:
                 fixed.append(known)
         return requests, fixed
 
-    async def _known(self, name: str, current: ModelPlan | None) -> _Known | ModelPlan:
+    async def _known(self, name: str, current: ModelPlan | None) -> Examined | ModelPlan:
         planned = _from_plan(current) if current else None
         if current is None or planned is None:
             return await self._examine(name)
         if are_replaced(current, self._cluster.members):
             known = await self._examine(name)
-            if isinstance(known, _Known):
+            if isinstance(known, Examined):
                 return known
             log.error("the new files of %s cannot be served: %s", name, known.reason)
         return planned
 
-    async def _examine(self, name: str) -> _Known | ModelPlan:
+    async def _with_verdicts(
+        self, name: str, known: Examined, current: ModelPlan | None
+    ) -> Examined:
+        """Ask the nodes with other software whether they run a model. After the loss of a node,
+        those that have not answered are left out until the next plan."""
+        if kinds := self._examiner.unasked(name, known) if known.verdicts else []:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._wait_broken, nursery.cancel_scope)
+                await self._examiner.ask(name, kinds)
+                nursery.cancel_scope.cancel()
+        return self._examiner.agreed(name, known, current)
+
+    async def _examine(self, name: str) -> Examined | ModelPlan:
         """Examine a model. If that fails, return a plan that says why."""
-        failure, holders = self._failures.get(name), self._models.holders(name)
+        failure = self._failures.get(name)
+        holders = self._models.holders(name), sorted(nodes_by_software(self._cluster.members))
         if failure and trio.current_time() < failure.at + RETRY_S and failure.holders == holders:
             return failure.plan
-        found: _Known | ModelPlan = ModelPlan(
+        found: Examined | ModelPlan = ModelPlan(
             name=name,
             state="waiting",
             reason="it waits until the node that is missing is known to be gone",
@@ -208,7 +224,7 @@ class Planner:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._wait_broken, nursery.cancel_scope)
             try:
-                found = await self._describe(name)
+                found = await self._examiner.describe(name)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 found = ModelPlan(name=name, state="failed", reason=str(error)[:2000])
                 self._failures[name] = _Failure(trio.current_time(), holders, found)
@@ -225,23 +241,10 @@ class Planner:
             await trio.sleep(POLL_S)
         scope.cancel()
 
-    async def _describe(self, name: str) -> _Known:
-        description = await self._models.describe(name)
-        cost = await self._models.cost(name)
-        model = ModelPlan(
-            name=name,
-            fingerprint=description.fingerprint,
-            revision=self._models.revision(name),
-            files_digest=self._models.files_digest(name),
-            layers=description.layers,
-            context=description.context,
-        )
-        return _Known(model, cost, description.unsupported)
-
-    def _request(self, known: _Known, current: ModelPlan | None) -> PlanRequest:
-        name = known.model.name
-        inputs = inputs_of(name, known.cost, self._cluster.members)
-        if current is not None and current.fingerprint != known.model.fingerprint:
+    def _request(self, name: str, known: Examined, current: ModelPlan | None) -> PlanRequest:
+        members = self._cluster.members
+        inputs = inputs_of(name, known.cost, able_members(known.verdicts, members))
+        if current is not None and current.fingerprint != known.fingerprint:
             current = None
         rebalance, second = self._full_replan_due(name, inputs, current)
         last = self._full_replans[name]
@@ -251,8 +254,8 @@ class Planner:
             loaded=surviving_stages(inputs, current, self._cluster.members) if current else (),
             after_loss=rebalance and only_losses,
         )
-        hints = (known.hint, left_out(name, self._cluster.members))
-        return PlanRequest(known.model, basis, before=current, hint="; ".join(filter(None, hints)))
+        hints = filter(None, (known.hint, left_out(name, members)))
+        return PlanRequest(known.plan(name), basis, before=current, hint="; ".join(hints))
 
     async def _side_by_side(
         self,
@@ -330,20 +333,19 @@ def _in_order(before: Plan | None, choice: ModelChoice) -> list[str]:
     return [name for name in dict.fromkeys((*served, *choice.names)) if name in choice.names]
 
 
-def _from_plan(current: ModelPlan) -> _Known | None:
+def _from_plan(current: ModelPlan) -> Examined | None:
     """What the plan in force says about a loaded model, which defines the model for all nodes.
     Examining the model itself takes time, and clients may be waiting after a leader's death."""
     if not (current.all_pipelines or current.spares) or current.basis is None:
         return None
-    model = ModelPlan(
-        name=current.name,
+    return Examined(
         fingerprint=current.fingerprint,
         revision=current.revision,
         files_digest=current.files_digest,
-        layers=current.layers,
         context=current.context,
+        cost=current.basis.inputs.model,
+        verdicts=current.verdicts,
     )
-    return _Known(model, current.basis.inputs.model)
 
 
 def _is_same(models: list[ModelPlan], others: tuple[ModelPlan, ...]) -> bool:

@@ -10,7 +10,7 @@ from pxd.cluster.records import KvUsage, NodeRecord
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.result import PlanInputs
-from pxd.serving.plan.inputs import inputs_of
+from pxd.serving.plan.inputs import able_members, inputs_of, refusals
 from pxd.serving.readiness import Members, context_of, readiness, stage_report
 from pxd.serving.status.forecast import forecast
 from pxd.serving.status_types import (
@@ -154,6 +154,7 @@ def model_views(
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_warning(model, members),
                 draft=_draft(model, members),
+                lacks=[*refusals(model.verdicts, members), *_missing_features(model, members)],
             )
         )
     return views
@@ -169,6 +170,21 @@ def _size(model: ModelPlan) -> int:
 def _warning(model: ModelPlan, members: Members) -> str:
     found = (readiness(pipeline, members).warning for pipeline in model.all_pipelines)
     return " | ".join(dict.fromkeys(filter(None, found)))
+
+
+def _missing_features(model: ModelPlan, members: Members) -> list[str]:
+    stages = [(line.id, members.get(s.node)) for line in model.pipelines for s in line.stages]
+    reports = [(m.record.name, stage_report(m.record, line)) for line, m in stages if m]
+    ready = [(name, report) for name, report in reports if report and report.state == "ready"]
+    without = {
+        "prefix caching, so each prompt is computed in full": [
+            name for name, report in ready if not report.prefix_cache
+        ],
+        "speculative decoding": [name for name, report in ready if not report.can_rollback],
+    }
+    return [
+        f"on {', '.join(names)} it has no {feature}" for feature, names in without.items() if names
+    ]
 
 
 def _draft(model: ModelPlan, members: Members) -> str:
@@ -208,6 +224,6 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     model = next((model for model in plan.models if model.basis), None) if plan else None
     if model is None or model.basis is None:
         return None
-    inputs = inputs_of(model.name, model.basis.inputs.model, members)
+    inputs = inputs_of(model.name, model.basis.inputs.model, able_members(model.verdicts, members))
     names = {offer.id: members[offer.id].record.name for offer in inputs.offers}
     return Planning(model.name, inputs, names)

@@ -79,9 +79,10 @@ class Leader:
         self.choose("sums")
         self.plans: list[Plan] = []
         self.followers: list[Cluster] = []
-        hub = MemoryHub()
-        self.sync = PlanSync(hub.network("a"), self.view, self.taken)
-        self.planner = Planner(self.view, models, self.sync)  # type: ignore[arg-type]
+        self.hub = MemoryHub()
+        self.network = self.hub.network("a")
+        self.sync = PlanSync(self.network, self.view, self.taken)
+        self.planner = Planner(self.network, self.view, models, self.sync)  # type: ignore[arg-type]
 
     def add(self, name: str, gib: float) -> None:
         record = NodeRecord(
