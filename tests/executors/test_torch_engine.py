@@ -66,8 +66,8 @@ def test_experts_are_stacked_from_the_files_of_the_own_layers(tmp_path: Path) ->
 
 
 def test_what_the_executor_cannot_run_is_refused_with_a_reason(tmp_path: Path) -> None:
-    path = make_torch_model("qwen3_next", tmp_path / "linear")
-    with pytest.raises(ExecutorError, match="layers of type linear_attention"):
+    path = make_torch_model("llama4_text", tmp_path / "chunked")
+    with pytest.raises(ExecutorError, match="layers of type chunked_attention"):
         describe(path)
 
 
@@ -82,8 +82,8 @@ def test_attention_that_this_executor_does_not_know_is_noticed(
     path = make_torch_model("gpt_oss", tmp_path / "gpt_oss")
     known = attention.AttentionParams
 
-    def ignorant(scale: Any, window: Any, softcap: Any, sinks: Any, expand: Any) -> Any:
-        return known(scale, window, softcap, None, expand)
+    def ignorant(scale: Any, window: Any, softcap: Any, sinks: Any, *rest: Any) -> Any:
+        return known(scale, window, softcap, None, *rest)
 
     monkeypatch.setattr(attention, "AttentionParams", ignorant)
     with pytest.raises(ExecutorError, match="uses attention that"):
@@ -149,6 +149,7 @@ class ToyLayer(torch.nn.Module):
     def forward(self, hidden: Any, cache: Any) -> Any:
         made = self.map(hidden)[:, None]
         cache.update(made, made, self.layer_idx)
+        cache.attend(self.layer_idx, made, attention.AttentionParams())
         return hidden + made[:, 0]
 
 

@@ -15,6 +15,8 @@ import torch.nn.functional as F
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from pxd.executors.torch.cpu.linear import is_slow
+from pxd.executors.torch.recurrent import LayerState, Mixer, MixerCache
+from pxd.executors.torch.sparse import Indexer, index_layer
 
 NAME = "pxd"
 MAX_SCORES = 1 << 28
@@ -26,13 +28,15 @@ Expand = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor
 
 class AttentionParams(NamedTuple):
     """How a layer attends. `window` is the number of positions it sees, including its own; None is
-    all. `expand` makes keys and values from a smaller form that is stored (MLA)."""
+    all. `expand` makes keys and values from a smaller form that is stored (MLA). `chosen` has
+    the only positions that each token attends to, int32 ``(1, tokens, k)`` (sparse attention)."""
 
     scale: float | None = None
     window: int | None = None
     softcap: float | None = None
     sinks: torch.Tensor | None = None
     expand: Expand | None = None
+    chosen: torch.Tensor | None = None
 
     def expanded(
         self, keys: torch.Tensor, values: torch.Tensor
@@ -53,6 +57,12 @@ class AttentionBackend(Protocol):
     def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
         """For float queries ``(1, heads, tokens, head_dim)``, return ``(tokens, heads, head_dim)``
         of the same dtype."""
+
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """Run a recurrent layer's mixer on float ``(1, tokens, hidden)``; returns the same."""
+
+    def index(self, layer: int, indexer: Indexer, count: int, /) -> torch.Tensor:
+        """Run a sparse layer's indexer on all `count` tokens; returns int32 ``(1, tokens, k)``."""
 
 
 class TransformersCacheShim:
@@ -98,13 +108,14 @@ def _attend(
     sliding_window: int | None = None,
     softcap: float | None = None,
     s_aux: torch.Tensor | None = None,
+    indices: torch.Tensor | None = None,
     **_kwargs: Any,
 ) -> tuple[torch.Tensor, None]:
     backend = _backend.get()
     if backend is None:
         raise RuntimeError("no attention backend is set for this pass")
     expand = getattr(module, "expand_kv", None)
-    params = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand)
+    params = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand, indices)
     return backend.attend(module.layer_idx, query, params)[None], None
 
 
@@ -133,6 +144,9 @@ def attention(
         mask = key_positions <= some
         if params.window is not None:
             mask &= key_positions > some - params.window
+        if params.chosen is not None:
+            chosen = params.chosen[:, begin : begin + max_queries].long()
+            mask &= torch.zeros_like(mask).scatter_(-1, chosen, True)
         parts.append(
             _masked(queries[:, :, begin : begin + max_queries], keys, values, params, mask)
         )
@@ -144,7 +158,7 @@ def causal(
 ) -> torch.Tensor:
     """Like `attention`, with the same shapes and dtypes, for n = m queries from position 0 on."""
     count = queries.shape[2]
-    plain = params.softcap is None and params.sinks is None
+    plain = params.softcap is None and params.sinks is None and params.chosen is None
     if plain and (params.window is None or params.window >= count):
         return _plain(queries, keys, values, params)
     positions = torch.arange(count, device=keys.device).expand(queries.shape[0], count)
@@ -201,11 +215,14 @@ def _masked(
 class UncachedAttention(TransformersCacheShim):
     """Computes one sequence in one pass, and remembers only the shape of a token's KV.
 
-    `shapes` has (kv_heads, key head_dim, value head_dim) for each layer.
+    `shapes` has (kv_heads, key head_dim, value head_dim) for each layer that attends, `params`
+    how it does, and `states` the state of each recurrent one.
     """
 
     def __init__(self) -> None:
         self.shapes: dict[int, tuple[int, int, int]] = {}
+        self.params: dict[int, AttentionParams] = {}
+        self.states: dict[int, LayerState] = {}
         self._kv: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
 
     def update(
@@ -218,5 +235,21 @@ class UncachedAttention(TransformersCacheShim):
 
     def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
         """See `AttentionBackend.attend` for shapes and dtypes."""
+        self.params[layer] = params
         keys, values = params.expanded(*self._kv[layer])
         return causal(queries, keys, values, params)[0].transpose(0, 1)
+
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """See `AttentionBackend.mix` for shapes and dtypes."""
+        if layer in self.states:
+            raise ValueError(f"layer {layer} has several recurrent parts")
+        return mixer(hidden, MixerCache(self.states.setdefault(layer, {})))
+
+    def index(self, layer: int, indexer: Indexer, count: int) -> torch.Tensor:
+        """See `AttentionBackend.index` for shapes and dtypes."""
+
+        def store(keys: torch.Tensor) -> torch.Tensor:
+            self.shapes[index_layer(layer)] = 1, keys.shape[2], 0
+            return keys
+
+        return indexer(slice(0, count), count, store)

@@ -27,7 +27,7 @@ def describe(path: Path) -> ModelDescription:
         hidden_size=plan.hidden_size,
         context=checkpoint.context or context_of(config.get_text_config()),
         kv_bytes_per_token=tuple(
-            elements_per_token({layer: plan.shapes[layer]}) * item_bytes
+            elements_per_token(plan.kv_shapes(layer, layer + 1)) * item_bytes
             for layer in range(checkpoint.layers)
         ),
         splits=plan.splits,

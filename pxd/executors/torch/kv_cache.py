@@ -1,7 +1,9 @@
-"""The KV cache on PyTorch: one pool of blocks for each layer."""
+"""The KV cache on PyTorch: one pool of blocks for each layer, and the state of recurrent layers."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property
+from typing import cast
 
 import numpy as np
 import torch
@@ -10,7 +12,8 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.runner import BlockFormat
 from pxd.executors.torch.device import wait_for
-from pxd.wire import Buffer
+from pxd.executors.torch.recurrent import State, state_bytes
+from pxd.wire import Buffer, Step
 
 KVShapes = Mapping[int, tuple[int, int, int]]
 """By layer, the shape of one token's KV: (kv_heads, key head_dim, value head_dim)."""
@@ -32,6 +35,7 @@ class TorchKVCache(PagedKVCache):
         super().__init__(num_blocks)
         slots = (num_blocks + 1) * BLOCK_TOKENS
         self._shapes, self.dtype, self.device = dict(shapes), dtype, device
+        self.states: dict[int, State] = {}  # by request, if there are recurrent layers
         self.keys = {
             layer: torch.empty(slots, heads, head_dim, dtype=dtype, device=device)
             for layer, (heads, head_dim, _) in shapes.items()
@@ -86,4 +90,81 @@ class TorchKVCache(PagedKVCache):
         return [
             tensor.view(torch.uint8).view(len(tensor) // BLOCK_TOKENS, -1)
             for tensor in (*self.keys.values(), *self.values.values())
+            if tensor.numel()
         ]
+
+
+class StatefulTorchKVCache(TorchKVCache):
+    """Implements `pxd.executors.runner.StatefulKVCache`. `layout` is a state on the meta device."""
+
+    def __init__(
+        self,
+        shapes: KVShapes,
+        num_blocks: int,
+        dtype: torch.dtype,
+        device: torch.device,
+        layout: State,
+        max_requests: int,
+    ) -> None:
+        super().__init__(shapes, num_blocks, dtype, device)
+        self._layout = layout
+        self.spec = self.spec._replace(
+            prefix_cache=False,  # The head does not save checkpoints yet.
+            state_bytes=state_bytes(layout),
+            block_bytes=super().block_format().nbytes,
+            max_requests=max_requests,
+        )
+
+    def open(self, step: Step) -> None:
+        super().open(step)
+        self.states.update((new_request.request, {}) for new_request in step.new_requests)
+
+    def free(self, requests: Collection[int]) -> None:
+        super().free(requests)
+        for request in requests:
+            self.states.pop(request, None)
+
+    def discard(self, requests: Collection[int]) -> Collection[int]:
+        lost = super().discard(requests)
+        self.free(requests)
+        return lost
+
+    def clear(self) -> None:
+        super().clear()
+        self.states.clear()
+
+    @contextmanager
+    def scratch(self) -> Iterator[int]:
+        states, self.states = self.states, {}
+        try:
+            with super().scratch() as block:
+                yield block
+        finally:
+            self.states = states
+
+    def block_format(self) -> BlockFormat:
+        found = super().block_format()
+        return found._replace(layout=f"{found.layout} {self._layout}")
+
+    def read_state(self, request: int) -> Buffer:
+        state = self.states[request]
+        parts = [
+            state[layer][name].to(like.dtype).flatten().view(torch.uint8)
+            for layer, tensors in self._layout.items()
+            for name, like in tensors.items()
+        ]
+        return torch.cat(parts).cpu().numpy().data
+
+    def write_state(self, request: int, data: Buffer) -> None:
+        rest = torch.frombuffer(data, dtype=torch.uint8)
+        for layer, tensors in self._layout.items():
+            own = self.states[request][layer] = {}
+            for name, like in tensors.items():
+                part, rest = rest[: like.nbytes], rest[like.nbytes :]
+                own[name] = part.to(self.device, copy=True).view(like.dtype).view(like.shape)
+
+    def snapshot(self, request: int) -> object:
+        return dict(self.states[request])
+
+    def restore(self, request: int, snapshot: object) -> None:
+        self.states[request] = cast(State, snapshot)

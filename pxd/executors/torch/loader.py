@@ -12,12 +12,13 @@ from typing import Any
 
 import torch
 
-from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.checkpoints import check_cuts, check_tensors, explained, read_checkpoint
-from pxd.executors.protocol import LoadSpec, Progress
+from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.stage_memory import (
     ADVICE,
     DEFAULT_KV_TOKENS,
+    block_bytes_of,
     check_fits,
     kv_cache_budget,
     stage_bytes,
@@ -26,18 +27,26 @@ from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.attention_trial import try_attention
 from pxd.executors.torch.cpu.linear import use_linear
 from pxd.executors.torch.device import choose_device, free_memory
-from pxd.executors.torch.kv_cache import TorchKVCache, elements_per_token
+from pxd.executors.torch.kv_cache import StatefulTorchKVCache, TorchKVCache, elements_per_token
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
+from pxd.executors.torch.recurrent import state_bytes
+from pxd.executors.torch.recurrent_trial import try_recurrence
 from pxd.executors.torch.repack import QuantizedTensor, quantization_of
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import TorchStage, stage_class
-from pxd.executors.torch.stage_tensors import StageTensors
+from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
 from pxd.models.describe import Checkpoint
 
 log = logging.getLogger("pxd.executors.torch")
+
+STATE_SHARE, MAX_STATES = 0.25, 64
+"""How much of the cache's memory is set aside for the state of running requests, and for how many
+at most. Further requests wait."""
+DEFAULT_STATES = 8
+"""How many states are added to the cache's size if there is no memory budget."""
 
 
 def load_runner(spec: LoadSpec, progress: Progress) -> TorchRunner:
@@ -46,12 +55,32 @@ def load_runner(spec: LoadSpec, progress: Progress) -> TorchRunner:
     device = choose_device()
     with explained(spec):
         stage = load_stage(Path(spec.path), checkpoint, spec.start, spec.end, device, progress)
-        token_bytes = elements_per_token(stage.shapes) * stage.dtype.itemsize
-        block_bytes = token_bytes * BLOCK_TOKENS
-        planned = spec.kv_bytes or DEFAULT_KV_TOKENS * token_bytes
-        kv_bytes = kv_cache_budget(planned, free_memory(device), block_bytes, ADVICE)
-        kv_cache = TorchKVCache(stage.shapes, kv_bytes // block_bytes, stage.dtype, stage.device)
-    return TorchRunner(stage, kv_cache)
+        return TorchRunner(stage, _allocate_cache(stage, spec.kv_bytes, checkpoint.context))
+
+
+def _allocate_cache(stage: TorchStage, planned: int, context: int | None) -> TorchKVCache:
+    """Share `planned` bytes between blocks and the state of running requests."""
+    shapes, itemsize, default_tokens = stage.shapes, stage.dtype.itemsize, DEFAULT_KV_TOKENS
+    block_bytes = block_bytes_of(elements_per_token(shapes) * itemsize, stage.hidden_size)
+    if not shapes:
+        # Its blocks only hold checkpoints. Plans give it nothing, yet it must not limit prompts.
+        shapes = {0: (1, block_bytes // BLOCK_TOKENS // itemsize, 0)}
+        default_tokens = max(default_tokens, context or 0)
+    one_state = state_bytes(stage.state_layout)
+    planned = planned or blocks_for(default_tokens) * block_bytes + DEFAULT_STATES * one_state
+    budget = kv_cache_budget(planned, free_memory(stage.device), block_bytes, ADVICE)
+    if not one_state:
+        return TorchKVCache(shapes, budget // block_bytes, stage.dtype, stage.device)
+    max_requests = min(max(1, int(STATE_SHARE * budget) // one_state), MAX_STATES)
+    num_blocks = (budget - max_requests * one_state) // block_bytes
+    if num_blocks < 1:
+        raise ExecutorError(
+            f"the state of one request takes {one_state / 2**20:.1f} MiB in these layers, but "
+            f"only {budget / 2**20:.1f} MiB are left for it and its KV; {ADVICE}"
+        )
+    return StatefulTorchKVCache(
+        shapes, num_blocks, stage.dtype, stage.device, stage.state_layout, max_requests
+    )
 
 
 def load_stage(
@@ -71,6 +100,7 @@ def load_stage(
     check_cuts(checkpoint, plan.splits, start, end)
     with contextlib.ExitStack() as files:
         tensors = StageTensors(directory, checkpoint, start, end, quantization, files, progress)
+        tensors.named = language_model_names(tensors.named, known)
         tied = skeleton.get_expanded_tied_weights_keys(all_submodels=True)
         packed = packable(skeleton, tensors.named, tensors.dtype, device, tied.values())
         experts = packable_experts(skeleton, tensors.named, tensors.dtype, device)
@@ -115,6 +145,7 @@ def load_stage(
         )
         use_linear(model)
         stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
+        try_recurrence(stage)
         try_attention(stage)
         for weight in packed_in(model):
             weight.load()

@@ -1,5 +1,6 @@
 """Computes the attention of a batch over the blocks of the KV cache."""
 
+from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -10,6 +11,11 @@ from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
 from pxd.executors.torch.kv_cache import TorchKVCache
+from pxd.executors.torch.recurrent import Mixer, RecurrentBatch
+from pxd.executors.torch.sparse import Indexer, index_layer
+
+MAX_INDEX_PAIRS = 1 << 21
+"""Of tokens and positions in one call of an indexer: the scores of 64 heads then take 0.5 GiB."""
 
 Slots: TypeAlias = torch.Tensor | slice
 """The slots of whole sequences: int64 ``(rows, max_seq_len)``, or a slice for one whose blocks are
@@ -82,6 +88,8 @@ class PagedAttention(TransformersCacheShim):
     def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
         """Attend with queries ``(1, heads, tokens, head_dim)``. Returns ``(tokens, heads,
         head_dim)`` of their dtype."""
+        if params.chosen is not None:
+            return self._attend_sparsely(layer, queries, params, params.chosen)
         queries = queries[0].transpose(0, 1)
         parts: list[tuple[torch.Tensor | slice, torch.Tensor]] = []
         if self._num_decodes:
@@ -102,6 +110,56 @@ class PagedAttention(TransformersCacheShim):
         for tokens, output in parts:
             joined[tokens] = output
         return joined
+
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """See `AttentionBackend.mix` for shapes and dtypes."""
+        return self._recurrent.mix(layer, mixer, hidden)
+
+    @cached_property
+    def _recurrent(self) -> RecurrentBatch:
+        return RecurrentBatch(self.batch.rows, self.kv_cache.states)
+
+    @cached_property
+    def _rows(self) -> list[tuple[slice, Slots]]:
+        """Each row's tokens in the batch, and the slots of its sequence."""
+        starts, tables = self.batch.query_start_loc.tolist(), self.batch.block_tables
+        return [
+            (slice(*starts[n : n + 2]), self._slots(tables[[n]], self.batch.seq_lens[[n]]))
+            for n in range(len(tables))
+        ]
+
+    def index(self, layer: int, indexer: Indexer, _count: int) -> torch.Tensor:
+        """See `AttentionBackend.index` for shapes and dtypes."""
+        cached, parts = self.kv_cache.keys[index_layer(layer)], []
+
+        def store(tokens: slice, slots: Slots, seq_len: int, keys: torch.Tensor) -> torch.Tensor:
+            cached.index_copy_(0, self._slot_mapping[tokens], keys.transpose(0, 1))
+            return _select(cached, slots)[:, 0, :seq_len]
+
+        for row, (tokens, slots) in zip(self.batch.rows, self._rows, strict=True):
+            size = max(1, MAX_INDEX_PAIRS // (row.position + row.count))
+            for begin in range(tokens.start, tokens.stop, size):
+                some = slice(begin, min(begin + size, tokens.stop))
+                seq_len = row.position + some.stop - tokens.start
+                parts.append(indexer(some, seq_len, partial(store, some, slots, seq_len)))
+        # Only a short sequence has fewer, and all of its positions are chosen: so is position 0.
+        width = max(part.shape[2] for part in parts)
+        return torch.cat([F.pad(part, (0, width - part.shape[2])) for part in parts], dim=1)
+
+    def _attend_sparsely(
+        self, layer: int, queries: torch.Tensor, params: AttentionParams, chosen: torch.Tensor
+    ) -> torch.Tensor:
+        """Like `attend`, a row at a time. A decode reads and expands only the chosen KV."""
+        parts = []
+        for row, (tokens, slots) in zip(self.batch.rows, self._rows, strict=True):
+            own, some = params._replace(chosen=chosen[:, tokens]), slots
+            if row.count == 1:
+                picked = chosen[:, tokens.start, : row.position + 1].long()
+                own = params._replace(chosen=None)
+                some = picked + slots.start if isinstance(slots, slice) else slots[0, picked]
+            kv = self._gather(layer, some, params)
+            parts.append(attention(queries[:, :, tokens], *kv, own, self.positions[None, tokens]))
+        return torch.cat(parts, dim=2)[0].transpose(0, 1)
 
     def _decode(
         self,

@@ -11,7 +11,9 @@ from transformers.utils import logging as transformers_logging
 
 from pxd.executors.checkpoints import UNREADABLE
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.torch import sparse
 from pxd.executors.torch.attention import NAME
+from pxd.executors.torch.split import FEED_FORWARD
 from pxd.models.config import read_json
 from pxd.models.errors import ModelError
 
@@ -19,7 +21,11 @@ from pxd.models.errors import ModelError
 transformers_logging.disable_progress_bar()
 transformers_logging.set_verbosity_error()
 
-_KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention"})
+_RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
+_KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention", *FEED_FORWARD})
+_PLAIN_WRAPPERS = ("kimi_k25", "mistral3")
+"""Multimodal models that pass text to their language model as it is, though transformers does not
+list them as language models."""
 
 
 def read_config(path: Path) -> Any:
@@ -35,7 +41,21 @@ def read_config(path: Path) -> Any:
     except UNREADABLE as error:
         kind = raw.get("model_type")
         raise ExecutorError(f"transformers cannot run {kind} models: {_short(error)}") from error
-    return config
+    return _language_model(config)
+
+
+def _language_model(config: Any) -> Any:
+    """The configuration of the language model inside a multimodal one, if it can run alone."""
+    text, mapping = config.get_text_config(), AutoModelForCausalLM._model_mapping
+    if text is config or type(text) not in mapping:
+        return config
+    listed = type(config) in mapping and mapping[type(config)] is mapping[type(text)]
+    if not listed and config.model_type not in _PLAIN_WRAPPERS:
+        return config
+    for name in ("quantization", "quantization_config"):
+        if getattr(config, name, None) is not None:
+            setattr(text, name, getattr(config, name))
+    return text
 
 
 def _settle_longrope(text: Any) -> None:
@@ -55,7 +75,9 @@ def model_class(config: Any) -> type[nn.Module]:
     """Raises `ExecutorError` if there is no language model of this kind, or if its layers use
     attention that this executor does not support."""
     text = config.get_text_config()
-    unknown = sorted({*(getattr(text, "layer_types", None) or ())} - _KNOWN_LAYERS)
+    kinds = {*(getattr(text, "layer_types", None) or ())}
+    indexed = {"indexed_attention"} if text.model_type in sparse.FAMILIES else set()
+    unknown = sorted(kinds - _KNOWN_LAYERS - _RECURRENT_LAYERS - indexed)
     if unknown:
         raise ExecutorError(
             f"{config.model_type} has layers of type {unknown[0]}, "
@@ -65,7 +87,9 @@ def model_class(config: Any) -> type[nn.Module]:
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")
     found: type[nn.Module] = mapping[type(config)]
-    if not getattr(found, "_supports_attention_backend", False):
+    # Few hybrids say that they allow it. The dry run and the trial find out, except about windows.
+    hybrid = kinds & _RECURRENT_LAYERS and not getattr(text, "sliding_window", None)
+    if not hybrid and not getattr(found, "_supports_attention_backend", False):
         raise ExecutorError(f"transformers' {config.model_type} allows no other attention code")
     return found
 

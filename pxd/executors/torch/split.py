@@ -6,6 +6,7 @@ before the next layer sees it. If a layer's output has a gradient to anything bu
 that crosses a cut.
 """
 
+import inspect
 from typing import Any, NamedTuple
 
 import torch
@@ -13,9 +14,13 @@ from torch import nn
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention, attention_backend
+from pxd.executors.torch.recurrent import State, route_mixers
+from pxd.executors.torch.sparse import index_layer, route_indexers
 from pxd.models.describe import Checkpoint
 
 DRY_RUN_TOKENS = 3
+FEED_FORWARD = ("dummy", "mlp", "moe")
+"""The `layer_types` that keep nothing of earlier tokens."""
 
 
 class TorchSplitPlan(NamedTuple):
@@ -29,7 +34,31 @@ class TorchSplitPlan(NamedTuple):
     front: list[str]  # modules with weights that run before the last layer
     back: list[str]  # modules with weights that run after the last layer
     idle: list[str]  # modules with weights that never run
-    tuples: bool  # whether layers return the hidden state in a tuple
+    tuples: int  # the length of the tuple that begins with a layer's hidden state; 0 if it has none
+    states: State  # on the meta device
+
+    def kv_shapes(self, start: int, end: int) -> dict[int, tuple[int, int, int]]:
+        """The `shapes` that layers [start, end) store, with those of their indexers."""
+        stored = (key for layer in range(start, end) for key in (layer, index_layer(layer)))
+        return {key: self.shapes[key] for key in stored if key in self.shapes}
+
+    def state_layout(self, start: int, end: int, dtype: torch.dtype) -> State:
+        """A request's state in layers [start, end) of a model in `dtype`, on the meta device."""
+        return {
+            layer: {
+                # The dry run computes in bfloat16.
+                name: dry.detach().to(dtype if dry.dtype == torch.bfloat16 else dry.dtype)
+                for name, dry in tensors.items()
+            }
+            for layer, tensors in self.states.items()
+            if start <= layer < end
+        }
+
+
+def route(layer: nn.Module) -> None:
+    """Make the parts of a decoder layer that must see one request at a time ask the backend."""
+    route_mixers(layer)
+    route_indexers(layer)
 
 
 def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
@@ -39,19 +68,21 @@ def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
         for name, module in model.named_modules()
         if isinstance(module, nn.ModuleList)
         and len(module) == count
-        and any(hasattr(part, "layer_idx") for part in module[0].modules())
+        and any(hasattr(part, "layer_idx") for part in module.modules())
     ]
     if len(found) != 1:
         raise ValueError("its decoder layers are not one list")
     return found[0]
 
 
-def plan_stages(model: nn.Module, checkpoint: Checkpoint) -> TorchSplitPlan:
+def plan_stages(model: Any, checkpoint: Checkpoint) -> TorchSplitPlan:
     """Dry-run a model's skeleton. Raises `ExecutorError` if this executor cannot run it."""
     try:
         plan = plan_split(model, checkpoint.layers)
-        if plan.shapes.keys() != set(range(plan.layers)):
-            raise ValueError("some of its layers have no attention")
+        kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
+        feed_forward = {layer for layer, kind in enumerate(kinds) if kind in FEED_FORWARD}
+        if set(range(plan.layers)) - {*plan.shapes, *plan.states, *feed_forward}:
+            raise ValueError("some of its layers have neither attention nor recurrent state")
     except Exception as error:
         raise ExecutorError(
             f"the torch executor cannot run {checkpoint.architecture} models: {error}"
@@ -61,7 +92,11 @@ def plan_stages(model: nn.Module, checkpoint: Checkpoint) -> TorchSplitPlan:
 
 def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     """Dry-run a skeleton of `count` layers. Raises `ValueError`, and what the model raises."""
+    if "cache_params" in inspect.signature(model.forward).parameters:
+        raise ValueError("transformers keeps their state in a cache of its own")
     prefix, layers = find_layers(model, count)
+    for layer in layers:
+        route(layer)
     run, backend = _Run(), UncachedAttention()
     weighted = [
         (name, module)
@@ -87,7 +122,14 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     hidden = run.hidden[0]
     if hidden.ndim != 3 or any(output.shape != hidden.shape for output in run.hidden):
         raise ValueError("its layers do not all return the same kind of hidden state")
-    crossed: set[int] = set()
+    if {layer for layer in backend.shapes if layer >= 0} != backend.params.keys():
+        raise ValueError("its layers allow no other attention code")
+    # A sparse layer without an indexer attends to what an earlier one has chosen.
+    crossed = {
+        layer
+        for layer, params in backend.params.items()
+        if params.chosen is not None and index_layer(layer) not in backend.shapes
+    }
     for user, result in enumerate([*run.hidden, logits]):
         for source in run.sources(result):
             # The source is known from its layer's stage on, and must still be known in the user's.
@@ -102,6 +144,7 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         back=[name for name, module in weighted if run.before.get(module) == count],
         idle=[name for name, module in weighted if module not in run.before],
         tuples=run.tuples,
+        states=backend.states,
     )
 
 
@@ -111,12 +154,12 @@ class _Run:
     def __init__(self) -> None:
         self.called: list[nn.Module] = []  # layers
         self.hidden: list[torch.Tensor] = []  # what each of them returned
-        self.tuples = False
+        self.tuples = 0
         self.before: dict[nn.Module, int] = {}  # how many layers had run before a module did
         self._leaves: dict[torch.Tensor, int] = {}  # fresh tensors, and the layer that gets each
 
     def of_layer(self, layer: nn.Module, _args: Any, output: Any) -> Any:
-        self.tuples = not isinstance(output, torch.Tensor)
+        self.tuples = 0 if isinstance(output, torch.Tensor) else len(output)
         hidden = output[0] if self.tuples else output
         self.called.append(layer)
         self.hidden.append(hidden)

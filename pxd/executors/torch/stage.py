@@ -17,7 +17,8 @@ from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
-from pxd.executors.torch.split import TorchSplitPlan, find_layers
+from pxd.executors.torch.recurrent import mixers_of
+from pxd.executors.torch.split import TorchSplitPlan, find_layers, route
 
 
 class _Boundary:
@@ -33,18 +34,24 @@ class _Boundary:
 class _OtherStageLayer(nn.Module):
     """A layer of another stage: passes its input on, or inserts the hidden state."""
 
-    def __init__(self, layer: nn.Module, boundary: _Boundary | None, tuples: bool) -> None:
+    def __init__(self, layer: nn.Module, boundary: _Boundary | None, tuples: int) -> None:
         super().__init__()
         self._boundary, self._tuples = boundary, tuples
         # Models check attributes such as a layer's type.
         for name, value in vars(layer).items():
             if isinstance(value, str | int) and not hasattr(self, name):
                 setattr(self, name, value)
+        # Falcon-H1 fills a buffer in the mixer of every layer.
+        for name, part in layer.named_children():
+            if part in mixers_of(layer):
+                self.add_module(name, shell := nn.Module())
+                for key in part._non_persistent_buffers_set:
+                    shell.register_buffer(key, part.get_buffer(key), persistent=False)
 
     def forward(self, hidden: Any, *_args: Any, **_kwargs: Any) -> Any:
         if self._boundary is not None:
             hidden = self._boundary.incoming
-        return (hidden,) if self._tuples else hidden
+        return (hidden, *[None] * (self._tuples - 1)) if self._tuples else hidden
 
 
 class _RemovedModule(nn.Module):
@@ -80,7 +87,9 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
     _, layers = find_layers(model, plan.layers)
     boundary = _Boundary(layers)
     for number in range(plan.layers):
-        if not start <= number < end:
+        if start <= number < end:
+            route(layers[number])
+        else:
             brings_in = boundary if number == start - 1 else None
             layers[number] = _OtherStageLayer(layers[number], brings_in, plan.tuples)
     tied = model.config.get_text_config().tie_word_embeddings
@@ -118,9 +127,10 @@ class TorchStage:
         self.model = model
         self.first, self.last = start == 0, end == plan.layers
         self.hidden_size, self.vocab_size = plan.hidden_size, plan.vocab_size
-        self.shapes = {layer: plan.shapes[layer] for layer in range(start, end)}
+        self.shapes = plan.kv_shapes(start, end)
         self.dtype: torch.dtype = model.dtype
         self.device: torch.device = model.device
+        self.state_layout = plan.state_layout(start, end, self.dtype)
         self._boundary: _Boundary = model.stage_boundary
         self._plan, self._range = plan, (start, end)
         self.own_layers = {number: self._boundary.layers[number] for number in range(start, end)}

@@ -4,7 +4,7 @@ import contextlib
 import re
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +72,14 @@ class StageTensors:
         with self._lock:
             self._done += nbytes
             self._progress(min(0.99, self._done / self._total))
+
+
+def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[str, LazyTensor]:
+    """Name the tensors of a multimodal checkpoint as its language model does, if the model with
+    the `known` names is only that."""
+    if any("language_model." in name for name in known):
+        return dict(tensors)
+    return {name.replace("language_model.", "", 1): tensor for name, tensor in tensors.items()}
 
 
 def split_experts(tensors: LazyTensors) -> dict[str, LazyTensor]:

@@ -1,0 +1,180 @@
+"""Runs the recurrent layers of a batch with transformers' code, each request with its own state.
+
+A batch has its rows one after the other, as one sequence. That suits every part of a layer but its
+mixer: the gated delta rule, Mamba or a short convolution. So a mixer is called for each row of
+several tokens, and once for all decodes.
+"""
+
+import inspect
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from transformers.integrations import hub_kernels
+
+from pxd.wire import Row
+
+MAX_TOKENS = 512
+"""Of one call of a mixer. Without a GPU's kernels, each token takes about 0.3 MiB meanwhile."""
+
+MAX_DECODES = 16
+"""Of one call of a mixer, which copies their states several times."""
+
+LayerState = dict[str, torch.Tensor]
+"""The state of one mixer: float tensors ``(requests, ...)`` by name."""
+
+State = dict[int, LayerState]
+"""A request's state by layer; empty before its first token. A pass replaces a layer's entry and
+never writes into it, so a shallow copy is a snapshot."""
+
+Mixer = Callable[[torch.Tensor, "MixerCache"], torch.Tensor]
+"""Takes and returns float ``(requests, tokens, hidden)``."""
+
+
+def state_bytes(state: State) -> int:
+    return sum(tensor.nbytes for tensors in state.values() for tensor in tensors.values())
+
+
+class MixerCache:
+    """The methods of transformers' `Cache` that a mixer calls. A decode writes into `state`."""
+
+    def __init__(self, state: LayerState) -> None:
+        self.state = state
+
+    def is_recording_past(self, _layer: int) -> bool:
+        return False
+
+    def get_conv_state(self, _layer: int, state_idx: int = 0) -> torch.Tensor | None:
+        """The convolution's last inputs, float ``(requests, channels, kernel)``."""
+        return self.state.get(f"conv {state_idx}")
+
+    def get_recurrent_state(self, _layer: int, state_idx: int = 0) -> torch.Tensor | None:
+        """Float ``(requests, ...)``."""
+        return self.state.get(f"recurrent {state_idx}")
+
+    def update_conv_state(
+        self, inputs: torch.Tensor, layer_idx: int, state_idx: int = 0, *, conv_kernel_size: int
+    ) -> torch.Tensor:
+        """Return float `inputs` ``(requests, channels, tokens)`` after those that came before."""
+        before = self.get_conv_state(layer_idx, state_idx)
+        if before is None:
+            inputs = F.pad(inputs, (conv_kernel_size, 0))
+        else:
+            inputs = torch.cat([before, inputs], dim=-1)
+        self.state[f"conv {state_idx}"] = inputs[..., -conv_kernel_size:].contiguous()
+        return inputs
+
+    def update_recurrent_state(
+        self,
+        state: torch.Tensor,
+        layer_idx: int,  # noqa: ARG002 - mixers pass it by name
+        state_idx: int = 0,
+    ) -> torch.Tensor:
+        """Keep and return a `state` ``(requests, ...)``, in float32."""
+        self.state[f"recurrent {state_idx}"] = state = state.float()
+        return state
+
+
+class _Call(NamedTuple):
+    """One call of a mixer: as many `tokens` of the batch for each of `states`."""
+
+    states: list[State]
+    tokens: slice | list[int]
+
+
+class RecurrentBatch:
+    """Calls the mixers for the rows of a batch, and advances the `states` of their requests."""
+
+    def __init__(self, rows: Sequence[Row], states: Mapping[int, State]) -> None:
+        self._calls: list[_Call] = []
+        decodes: dict[int, State] = {}
+        num_rows, begin = Counter(row.request for row in rows), 0
+        for row in rows:
+            state, end = states[row.request], begin + row.count
+            if row.count == 1 and row.position > 0 and num_rows[row.request] == 1:
+                decodes[begin] = state
+            else:
+                self._calls += [
+                    _Call([state], slice(first, min(first + MAX_TOKENS, end)))
+                    for first in range(begin, end, MAX_TOKENS)
+                ]
+            begin = end
+        tokens = list(decodes)
+        for first in range(0, len(tokens), MAX_DECODES):
+            some = tokens[first : first + MAX_DECODES]
+            self._calls.append(_Call([decodes[token] for token in some], some))
+
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """Takes and returns float ``(1, tokens, hidden)``."""
+        output = torch.empty_like(hidden)
+        for states, tokens in self._calls:
+            before = [state.get(layer, {}) for state in states]
+            cache = MixerCache(
+                {name: torch.cat([one[name] for one in before]) for name in before[0]}
+            )
+            inputs = hidden[0, tokens].unflatten(0, (len(states), -1))
+            output[0, tokens] = mixer(inputs, cache).flatten(0, 1).to(output.dtype)
+            for index, state in enumerate(states):
+                # A view would keep the memory of all requests, or of all chunks of a row.
+                state[layer] = {
+                    name: tensor[index : index + 1].clone() for name, tensor in cache.state.items()
+                }
+        return output
+
+
+def mixers_of(layer: nn.Module) -> list[Any]:
+    """A decoder layer's mixers. Each has a convolution, and knows its place in the cache."""
+    return [
+        module
+        for module in layer.modules()
+        if hasattr(module, "layer_idx")
+        and any(isinstance(part, nn.Conv1d) for part in module.children())
+    ]
+
+
+def route_mixers(layer: nn.Module) -> None:
+    """Make a decoder layer's mixers run through the `mix` of the pass's `AttentionBackend`."""
+    for module in mixers_of(layer):
+        module.forward = partial(_forward, module)
+
+
+def _forward(module: Any, hidden_states: torch.Tensor, **kwargs: Any) -> torch.Tensor:
+    backend = kwargs.pop(_cache_argument(type(module).forward))
+    return call_mixer(module, hidden_states, backend, **kwargs)
+
+
+def call_mixer(module: Any, hidden: torch.Tensor, backend: Any, **kwargs: Any) -> torch.Tensor:
+    """Run a mixer on float ``(1, tokens, hidden)``, through the `mix` of a `backend` if there is
+    one. Returns the same shape."""
+
+    def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
+        own = kwargs | {_cache_argument(type(module).forward): cache}
+        with _kernels_for(some.device):
+            output: torch.Tensor = type(module).forward(module, some, **own)
+        return output
+
+    return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
+
+
+@cache
+def _cache_argument(forward: Any) -> str:
+    known = inspect.signature(forward).parameters
+    return "cache_params" if "cache_params" in known else "past_key_values"
+
+
+@contextmanager
+def _kernels_for(device: torch.device) -> Iterator[None]:
+    """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
+    installed, unless it exports a model. They need a GPU, and would fail in a dry run."""
+    module: Any = hub_kernels
+    own = module.is_torchdynamo_exporting
+    module.is_torchdynamo_exporting = lambda: device.type != "cuda"
+    try:
+        yield
+    finally:
+        module.is_torchdynamo_exporting = own

@@ -1,0 +1,36 @@
+"""Checks that a model's recurrent layers continue from their state."""
+
+import torch
+
+from pxd.executors.protocol import ExecutorError
+from pxd.executors.torch.attention import UncachedAttention
+from pxd.executors.torch.recurrent import RecurrentBatch, call_mixer, mixers_of
+from pxd.executors.torch.stage import TorchStage
+from pxd.wire import Row
+
+CHUNKS = (Row(0, 0, 9, 0), Row(0, 9, 3, 0))
+# Shares of an output's norm that rounding explains. Both sides run the same code on the same input.
+TOLERANCE_FLOAT32, TOLERANCE = 0.001, 0.05
+
+
+def try_recurrence(stage: TorchStage) -> None:
+    """Compare each mixer in two chunks with itself in one. Raises `ExecutorError`.
+
+    Some of transformers' mixers read their state only for a single token, and begin anew for
+    several. Every prompt of more than one chunk would then be computed wrongly.
+    """
+    count, source = sum(row.count for row in CHUNKS), torch.Generator().manual_seed(0)
+    hidden = torch.randn(1, count, stage.hidden_size, generator=source)
+    hidden = hidden.to(stage.device, stage.dtype)
+    tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
+    for number, layer in stage.own_layers.items():
+        for mixer in mixers_of(layer):
+            with torch.inference_mode():
+                whole = call_mixer(mixer, hidden, UncachedAttention()).float()
+                chunked = call_mixer(mixer, hidden, RecurrentBatch(CHUNKS, {0: {}})).float()
+            error = float(((chunked - whole).norm(dim=-1) / whole.norm(dim=-1)).max())
+            if error > tolerance:  # Steps will report values that are not finite.
+                raise ExecutorError(
+                    f"transformers' {stage.model.config.model_type} does not continue a prompt "
+                    f"from its recurrent state: layer {number} differs by {error:.3g} of its size"
+                )

@@ -1,0 +1,78 @@
+"""Runs the indexers of DeepSeek's sparse attention with transformers' code, a row at a time.
+
+An indexer chooses the positions that each token attends to. It has keys of its own, which are
+stored in the blocks like those of another layer.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+FAMILIES = ("deepseek_v32", "glm_moe_dsa")
+"""Others choose blocks or pooled positions. The trial at load is too short to notice that."""
+
+Store = Callable[[torch.Tensor], torch.Tensor]
+"""Stores float keys ``(1, n, dim)``, and returns all of their sequence, ``(1, seq_len, dim)``."""
+
+Indexer = Callable[[slice, int, Store], torch.Tensor]
+"""For n consecutive tokens of the batch, which end a sequence of the given length, returns the
+chosen positions, int32 ``(1, n, k)``. If there are too few, some lie after their token."""
+
+
+def index_layer(layer: int) -> int:
+    """The number under which a layer's indexer stores its keys."""
+    return ~layer
+
+
+class _IndexerCache(NamedTuple):
+    store: Store
+
+    def update_indexer(self, keys: torch.Tensor, _layer: int) -> torch.Tensor:
+        """See `Store` for shapes and dtypes."""
+        return self.store(keys)
+
+
+def route_indexers(layer: nn.Module) -> None:
+    """Make a decoder layer's indexer run through the `index` of the pass's `AttentionBackend`."""
+    attention: Any = getattr(layer, "self_attn", None)
+    if getattr(attention, "indexer", None) is not None:
+        attention.register_forward_pre_hook(_with_mask, with_kwargs=True)
+        attention.indexer.forward = partial(_forward, attention.indexer)
+
+
+def _with_mask(_module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
+    """The model makes no mask for pxd's attention, but takes a part of it for the indexer."""
+    if kwargs["attention_mask"] is None:
+        kwargs["attention_mask"] = torch.empty(1, 1, 0, 0)
+    return args, kwargs
+
+
+def _forward(
+    module: Any,
+    hidden: torch.Tensor,
+    queries: torch.Tensor,
+    rotation: tuple[torch.Tensor, torch.Tensor],
+    mask: torch.Tensor,
+    positions: torch.Tensor,
+    past_key_values: Any,
+) -> torch.Tensor:
+    own: Callable[..., torch.Tensor] = partial(type(module).forward, module)
+    if past_key_values is None:
+        return own(hidden, queries, rotation, mask, positions)
+
+    def indexer(tokens: slice, seq_len: int, store: Store) -> torch.Tensor:
+        causal = torch.arange(seq_len, device=hidden.device) <= positions[:, tokens, None]
+        return own(
+            hidden[:, tokens],
+            queries[:, tokens],
+            tuple(part[:, tokens] for part in rotation),
+            causal,
+            positions[:, tokens],
+            past_key_values=_IndexerCache(store),
+        )
+
+    chosen: torch.Tensor = past_key_values.index(module.layer_idx, indexer, hidden.shape[1])
+    return chosen

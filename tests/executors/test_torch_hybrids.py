@@ -1,0 +1,170 @@
+"""Recurrent and sparse layers on PyTorch, against transformers without any cache."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
+from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
+from tests.executors.pipeline import Pipeline, new_engine
+
+torch = pytest.importorskip("torch")
+
+from safetensors.torch import load_file, save_file  # noqa: E402
+from transformers import AutoModelForCausalLM  # noqa: E402
+
+from pxd.executors.torch import paged_attention, recurrent  # noqa: E402
+from pxd.executors.torch.describe import describe  # noqa: E402
+from tests.torch_models import make_torch_model  # noqa: E402
+
+LAYERS = 6
+TEXTS = {request: [(7 * n * request + n * n) % 250 for n in range(80)] for request in (1, 2, 3)}
+SCORED = dict.fromkeys(TEXTS, SamplingParams(temperature=0, logprobs=5))
+CHANGES: dict[str, dict[str, Any]] = {
+    # transformers applies `time_step_min` to several tokens, but not to a single one.
+    "nemotron_h": {"hybrid_override_pattern": "ME*M-*", "chunk_size": 8, "time_step_min": 1e-7},
+    "glm_moe_dsa": {
+        "indexer_types": ["full", "full", "shared", "full", "full", "shared"],
+        "index_n_heads": 32,  # With few, many positions score 0, and any of them may be chosen.
+        "head_dim": 16,
+    },
+}
+
+
+class Compared:
+    """A pipeline whose every sample is compared with transformers."""
+
+    def __init__(self, path: Path, cuts: Sequence[int], layers: int = LAYERS) -> None:
+        own = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
+        with torch.inference_mode():
+            logits = own(torch.tensor([*TEXTS.values()]), use_cache=False).logits
+        self.wanted = dict(zip(TEXTS, logits.log_softmax(-1).numpy(), strict=True))
+        self.pipeline = Pipeline.load(path, layers, cuts, kinds=["torch"])
+
+    def step(self, *rows: tuple[int, int, int, int], **kwargs: Any) -> None:
+        """Run rows of (request, start, end, num_samples)."""
+        made = [(request, a, TEXTS[request][a:b], samples) for request, a, b, samples in rows]
+        places = [(request, n) for request, _, b, samples in rows for n in range(b - samples, b)]
+        found = self.pipeline.step(made, SCORED, **kwargs)
+        for (request, position), sampled in zip(places, found, strict=True):
+            for token, score in sampled.logprobs.top:
+                assert score == pytest.approx(self.wanted[request][position, token], abs=2e-3)
+
+    def mixed_batches(self) -> None:
+        self.step((1, 0, 20, 1), (2, 0, 1, 1))
+        self.step((2, 1, 2, 1), (3, 0, 2, 0), (3, 2, 3, 0), (3, 3, 5, 1), (1, 20, 21, 1))
+        self.step((1, 21, 22, 1), (2, 2, 37, 1), (3, 5, 6, 1))
+        for engine in self.pipeline.engines:
+            engine.probe()
+        self.step((3, 6, 7, 1), (1, 22, 23, 1), (2, 37, 38, 1))
+        # Two of four draft tokens are rejected, and then all of them.
+        self.pipeline.step([(1, 23, [*TEXTS[1][23:26], 9, 9], 5)])
+        self.step((1, 26, 27, 1), (2, 38, 39, 1))
+        self.pipeline.step([(2, 39, [TEXTS[2][39], 9, 9], 3)])
+        self.step((2, 40, 44, 4), (1, 27, 28, 1))
+        self.step((2, 44, 45, 1))
+        # As after a preemption.
+        self.step((1, 0, 30, 1), releases=[1])
+
+
+def make(architecture: str, directory: Path) -> Path:
+    return make_torch_model(architecture, directory / "model", **CHANGES.get(architecture, {}))
+
+
+@pytest.mark.parametrize(
+    ("architecture", "cuts"),
+    [
+        ("qwen3_5", []),
+        ("qwen3_5_moe", [2, 3]),  # The first stage has no attention, the second no state.
+        ("nemotron_h", [1, 2]),  # The second stage has neither.
+        ("lfm2", [1, 4]),
+        ("falcon_h1", [1, 4]),  # Each layer has both.
+        ("glm_moe_dsa", [1, 3]),
+    ],
+)
+def test_logits_are_those_of_transformers(
+    tmp_path: Path, architecture: str, cuts: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recurrent, "MAX_TOKENS", 17)
+    monkeypatch.setattr(recurrent, "MAX_DECODES", 2)
+    monkeypatch.setattr(paged_attention, "MAX_INDEX_PAIRS", 200)
+    Compared(make(architecture, tmp_path), cuts).mixed_batches()
+
+
+def test_a_request_resumes_from_a_checkpoint(tmp_path: Path) -> None:
+    compared = Compared(make("qwen3_5", tmp_path), [])
+    [engine], text = compared.pipeline.engines, TEXTS[1]
+    blocks = tuple(range(10, 10 + engine.runner.kv_cache.spec.state_blocks))
+
+    def run(request: int, start: int, end: int, **fields: Any) -> None:
+        tokens = np.array(text[start:end], "<i4")
+        rows, tensor = (Row(request, start, end - start, 1),), Tensor("i32", tokens.shape)
+        step = Step(pipeline="p", session=1, step=0, rows=rows, tensor=tensor, **fields)
+        [sampled] = engine.step(step, tokens.tobytes())
+        for token, score in sampled.logprobs.top:
+            assert score == pytest.approx(compared.wanted[1][end - 1, token], abs=2e-3)
+
+    saved = StateCheckpoint(1, BLOCK_TOKENS, blocks)
+    new, table = NewRequest(1, SCORED[1]), NewBlocks(1, (0, 1))
+    run(1, 0, BLOCK_TOKENS, new_requests=(new,), new_blocks=(table,), saves=(saved,))
+    run(1, BLOCK_TOKENS, BLOCK_TOKENS + 1)
+    for request, count in ((2, 1), (3, 5)):
+        run(
+            request,
+            BLOCK_TOKENS,
+            BLOCK_TOKENS + count,
+            new_requests=(NewRequest(request, SCORED[1], cached=BLOCK_TOKENS, hits=(0,)),),
+            new_blocks=(NewBlocks(request, (0, request)),),
+            restores=(StateCheckpoint(request, BLOCK_TOKENS, blocks),),
+        )
+
+
+def test_no_cut_parts_a_layer_from_the_indexer_that_it_shares(tmp_path: Path) -> None:
+    assert describe(make("glm_moe_dsa", tmp_path)).splits == (1, 3, 4)
+
+
+def test_the_language_model_of_a_multimodal_checkpoint_is_served(tmp_path: Path) -> None:
+    path = make("qwen3_5", tmp_path)
+    compared = Compared(path, [])
+    tensors = {
+        name.replace("language_model.", "").replace("model.", "model.language_model."): tensor
+        for name, tensor in load_file(path / "model.safetensors").items()
+    }
+    others = {"model.visual.pos_embed.weight": torch.ones(2), "mtp.fc.weight": torch.ones(2)}
+    save_file(tensors | others, path / "model.safetensors", {"format": "pt"})
+    assert "text_config" in json.loads((path / "config.json").read_text())
+    compared.pipeline = Pipeline.load(path, LAYERS, [4], kinds=["torch"])
+    compared.step((1, 0, 20, 1))
+
+
+def test_a_mixer_that_forgets_its_state_between_chunks_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As Jamba's does in transformers 5.23."""
+    monkeypatch.setattr(recurrent.MixerCache, "get_recurrent_state", lambda *_, **__: None)
+    with pytest.raises(ExecutorError, match="qwen3_5_text does not continue a prompt"):
+        Pipeline.load(make("qwen3_5", tmp_path), LAYERS, kinds=["torch"])
+
+
+def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path) -> None:
+    engine, budget = new_engine("torch"), 300_000
+    spec = LoadSpec(path=str(make("qwen3_5", tmp_path)), start=0, end=LAYERS, kv_bytes=budget)
+    info = engine.load(spec, lambda _: None)
+    pipeline = Pipeline([engine])
+    pipeline.step([(request, 0, [1, 2], 1) for request in range(info.max_requests)])
+    cache = engine.runner.kv_cache
+    states = [one for state in cache.states.values() for one in state.values()]
+    held = [
+        tensor for tensors in (*states, cache.keys, cache.values) for tensor in tensors.values()
+    ]
+    spare = cache.spec.block_bytes  # for self-checks
+    assert 0.9 * budget < sum(one.untyped_storage().nbytes() for one in held) - spare <= budget
+    with pytest.raises(StepRejected, match="room for the state of"):
+        pipeline.step([(info.max_requests, 0, [1, 2], 1)])
+    pipeline.release(range(info.max_requests))
+    assert not cache.states
