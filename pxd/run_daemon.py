@@ -79,7 +79,7 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> None
 def _prepare(device: Device, settings: Settings, nursery: trio.Nursery) -> ReadyExecutors:
     [kind] = device.executors
     files = settings.files
-    # MLX runs more architectures. On a GPU, it would do so on the CPU beside it.
+    # MLX runs more architectures. Beside a GPU it would use the CPU, so it is no advice.
     both = settings.executor == "auto" and device.kind == "cpu" and kind == "torch"
     other = "mlx" if both else None
     open_new = partial(open_executor, kind, other=other, scratch_root=files.scratch)

@@ -64,7 +64,7 @@ class Backend:
 
     def __init__(self, kind: str) -> None:
         check_kind(kind)
-        self._kind = kind
+        self.kind = kind
 
     def engine(self, report: Report = lambda _: None) -> "Engine":
         """Make an engine. It may call `report` from any thread, once for every finished copy."""
@@ -96,13 +96,11 @@ class Backend:
     def _load(self, part: str) -> Any:
         module, _, name = part.partition(":")
         try:
-            if self._kind == "torch":
+            if self.kind == "torch":
                 import_quickly("pxd.executors.torch.without_compiler").without_compiler()
-            return getattr(import_quickly(f"{KINDS[self._kind].package}.{module}"), name)
+            return getattr(import_quickly(f"{KINDS[self.kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
-            raise ExecutorError(
-                f"the {self._kind} executor cannot be used here: {error}"
-            ) from error
+            raise ExecutorError(f"the {self.kind} executor cannot be used here: {error}") from error
 
 
 def check_kind(kind: str) -> None:

@@ -2,15 +2,14 @@
 
 The main thread reads commands from the socket FD, runs them on the engine and replies in order.
 Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Another
-thread reports the copies of KV offloading. An executor of the kind OTHER runs models that KIND
-cannot run. The process lives exactly as long as the daemon holds the other end of the socket.
+thread reports the copies of KV offloading. A refusal advises the kind OTHER if that runs the model.
+The process lives exactly as long as the daemon holds the other end of the socket.
 """
 
 import logging
 import signal
 import socket
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -23,7 +22,6 @@ from pxd.executors.protocol import (
     LoadSpec,
     ModelDescription,
     SampleResult,
-    StageInfo,
     StepRejected,
     TokenWithLogprobs,
 )
@@ -190,7 +188,7 @@ class Worker:
         match command:
             case Load(spec):
                 self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
-                info = self._load(spec)
+                info = self._engine_or_new().load(spec, self._progress)
                 self._self_check = SelfCheck(self._engine_or_new(), spec.start)
                 info = msgspec.structs.replace(info, baseline=self._self_check.baseline)
                 return Loaded(msgspec.structs.replace(info, warning=self._warning(spec)))
@@ -217,27 +215,10 @@ class Worker:
         try:
             return self._backend.describe(path)
         except ExecutorError as error:
-            if self._other is not None:
-                with suppress(ExecutorError):
-                    return self._other.describe(path)
-            raise error
-
-    def _load(self, spec: LoadSpec) -> StageInfo:
-        try:
-            return self._engine_or_new().load(spec, self._progress)
-        except ExecutorError:
-            if self._other is None or self._runs(spec.path):
+            if self._other is None or not _runs(self._other, path):
                 raise
-        self._backend, self._other, self._engine = self._other, None, None
-        return self._engine_or_new().load(spec, self._progress)
-
-    def _runs(self, path: str) -> bool:
-        """Whether something else kept the executor from loading this model."""
-        try:
-            self._backend.describe(Path(path))
-        except ExecutorError:
-            return False
-        return True
+            advice = f"`pxd start --executor {self._other.kind}` runs it, but slowly"
+            raise ExecutorError(f"{error}; {advice}") from error
 
     def _warning(self, spec: LoadSpec) -> str:
         try:
@@ -254,6 +235,14 @@ class Worker:
 
     def _progress(self, done: float) -> None:
         self._frames.send(LoadProgress(min(max(done, 0.0), 1.0)))
+
+
+def _runs(backend: Backend, path: Path) -> bool:
+    try:
+        backend.describe(path)
+    except ExecutorError:
+        return False
+    return True
 
 
 def serve(descriptor: int, backend: Backend, other: Backend | None = None) -> int:

@@ -394,7 +394,7 @@ def open_executor(
 ) -> WorkerExecutor:
     """Make an executor of `kind` in a new process; enter it with ``async with``.
 
-    One of the kind `other` replaces it for models that it cannot run.
+    When it refuses a model that the kind `other` runs, it advises that.
     It keeps temporary files in `scratch_root`, or in the system's directory for them. Raises
     `ExecutorError` at once for an unknown kind. If the kind is not installed, the first command
     fails.

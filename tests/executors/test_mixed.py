@@ -64,12 +64,13 @@ async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> No
     assert len(set(mixed)) > 4
 
 
-async def test_another_kind_runs_a_model_that_the_first_cannot(tmp_path: Path) -> None:
-    path = make_tiny_model("falcon_h1", tmp_path / "falcon_h1")
-    spec = LoadSpec(path=str(path), start=0, end=1, kv_bytes=1 << 22)
+@pytest.mark.parametrize(("architecture", "advised"), [("mamba2", True), ("jamba", False)])
+async def test_a_refusal_advises_another_kind_only_if_that_runs_the_model(
+    tmp_path: Path, architecture: str, advised: bool
+) -> None:
+    path = make_tiny_model(architecture, tmp_path / architecture)
     with trio.fail_after(DEADLINE_S):
-        async with open_executor("torch") as alone, open_executor("torch", other="mlx") as executor:
-            with pytest.raises(ExecutorError, match="torch"):
-                await alone.describe(path)
-            assert (await executor.describe(path)).layers > 1
-            assert (await executor.load(spec, lambda _: None)).kv_tokens
+        async with open_executor("torch", other="mlx") as executor:
+            with pytest.raises(ExecutorError, match=architecture) as refusal:
+                await executor.describe(path)
+    assert ("--executor mlx" in str(refusal.value)) == advised

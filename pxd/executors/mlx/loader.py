@@ -21,7 +21,6 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.checkpoints import check_cuts, check_tensors, explained, listed, read_checkpoint
 from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_speculation
 from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.cpu_matmul import make_streams, parallelize_matmuls
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
 from pxd.executors.mlx.layers import CannotSplit
@@ -107,7 +106,6 @@ def load_stage(
     gc.collect()
     loading = _Loading(directory, checkpoint, start, end)
     model = loading.run()
-    parallelize_matmuls(model, make_streams())
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
     elif loading.mixed:

@@ -83,6 +83,8 @@ def model_class(config: Any) -> type[nn.Module]:
             f"{config.model_type} has layers of type {unknown[0]}, "
             f"which the torch executor does not support"
         )
+    if text.model_type == "jamba":  # The trial at load would find it, but only after planning.
+        raise ExecutorError("transformers' jamba does not continue a prompt from its state")
     mapping = AutoModelForCausalLM._model_mapping
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")
