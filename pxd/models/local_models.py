@@ -107,7 +107,7 @@ def is_model(file: str) -> bool:
     """Whether a GGUF file is a language model or its first part, by its name."""
     name = file.rpartition("/")[2]
     later = re.search(r"-\d{5}-of-\d{5}\.gguf$", name) and not _PART.fullmatch(name)
-    return name.endswith(GGUF) and not later and not re.search("mmproj|imatrix", name)
+    return name.endswith(GGUF) and not later and not re.search("mmproj|imatrix|^mtp-", name)
 
 
 class _Layer(msgspec.Struct):

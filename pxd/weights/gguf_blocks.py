@@ -1,7 +1,7 @@
 """Reads llama.cpp's quantised blocks.
 
 Most of its formats have groups of 32 weights with a scale and a bias, so they keep their codes and
-bits. Those with smaller groups or tables are requantised to 8 bits.
+bits. So does MXFP4. Others, with smaller groups or tables, are requantised to 8 bits.
 """
 
 import numpy as np
@@ -37,6 +37,14 @@ def read_blocks(blocks: np.ndarray, values: np.ndarray, kind: Type) -> Quantized
         part.reshape(len(values), -1) for part in (codes.astype(np.uint8), scales, biases)
     )
     return QuantizedWeight(pack(codes, bits), scales, bits, GROUP_SIZE, biases)
+
+
+def read_mxfp4(blocks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Turn uint8 ``(rows, groups * 17)`` into MLX's codes, uint8 ``(rows, groups * 16)``, and
+    exponents, uint8 ``(rows, groups)``. In llama.cpp, weights 16 apart share a byte."""
+    groups = blocks.reshape(len(blocks), -1, 17)
+    codes = np.concatenate([groups[..., 1:] & 15, groups[..., 1:] >> 4], axis=-1)
+    return pack(codes.reshape(len(blocks), -1), 4), groups[..., 0]
 
 
 def _scales_and_biases(blocks: np.ndarray, kind: Type) -> tuple[np.ndarray, np.ndarray]:

@@ -114,13 +114,14 @@ def test_sampling_settings_and_named_templates_are_kept(tmp_path: Path) -> None:
         writer.add_sampling_temp(0.5)
         writer.add_sampling_penalty_repeat(1.25)
         writer.add_sampling_xtc_probability(0.5)
+        writer.add_array("tokenizer.ggml.suppress_tokens", [5])
         writer.add_chat_template([{"name": "tool_use", "template": "tools"}])
 
     write_gguf(tmp_path / "a.gguf", change=change)
     list(convert(tmp_path / "a.gguf", tmp_path / "a"))
     config = ModelConfig.read(tmp_path / "a")
     assert (config.sampling, config.penalties) == ((0.5, 0.95, 40, 0.05), (1.25, 64))
-    assert config.left_out == ("xtc_probability",)
+    assert config.left_out == ("suppress_tokens", "xtc_probability")
     assert read_templates(tmp_path / "a").keys() == {"default", "tool_use"}
 
 

@@ -46,6 +46,7 @@ def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
     next(sharded.glob("model-*.safetensors")).unlink()
     quantized = put(home / f"{HUB}tiny-GGUF/snapshots/1/tiny-Q4_K_M.gguf")
     put(home / f"{HUB}tiny-GGUF/snapshots/1/mmproj-F16.gguf")
+    put(home / f"{HUB}tiny-GGUF/snapshots/1/mtp-tiny-F16.gguf")
     manifest = put_manifest(home, "library/tiny/latest", "model", "template")
     blob = put(home / f".ollama/models/blobs/sha256-{DIGEST}", 9)
     studio = home / ".lmstudio/models/acme"

@@ -23,6 +23,14 @@ _PLAIN_SPLIT = ("gpt-2", "gpt2")
 _WHOLE_WORDS = ("llama3", "llama-v3", "llama-bpe", "falcon3", "pixtral", "tekken")
 """Tokenizers that look for a word as a whole before merging parts, and put BOS first."""
 _DIGITS_APART = ("smollm", "starcoder", "refact", "command-r")
+_GLM = ("glm4", "glm5")
+"""They split and look for whole words as Llama 3 does, but put no BOS first."""
+_DEEPSEEK_SPLITS = (
+    r"\p{N}{1,3}",
+    "[\u4e00-\u9fa5\u3040-\u309f\u30a0-\u30ff]+",
+    r"""[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+"""
+    r"| ?[\p{P}\p{S}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
+)
 
 
 def chat_templates(values: dict[str, Any]) -> dict[str, str]:
@@ -51,6 +59,7 @@ def write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
     """Write tokenizer.json and its settings. Raises `ModelError` if it would split text differently
     from the model's own."""
     from tokenizers import processors
+    from transformers.integrations.gguf.gguf_tokenizer_mapping import convert_gguf_tokenizer
 
     own = {
         key.removeprefix("tokenizer.ggml."): value
@@ -60,9 +69,9 @@ def write_tokenizer(name: str, values: dict[str, Any], target: Path) -> None:
     kind, tokens = own.get("model"), own["tokens"]
     if kind == "gpt2":
         tokenizer = _byte_level(own)
+    elif kind == "gemma4":
+        tokenizer, _ = convert_gguf_tokenizer(name, own | {"tokenizer_type": kind})
     elif kind == "llama":
-        from transformers.integrations.gguf.gguf_tokenizer_mapping import convert_gguf_tokenizer
-
         if name == "phi3" or own.get("add_space_prefix", True) == (name == "gemma3"):
             raise ModelError("its tokenizer treats spaces in a way that pxd cannot convert")
         # Llama's, for which transformers would lose a space where a text begins with spaces.
@@ -100,19 +109,23 @@ def _byte_level(own: dict[str, Any]) -> Any:
     tokens, pre = own["tokens"], own.get("pre")
     merges = [tuple(merge.split(" ", 1)) for merge in own["merges"]]
     vocabulary = {token: index for index, token in enumerate(tokens)}
-    tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=pre in _WHOLE_WORDS))
+    whole_words = pre in (*_WHOLE_WORDS, *_GLM)
+    tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=whole_words))
+    split = GGUF_PRE_TOKENIZER_SPLITS.get("llama3" if pre in _GLM else pre)
     if pre in _DIGITS_APART:
         tokenizer.pre_tokenizer = Sequence([Digits(True), ByteLevel(add_prefix_space=False)])
     elif pre in _PLAIN_SPLIT:
         tokenizer.pre_tokenizer = ByteLevel(add_prefix_space=False)
-    elif split := GGUF_PRE_TOKENIZER_SPLITS.get(pre):
-        words = Split(Regex(split), "isolated")
+    elif split or pre == "deepseek-v3":
+        words = [
+            Split(Regex(each), "isolated") for each in ([split] if split else _DEEPSEEK_SPLITS)
+        ]
         tokenizer.pre_tokenizer = Sequence(
-            [words, ByteLevel(add_prefix_space=False, use_regex=False)]
+            [*words, ByteLevel(add_prefix_space=False, use_regex=False)]
         )
     else:
         raise ModelError(f"its pre-tokenizer is {pre!r}, which pxd does not know")
-    if pre == "qwen2":
+    if pre in ("qwen2", "qwen35"):
         tokenizer.normalizer = normalizers.NFC()
     tokenizer.decoder = decoders.ByteLevel()
     kinds = list(zip(tokens, own["token_type"], strict=True))
