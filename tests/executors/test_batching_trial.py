@@ -1,5 +1,6 @@
 """What is tried out with a loaded stage, on one that computes next to nothing."""
 
+from types import SimpleNamespace
 from typing import Any, cast
 
 import mlx.core as mx
@@ -41,3 +42,19 @@ def test_the_speculation_trial_also_works_with_suppressed_tokens(
 
 def test_broken_weights_say_nothing_about_speculation() -> None:
     assert supports_speculation(cast(MlxStage, Counting(mx.nan, 1.0)), mx.float32)
+
+
+class Amplifying(Counting):
+    """Its logits move by a tenth for the last bit of its cache."""
+
+    def make_caches(self) -> list[Any]:
+        return [SimpleNamespace(state=(mx.ones(VOCABULARY, mx.bfloat16), 0))]
+
+    def forward(self, inputs: mx.array, caches: list[Any]) -> mx.array:
+        logits = 1 + 12.8 * (caches[0].state[0].astype(mx.float32) - 1)
+        return mx.tile(logits, (*inputs.shape, 1)) + self.wrong * (inputs.shape[1] > 1)
+
+
+@pytest.mark.parametrize(("wrong", "expected"), [(0.1, True), (0.2, False)])
+def test_a_difference_is_judged_by_the_models_own_rounding(wrong: float, expected: bool) -> None:
+    assert supports_speculation(cast(MlxStage, Amplifying(0, wrong)), mx.bfloat16) == expected

@@ -10,7 +10,7 @@ from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import kernel
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, silu_and_mul
-from pxd.executors.torch.cpu.kernels.matmul import QuantizedMatrix
+from pxd.executors.torch.cpu.kernels.matmul import QuantizedMatrix, QuantizedStack
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.wire import Row
@@ -66,6 +66,24 @@ def test_matrices_are_joined_where_their_formats_allow_it(rows, bits, count) -> 
     assert len(joined) == count
     for some in (joined, parts):
         np.testing.assert_array_equal(np.hstack([one.times(inputs) for one in some]), wanted)
+
+
+def test_a_stack_multiplies_each_row_by_its_own_matrix() -> None:
+    def one() -> QuantizedMatrix:
+        codes, scales = packed(torch.randint(16, (70, 96)), 4), torch.randn(70, 6)
+        return QuantizedMatrix(codes, scales, torch.randn(16), 4, torch.randperm(96))
+
+    matrices, chosen = [one() for _ in range(5)], np.repeat([1, 2, 4], [1, 70, 6])
+    inputs = torch.randn(len(chosen), 96).numpy()
+    wanted = np.vstack(
+        [matrices[n].times(row[None]) for n, row in zip(chosen, inputs, strict=True)]
+    )
+    stack = QuantizedStack(matrices, 5)
+    np.testing.assert_array_equal(stack.times(inputs, chosen), wanted)
+    with pytest.raises(ValueError, match="do not fit"):
+        stack.times(inputs, chosen + 1)
+    with pytest.raises(ValueError, match="alike"):
+        QuantizedStack([matrix(32, 4)[0], matrix(32, 8)[0]], 2)
 
 
 def test_wrong_shapes_never_reach_compiled_code() -> None:

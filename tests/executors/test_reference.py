@@ -69,6 +69,17 @@ def test_the_indexer_is_that_of_transformers_or_refused(tmp_path: Path) -> None:
         make_skeleton(tmp_path)
 
 
+@pytest.mark.parametrize(("where", "wanted"), [("vision", SAME), ("all", REFUSED)])
+def test_attention_in_both_directions_matters_only_for_text(
+    tmp_path: Path, where: str, wanted: str
+) -> None:
+    plain = {"num_kv_shared_layers": 0, "hidden_size_per_layer_input": 0}
+    plain |= {"attention_k_eq_v": True, "num_global_key_value_heads": 1}
+    found, reason = compare("gemma4_text", tmp_path, use_bidirectional_attention=where, **plain)
+    assert found == wanted, reason
+    assert wanted == SAME or "use_bidirectional_attention" in reason
+
+
 def test_what_code_does_not_read_is_refused(tmp_path: Path) -> None:
     found, reason = compare("llama", tmp_path, hidden_act="relu")
     assert found == REFUSED

@@ -101,6 +101,25 @@ def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
     assert worst_layer < whole
 
 
+def test_a_difference_is_judged_by_the_models_own_rounding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Gemma 4 does not scale its attention scores, so wide heads amplify rounding."""
+    heads = {"head_dim": 256, "global_head_dim": 512, "num_kv_shared_layers": 0}
+    path = make_torch_model("gemma4_text", tmp_path, dtype="bfloat16", **heads)
+    with monkeypatch.context() as patch:
+        patch.setattr(attention_trial, "TOLERANCE", 0.0)
+        patch.setattr(attention_trial, "LAYER_TOLERANCE", 0.0)
+        load(path)
+        patch.setattr(attention_trial, "MAX_ROUNDING", 0.0)
+        with pytest.raises(ExecutorError, match="uses attention that"):
+            load(path)
+    known = attention.AttentionParams
+    monkeypatch.setattr(attention, "AttentionParams", lambda _scale, *rest: known(None, *rest))
+    with pytest.raises(ExecutorError, match="uses attention that"):
+        load(path)
+
+
 def test_blocks_of_keys_and_values_are_bytes_that_can_be_put_elsewhere() -> None:
     pool = TorchKVCache({2: (2, 4, 3), 5: (1, 6, 6)}, 3, torch.bfloat16, torch.device("cpu"))
     tensors = [*pool.keys.values(), *pool.values.values()]

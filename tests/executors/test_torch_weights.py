@@ -22,7 +22,8 @@ import numpy as np  # noqa: E402
 from pxd.executors.backends import Backend  # noqa: E402
 from pxd.executors.torch import loader, repack  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
-from pxd.executors.torch.stage_tensors import StageTensors, split_experts  # noqa: E402
+from pxd.executors.torch.mlx_layout import split_experts  # noqa: E402
+from pxd.executors.torch.stage_tensors import StageTensors  # noqa: E402
 from tests.executors.rewritten import (  # noqa: E402
     LAYERS,
     Tensors,

@@ -6,9 +6,11 @@ with the wrong dimension, or silently computes wrong values. So each stage tries
 
 import logging
 from collections.abc import Sequence
+from typing import Any
 
 import mlx.core as mx
 import numpy as np
+from mlx.utils import tree_map
 
 from pxd.executors.mlx.stage import Caches, MlxStage
 
@@ -19,6 +21,8 @@ SHORT, LONG = 4, 12
 # Shares of the output's norm that rounding explains. Treating padding as history, or a wrong
 # position, changes it by several per cent at least.
 TOLERANCE_FLOAT32, TOLERANCE = 0.001, 0.03
+MAX_ROUNDING = 0.15
+"""A stage that rounding changes by more is allowed no more, or any error would pass."""
 
 
 def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
@@ -32,8 +36,7 @@ def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
     except (AttributeError, IndexError, RuntimeError, TypeError, ValueError) as failure:
         log.info("requests will decode one by one; as a batch this model fails: %s", failure)
         return False
-    allowed = (TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE) + 3 * noise
-    if not error <= allowed:  # which also holds for NaN
+    if not _is_rounding(error - 3 * noise, stage, dtype):
         log.info("requests will decode one by one; a batch differs by %.3g of the output", error)
         return False
     return True
@@ -53,12 +56,33 @@ def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
     if not mx.isfinite(mx.logsumexp(wanted, axis=-1)).all().item():
         return True  # Nothing to compare; steps will report the error.
     error = _distance(stage.forward(inputs, together), wanted)
-    if not error <= (TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE):
+    if not _is_rounding(error, stage, dtype):
         log.info(
             "no speculative decoding: a pass of several tokens differs by %.3g of the output", error
         )
         return False
     return True
+
+
+def _is_rounding(error: float, stage: MlxStage, dtype: mx.Dtype) -> bool:
+    """Whether rounding explains an `error`, which may be NaN. Some models amplify rounding, so this
+    measures what the last bits of the stage's own caches change."""
+    tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
+    if error <= tolerance:
+        return True
+
+    def rounded_otherwise(held: Any) -> Any:
+        if not isinstance(held, mx.array) or not mx.issubdtype(held.dtype, mx.floating):
+            return held
+        signs = 2 * mx.random.bernoulli(shape=held.shape, key=mx.random.key(0)) - 1
+        return (held * (1 + signs * mx.finfo(dtype).eps)).astype(held.dtype)
+
+    usual, moved = _filled(stage, LONG, dtype), _filled(stage, LONG, dtype)
+    for cache in moved:
+        cache.state = tree_map(rounded_otherwise, cache.state)
+    inputs = dummy_inputs(stage, 1, SHORT, dtype)
+    rounding = _distance(stage.forward(inputs, moved), stage.forward(inputs, usual))
+    return error <= tolerance + min(rounding, MAX_ROUNDING)
 
 
 def _chooses_blocks(stage: MlxStage) -> bool:

@@ -132,6 +132,11 @@ def _spelled_out(config: Config) -> Config:
     if config.get("model_type") == "exaone4" and kinds:
         letters = {"sliding_attention": "L", "full_attention": "G"}
         config["sliding_window_pattern"] = "".join(letters[kind] for kind in kinds)
+    if config.get("model_type") == "gemma4_text" and "per_layer_config" in config:
+        # It lists what differs in layers of full attention. Other layouts fail by their shapes.
+        full = config | next(iter((config["per_layer_config"] or {}).values()), {})
+        config["global_head_dim"] = full["head_dim"]
+        config["num_global_key_value_heads"] = full["num_key_value_heads"]
     if config.get("model_type") == "granitemoehybrid":
         config["layer_types"] = [_GRANITE_TYPES.get(kind, kind) for kind in kinds]
         config["position_embedding_type"] = config.get("position_embedding_type") or "nope"

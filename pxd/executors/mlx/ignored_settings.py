@@ -31,6 +31,8 @@ _SIGNIFICANT = (
 )
 _ALIKE = {"swish": "silu", "gelu_new": "gelu", "gelu_pytorch_tanh": "gelu", "gelu_fast": "gelu"}
 """Activations that differ by no more than a thousandth."""
+_IMAGES_ONLY = {"use_bidirectional_attention": "vision"}
+"""Values that change nothing for text."""
 
 
 _CHOOSE_EXPERTS_OTHERWISE = frozenset({"ernie4_5_moe", "jamba"})
@@ -60,7 +62,7 @@ def check_ignored(model: nn.Module, config: Config) -> None:
         if name not in text or name not in usual or name in words:
             continue
         value = text[name]
-        if _plain(value) != _plain(usual[name]):
+        if _plain(value) != _plain(usual[name]) and (name, value) not in _IMAGES_ONLY.items():
             raise ExecutorError(
                 f"config.json has {name} = {value!r}, but mlx-lm's {config.get('model_type')} "
                 "ignores it"

@@ -197,11 +197,14 @@ def _masked(
     """Compute attention; `mask` ``(rows, n, m)`` says which keys each query may attend to."""
     if params.softcap is None and params.sinks is None:
         return _plain(queries, keys, values, params, mask[:, None])
-    heads, grouped = queries.shape[1], queries.shape[1] // keys.shape[1]
-    keys = keys.repeat_interleave(grouped, dim=1)
-    values = values.repeat_interleave(grouped, dim=1)
+    only_sinks = params.sinks if params.softcap is None else None
+    if only_sinks is not None and keys.device.type == "cpu" and keys.shape == values.shape:
+        return _with_sinks_on_cpu(queries, keys, values, mask, only_sinks, params.scale)
+    rows, heads, count = queries.shape[:3]
+    # The query heads of one KV head pose as a sequence, so that no key is copied for them.
+    grouped = rows, keys.shape[1], heads // keys.shape[1] * count, -1
     scale = queries.shape[-1] ** -0.5 if params.scale is None else params.scale
-    scores = (queries @ keys.transpose(-1, -2) * scale).float()
+    scores = (queries.reshape(grouped) @ keys.mT * scale).float().view(rows, heads, count, -1)
     if params.softcap is not None:
         scores = params.softcap * torch.tanh(scores / params.softcap)
     scores = scores.masked_fill(~mask[:, None], -torch.inf)
@@ -209,7 +212,35 @@ def _masked(
         sinks = params.sinks.float().reshape(1, heads, 1, 1)
         scores = torch.cat([scores, sinks.expand(*scores.shape[:-1], 1)], dim=-1)
     probabilities = scores.softmax(dim=-1)[..., : keys.shape[2]]
-    return probabilities.to(values.dtype) @ values
+    return (probabilities.to(values.dtype).reshape(grouped) @ values).view(rows, heads, count, -1)
+
+
+def _with_sinks_on_cpu(
+    queries: torch.Tensor,
+    keys: torch.Tensor,
+    values: torch.Tensor,
+    mask: torch.Tensor,
+    sinks: torch.Tensor,
+    scale: float | None,
+) -> torch.Tensor:
+    """Like `_masked`, with float `sinks` ``(heads,)``. A sink only adds to the softmax's
+    denominator, so it scales plain attention. PyTorch's kernel gives the denominator's logarithm.
+    """
+    shape, kind = queries.shape, queries.dtype
+    seen = mask.flatten(0, 1).any(dim=0).nonzero()
+    span = slice(int(seen[0]), int(seen[-1]) + 1)
+    keys, values, mask = keys[:, :, span], values[:, :, span], mask[:, None, :, span]
+    if shape[2] == 1:  # The heads pose as a sequence, so that each key is read once.
+        queries = queries.reshape(shape[0], keys.shape[1], -1, shape[3])
+    if is_slow(keys, queries.shape[2]):
+        queries, keys, values = queries.float(), keys.float(), values.float()
+    added = torch.zeros(mask.shape, dtype=queries.dtype).masked_fill_(~mask, -torch.inf)
+    output, log_sum = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
+        queries, keys, values, attn_mask=added, scale=scale
+    )
+    share = torch.sigmoid(log_sum.reshape(shape[:3]) - sinks.float()[:, None])
+    found: torch.Tensor = output.reshape(shape) * share[..., None]
+    return found.to(kind)
 
 
 class UncachedAttention(TransformersCacheShim):

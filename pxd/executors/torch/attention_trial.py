@@ -23,6 +23,8 @@ TRIAL_TOKENS, TRIAL_CHUNK = 12, 7
 # Shares of an output's norm that rounding explains. A wrong position, or anything that only the
 # model's own attention does, changes it by several per cent at least.
 TOLERANCE_FLOAT32, TOLERANCE, LAYER_TOLERANCE = 0.001, 0.05, 0.02
+MAX_ROUNDING = 0.15
+"""A layer that rounding changes by more is allowed no more, or any error would pass."""
 
 Outputs = dict[int, list[torch.Tensor]]
 """By layer, the hidden states ``(positions, hidden)`` of each pass."""
@@ -41,6 +43,8 @@ def try_attention(stage: TorchStage) -> None:
     try:
         with _recorded(stage) as own_layers:
             own = stage.forward(inputs, positions, None, positions)
+        with _recorded(stage, own_layers) as rounded, _rounded_otherwise(stage):
+            stage.forward(inputs, positions, None, positions)
     finally:
         stage.model.set_attn_implementation(NAME)
     fuse(stage.model)
@@ -59,8 +63,12 @@ def try_attention(stage: TorchStage) -> None:
         for number, chunks in layers.items()
     }
     errors["the output"] = _distance(output, own)
+    # Some layers amplify rounding themselves: Gemma 4's attention scores reach 50, which bfloat16
+    # holds in steps of a quarter.
+    rounding = {f"layer {n}": _distance(rounded[n][0], own_layers[n][0]) for n in layers}
+    tolerance = TOLERANCE_FLOAT32 if exact else LAYER_TOLERANCE
     for part, found in errors.items():
-        if not found <= (TOLERANCE_FLOAT32 if exact else LAYER_TOLERANCE):  # also for NaN
+        if not found <= tolerance + min(rounding.get(part, 0), MAX_ROUNDING):  # also for NaN
             raise ExecutorError(
                 f"{stage.model.config.model_type} uses attention that the torch executor does not "
                 f"support: its output differs by {error:.3g} of its size, and {part} alone by "
@@ -98,6 +106,23 @@ def _recorded(stage: TorchStage, instead: Outputs | None = None) -> Iterator[Out
         for number, layer in stage.own_layers.items():
             hooks.enter_context(layer.register_forward_hook(partial(hook, number)))
         yield found
+
+
+@contextmanager
+def _rounded_otherwise(stage: TorchStage) -> Iterator[None]:
+    """Move each input of the stage's layers up or down by about its last bit."""
+    source = torch.Generator().manual_seed(0)
+
+    def hook(_layer: Any, args: Any) -> Any:
+        if not args:
+            return None
+        signs = 2 * torch.randint(0, 2, args[0].shape, generator=source).to(args[0]) - 1
+        return args[0] * (1 + signs * torch.finfo(stage.dtype).eps), *args[1:]
+
+    with ExitStack() as hooks:
+        for layer in stage.own_layers.values():
+            hooks.enter_context(layer.register_forward_pre_hook(hook))
+        yield
 
 
 def _distance(got: torch.Tensor, expected: torch.Tensor) -> float:

@@ -28,11 +28,12 @@ from pxd.executors.torch.attention_trial import try_attention
 from pxd.executors.torch.cpu.linear import use_linear
 from pxd.executors.torch.device import choose_device, free_memory
 from pxd.executors.torch.kv_cache import StatefulTorchKVCache, TorchKVCache, elements_per_token
+from pxd.executors.torch.mlx_layout import from_mlx, is_quantized
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
 from pxd.executors.torch.recurrent import state_bytes
 from pxd.executors.torch.recurrent_trial import try_recurrence
-from pxd.executors.torch.repack import QuantizedTensor, quantization_of
+from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
@@ -101,12 +102,13 @@ def load_stage(
     with contextlib.ExitStack() as files:
         tensors = StageTensors(directory, checkpoint, start, end, quantization, files, progress)
         tensors.named = language_model_names(tensors.named, known)
+        tensors.named = from_mlx(tensors.named, skeleton, checkpoint.shards)
         tied = skeleton.get_expanded_tied_weights_keys(all_submodels=True)
         packed = packable(skeleton, tensors.named, tensors.dtype, device, tied.values())
         experts = packable_experts(skeleton, tensors.named, tensors.dtype, device)
         small = {*packed, *(name for some in experts.values() for name in some.names)}
         plain = {name: tensor for name, tensor in tensors.named.items() if name not in small}
-        if count := sum(isinstance(tensor, QuantizedTensor) for tensor in plain.values()):
+        if count := sum(is_quantized(tensor) for tensor in plain.values()):
             log.info("%d quantised weights are dequantised to %s", count, tensors.dtype)
         shared = {
             name: packed[source]

@@ -3,7 +3,7 @@
 import ctypes
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import cache, cached_property
 from typing import Any, TypeGuard
 
@@ -144,11 +144,12 @@ class GpuPackedWeight(PackedWeight):
             self._tiles, self._scales = self._made()
         if self.stored.order is not None:
             rows = rows[:, self.stored.order]
+        return self._times(rows, self._tiles, self._scales)[:, : self.shape[0]]
+
+    def _times(self, rows: torch.Tensor, tiles: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
         inputs = torch.cat([rows.bfloat16()] * self._copies, dim=1)
-        found: torch.Tensor = torch.ops.aten._weight_int4pack_mm(
-            inputs, self._tiles, self.group, self._scales
-        )
-        return found[:, : self.shape[0]]
+        found: torch.Tensor = torch.ops.aten._weight_int4pack_mm(inputs, tiles, self.group, scales)
+        return found
 
     def _made(self) -> tuple[torch.Tensor, torch.Tensor]:
         missing = -self.shape[0] % ROWS
@@ -171,6 +172,33 @@ class GpuPackedWeight(PackedWeight):
         pairs = codes[:, ::2] << 4 | codes[:, 1::2]
         # GPTQ stores columns one after the other, which the kernel refuses.
         return torch.ops.aten._convert_weight_to_int4pack(pairs.contiguous(), TILES), scales
+
+
+class GpuStack:
+    """Weights of one shape and format on a GPU, of which the device itself chooses some."""
+
+    def __init__(self, weights: Sequence[GpuPackedWeight]) -> None:
+        """Loads `weights`, which must have no `order`, into its own memory."""
+        self._first = weights[0]
+        for index, weight in enumerate(weights):
+            tiles, scales = weight._made()
+            if not index:
+                self._tiles = tiles.new_empty(len(weights), *tiles.shape)
+                self._scales = scales.new_empty(len(weights), *scales.shape)
+            self._tiles[index], self._scales[index] = tiles, scales
+            weight._tiles, weight._scales = self._tiles[index], self._scales[index]
+
+    def times(self, rows: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
+        """Multiply each row of floats ``(n, in)`` by the weight in `chosen`, int64 ``(n,)``.
+        Returns bfloat16 ``(n, out)``.
+
+        Copies the chosen weights into one, multiplies all rows by it, and keeps each row's own
+        part. That pays for few rows, which the kernel computes in the time of one.
+        """
+        tiles = self._tiles.index_select(0, chosen).flatten(0, 1)
+        scales = self._scales.index_select(0, chosen).transpose(0, 1).flatten(1, 2).contiguous()
+        found = self._first._times(rows, tiles, scales).view(len(rows), len(rows), -1)
+        return found.diagonal().t()[:, : self._first.shape[0]]
 
 
 def packable(

@@ -102,6 +102,11 @@ class QuantizedTensor:
         return _NAMES[self._dtype]
 
     @property
+    def format(self) -> tuple[Any, ...]:
+        """Equal for weights that the kernels hold alike."""
+        return self.bits, self.group_size, self.has_table, self._scale_dtype
+
+    @property
     def by_rows(self) -> bool:
         """Whether it can be indexed by rows."""
         return self._stored.format in ("mlx", "mxfp4", "nvfp4") and all(map(self._in, self._parts))

@@ -23,9 +23,9 @@ transformers_logging.set_verbosity_error()
 
 _RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
 _KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention", *FEED_FORWARD})
-_PLAIN_WRAPPERS = ("kimi_k25", "mistral3")
+_PLAIN_WRAPPERS = ("gemma4", "kimi_k25", "mistral3")
 """Multimodal models that pass text to their language model as it is, though transformers does not
-list them as language models."""
+list that as their class for text."""
 
 
 def read_config(path: Path) -> Any:

@@ -14,18 +14,13 @@ from safetensors import safe_open
 from pxd.executors.protocol import ExecutorError, Progress
 from pxd.executors.torch.repack import (
     DTYPES,
-    Expert,
     LazyTensor,
     LazyTensors,
-    QuantizedTensor,
     with_quantized,
 )
 from pxd.models.chunks import journal_path
 from pxd.models.describe import Checkpoint
 from pxd.weights.quant_config import QuantConfig
-
-_STACKED = re.compile(r"(.*\.)(?:switch_mlp|experts)\.(gate_proj|up_proj|down_proj)\.weight")
-_MIXTRAL_NAMES = {"gate_proj": "w1", "down_proj": "w2", "up_proj": "w3"}
 
 
 class StageTensors:
@@ -65,7 +60,7 @@ class StageTensors:
             self.dtype = DTYPES[common]
         if quantization is not None:
             stored = with_quantized(stored, quantization, self.dtype)
-        self.named = split_experts(stored)
+        self.named = stored
 
     def _read(self, nbytes: int) -> None:
         # transformers reads from several threads.
@@ -76,25 +71,12 @@ class StageTensors:
 
 def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[str, LazyTensor]:
     """Name the tensors of a multimodal checkpoint as its language model does, if the model with
-    the `known` names is only that."""
+    the `known` names is only that. transformers calls Nemotron's `backbone` its `model`."""
+    if not any(name.startswith("backbone.") for name in known):
+        tensors = {re.sub(r"^backbone\.", "model.", name): one for name, one in tensors.items()}
     if any("language_model." in name for name in known):
         return dict(tensors)
     return {name.replace("language_model.", "", 1): tensor for name, tensor in tensors.items()}
-
-
-def split_experts(tensors: LazyTensors) -> dict[str, LazyTensor]:
-    """Split mlx-lm's ``(experts, out, in)`` into tensors ``(out, in)`` with their original
-    names."""
-    made = dict(tensors)
-    for name, tensor in tensors.items():
-        if (match := _STACKED.fullmatch(name)) and len(tensor.get_shape()) == 3:
-            del made[name]
-            prefix, kind = match.groups()
-            kind = _MIXTRAL_NAMES[kind] if prefix.endswith(".block_sparse_moe.") else kind
-            for n in range(tensor.get_shape()[0]):
-                one = tensor.expert(n) if isinstance(tensor, QuantizedTensor) else Expert(tensor, n)
-                made[f"{prefix}experts.{n}.{kind}.weight"] = one
-    return made
 
 
 class _File:

@@ -9,6 +9,7 @@ Every output is summed in the same order, whatever the number of positions and t
 """
 
 import copy
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -85,6 +86,11 @@ class QuantizedMatrix:
         """Its integer codes and its scales as int16, in the kernel's tiled shapes."""
         return self._words, self._scales
 
+    @property
+    def format(self) -> tuple[int, ...]:
+        """What the matrices of a stack must have in common."""
+        return self._outputs, self._inputs, self._groups, self._bits, self._kind, len(self._factors)
+
     def joined(self, *others: "QuantizedMatrix") -> "list[QuantizedMatrix]":
         """Make one matrix with the outputs of all, if their formats allow it; else return all."""
         parts = [self, *others]
@@ -108,12 +114,48 @@ class QuantizedMatrix:
             raise ValueError(f"a weight for {self._inputs} inputs got {width}")
         if self._order is not None:
             inputs = inputs.take(self._order, axis=1)
-        made = np.empty((count, width + self._groups), np.float32)
-        out = np.empty((count, len(self._words) * TILE), np.float32)
-        _multiply(
-            inputs, self._factors, made, self._words, self._scales, self._kind, self._bits, out
-        )
+        return self._times(inputs, np.array([count], np.int64), self._factors[None], self.arrays)
+
+    def _times(
+        self, inputs: np.ndarray, counts: np.ndarray, factors: np.ndarray, arrays: Any
+    ) -> np.ndarray:
+        made = np.empty((len(inputs), self._inputs + self._groups), np.float32)
+        out = np.empty((len(inputs), len(self._words) * TILE), np.float32)
+        _multiply(inputs, counts, factors, made, *arrays, self._kind, self._bits, out)
         return out[:, : self._outputs].copy() if self._outputs % TILE else out
+
+
+class QuantizedStack:
+    """Matrices of one shape and format, such as a layer's experts, that one call multiplies by."""
+
+    def __init__(self, matrices: Iterable[QuantizedMatrix], count: int) -> None:
+        """Moves `count` matrices into its memory one by one, so that none is held twice. Raises
+        `ValueError` if they differ."""
+        moved: list[QuantizedMatrix] = []
+        for index, one in zip(range(count), matrices, strict=True):
+            if not moved:
+                words, scales = (np.empty((count, *a.shape), a.dtype) for a in one.arrays)
+            elif one.format != moved[0].format:
+                raise ValueError("the experts of a layer are not all quantised alike")
+            words[index], scales[index] = one.arrays
+            one._words, one._scales = words[index], scales[index]
+            moved.append(one)
+        self._first, self._factors = moved[0], np.stack([one._factors for one in moved])
+        self._arrays = [a.reshape(-1, *a.shape[2:]) for a in (words, scales)]
+        self._orders = None
+        if any(one._order is not None for one in moved):
+            plain = np.arange(self._first._inputs)
+            self._orders = np.stack([plain if one._order is None else one._order for one in moved])
+
+    def times(self, inputs: np.ndarray, chosen: np.ndarray) -> np.ndarray:
+        """Multiply each row of contiguous float32 ``(n, inputs)`` by the matrix in `chosen`, which
+        is int64 ``(n,)`` and sorted. Returns ``(n, outputs)``."""
+        counts = np.bincount(chosen, minlength=len(self._factors))
+        if inputs.shape != (len(chosen), self._first._inputs) or len(counts) > len(self._factors):
+            raise ValueError(f"inputs of shape {inputs.shape} do not fit the chosen experts")
+        if self._orders is not None:
+            inputs = np.take_along_axis(inputs, self._orders[chosen], axis=1)
+        return self._first._times(inputs, counts, self._factors, self._arrays)
 
 
 def _tiled(values: torch.Tensor) -> torch.Tensor:
@@ -240,10 +282,28 @@ def _unrolled(made: Any, weights: Any, bits: int, factors: Any, tasks: Any, out:
         _tiles(made, weights, (np.int64(8), np.bool_(1), zeros(16)), tasks, out)
 
 
-@kernel("f4[:, ::1], f4[::1], f4[:, ::1], i4[:, :, :, ::1], i2[:, :, :, ::1], i8, i8, f4[:, ::1]")
+@kernel(
+    "f4[:, ::1], i8[::1], f4[:, ::1], f4[:, ::1], i4[:, :, :, ::1], i2[:, :, :, ::1], i8, i8, "
+    "f4[:, ::1]"
+)
 def _multiply(
-    inputs: Any, factors: Any, made: Any, words: Any, scales: Any, kind: int, bits: int, out: Any
+    inputs: Any,
+    counts: Any,
+    factors: Any,
+    made: Any,
+    words: Any,
+    scales: Any,
+    kind: int,
+    bits: int,
+    out: Any,
 ) -> None:
-    if len(inputs):
-        _prepare(inputs, factors, made)
-        on_all_threads(_unrolled, (made, (words, scales, kind), bits, factors, counter(), out))
+    """Each of the matrices, whose tiles follow each other, takes the next `counts` rows."""
+    tiles, end = len(words) // len(counts), 0
+    for matrix in range(len(counts)):
+        begin, end = end, end + counts[matrix]
+        if begin < end:
+            first, last, rows = matrix * tiles, (matrix + 1) * tiles, made[begin:end]
+            _prepare(inputs[begin:end], factors[matrix], rows)
+            weights = words[first:last], scales[first:last], kind
+            arguments = rows, weights, bits, factors[matrix], counter(), out[begin:end]
+            on_all_threads(_unrolled, arguments)
