@@ -42,7 +42,7 @@ class MlxRunner:
 
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Return hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)`` in the model's
-        dtype. They may still be being computed."""
+        dtype. Logits may not be ready yet."""
         inputs = from_wire(batch.inputs, batch.body)
         passes = split_batch(batch, self.stage.hidden_size, batch_decodes=self._batch_decodes)
         outputs: list[mx.array] = []
@@ -64,8 +64,10 @@ class MlxRunner:
             if pooled is not None:
                 normed[first.row].append(pooled)
                 to_evaluate.append(pooled)
-            # Waiting frees a pass's activations. The last one is awaited together with the sampler.
-            (mx.async_eval if chunks is passes[-1] and first.sampled else mx.eval)(to_evaluate)
+            if chunks is passes[-1] and first.sampled and self.stage.last:
+                mx.async_eval(to_evaluate)  # The sampler waits, once for both.
+            else:
+                mx.eval(to_evaluate)  # which frees the activations before the next pass
         self._steps += 1
         if not passes[0][0].sampled or self._steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
