@@ -98,7 +98,7 @@ class Pipeline:
             self.pieces[number] = [
                 token
                 for run in runs
-                for token in self.pieces[run.piece][
+                for token in self.pieces[run.segment][
                     run.first * BLOCK_TOKENS : (run.first + run.count) * BLOCK_TOKENS
                 ]
             ]

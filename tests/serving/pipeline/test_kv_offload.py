@@ -61,7 +61,7 @@ class OffloadExecutor(ArithmeticExecutor):
             piece: list[float] = []
             for run in runs:
                 end = (run.first + run.count) * BLOCK_TOKENS
-                piece += self.pieces[run.piece][run.first * BLOCK_TOKENS : end]
+                piece += self.pieces[run.segment][run.first * BLOCK_TOKENS : end]
             self.caches[new_request.request] = piece
             self.pieces[self.mirror.segment_of(new_request.request)] = piece
         for piece_number in self.mirror.assign(step.new_blocks):
