@@ -65,7 +65,8 @@ class MlxRunner:
                 normed[first.row].append(pooled)
                 to_evaluate.append(pooled)
             if chunks is passes[-1] and first.sampled and self.stage.last:
-                mx.async_eval(to_evaluate)  # The sampler waits, once for both.
+                # The sampler waits, once for both.
+                mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
             else:
                 mx.eval(to_evaluate)  # which frees the activations before the next pass
         self._steps += 1
