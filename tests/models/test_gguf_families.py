@@ -18,6 +18,8 @@ from pxd.executors.mlx.loader import check_weights
 from pxd.executors.protocol import LoadSpec
 from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
+from pxd.wire import SamplingParams
+from tests.executors.pipeline import Pipeline
 from tests.models.gguf_files import write_gguf
 from tests.models.write_gguf_families import FAMILIES, FILES, LAST, PROMPT
 
@@ -31,12 +33,28 @@ def logits_of(file: Path, directory: Path) -> np.ndarray:
     return np.array(model(mx.array([PROMPT]), cache=make_prompt_cache(model))[0, -LAST:])
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", [name for name in FAMILIES if name != "glm-dsa-shared"])
 def test_the_copy_computes_what_transformers_does_with_the_original(
     tmp_path: Path, name: str
 ) -> None:
     found = logits_of(FILES / f"{name}.gguf", tmp_path / "copy")
     assert np.abs(found - np.load(FILES / f"{name}.npy")).max() < 1e-3
+
+
+@pytest.mark.parametrize("name", ["qwen35moe", "gpt-oss", "gemma4-experts", "glm-dsa-shared"])
+def test_pytorch_computes_the_same(tmp_path: Path, name: str) -> None:
+    copy, expected = tmp_path / "copy", np.load(FILES / f"{name}.npy")[-1]
+    list(convert(FILES / f"{name}.gguf", copy))
+    weights = mx.load(str(copy / "model.safetensors"))
+    weights = {k: v.astype(mx.float32) if v.dtype == mx.bfloat16 else v for k, v in weights.items()}
+    mx.eval(weights)
+    mx.save_safetensors(str(copy / "model.safetensors"), weights, {"format": "mlx"})
+    config = copy / "config.json"
+    config.write_text(config.read_text().replace("bfloat16", "float32"))
+    pipeline = Pipeline.load(copy, 2, kinds=["torch"])
+    [sample] = pipeline.step([(1, 0, PROMPT, 1)], {1: SamplingParams(temperature=0, logprobs=10)})
+    tokens, found = zip(*sample.logprobs.top, strict=True)
+    assert np.allclose(found, expected[[*tokens]] - np.logaddexp.reduce(expected), atol=1e-3)
 
 
 def rewrite(file: Path, target: Path, change: Callable[[GGUFWriter], Any]) -> Path:
@@ -93,6 +111,11 @@ def test_text_is_cut_into_the_words_of_the_family(
     assert [tokenizer.decode([token for _, token in group]) for _, group in groups] == words
 
 
+def _as_early_glm_5_2(writer: GGUFWriter) -> None:
+    del writer.kv_data[0]["glm-dsa.attention.indexer.types"]
+    writer.add_context_length(1 << 20)
+
+
 _ONES = np.ones(4, np.float32)
 
 
@@ -108,7 +131,7 @@ _ONES = np.ones(4, np.float32)
         ("gpt-oss", lambda w: w.add_rope_scaling_attn_factors(2.0), "attn_factor"),
         ("gemma4-experts", lambda w: w.add_causal_attention(False), "causal"),
         ("gemma4-shared", lambda w: w.add_feed_forward_length([16, 32, 32, 32]), "differ"),
-        ("glm-dsa", lambda w: w.add_array("glm-dsa.attention.indexer.types", [1, 0]), "share"),
+        ("glm-dsa", _as_early_glm_5_2, "share an indexer"),
         ("deepseek2", lambda w: w.add_uint32("deepseek2.expert_gating_func", 1), "gating_func"),
     ],
 )

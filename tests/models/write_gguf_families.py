@@ -77,6 +77,7 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
         "head_dim": 16, "attention_bias": True, "use_qk_norm": True}),
     "glm4-lite": ("glm4_moe_lite", {k: v for k, v in _LATENT.items() if k != "scoring_func"}),
     "glm-dsa": ("glm_moe_dsa", _INDEXED),
+    "glm-dsa-shared": ("glm_moe_dsa", _INDEXED | {"indexer_types": ["full", "shared"]}),
     "deepseek2": ("deepseek_v3", _LATENT | _DEEPSEEK),
     "deepseek32": ("deepseek_v32", _INDEXED | _DEEPSEEK),
 }

@@ -518,16 +518,22 @@ def _deepseek_v3(settings: Settings, tensors: Tensors) -> Config:
 
 
 def _sparse(model_type: str, settings: Settings, tensors: Tensors) -> Config:
-    """DeepSeek V3 with an indexer in each layer."""
+    """DeepSeek V3 with indexers, which choose the positions to attend to."""
     layers = _layers(settings)
-    # Early files of GLM-5.2 do not say that it shares indexers. llama.cpp tells by its context.
-    own = settings["context_length"] < 1 << 20
-    if not all(settings.each("attention.indexer.types", layers, own)):
-        raise ModelError("its layers share indexers, which pxd cannot convert")
+    config, own = _deepseek_v3(settings, tensors), [True] * layers
+    if model_type == "glm_moe_dsa":
+        # llama.cpp tells early files of GLM-5.2 by their context.
+        if not settings.has("attention.indexer.types") and settings["context_length"] >= 1 << 20:
+            raise ModelError("it does not say which layers share an indexer; use a newer file")
+        own = settings.each("attention.indexer.types", layers, default=True)
+        config["indexer_types"] = ["full" if each else "shared" for each in own]
     for layer in range(layers):
-        tensors.rename(layer, _INDEXER | _INDEXER_NORM)
-        tensors.rename(layer, _INDEXER_NORM, ".bias")
-    return _deepseek_v3(settings, tensors) | {
+        if own[layer]:
+            tensors.rename(layer, _INDEXER | _INDEXER_NORM)
+            tensors.rename(layer, _INDEXER_NORM, ".bias")
+        else:  # Some files repeat the shared indexer.
+            tensors.drop([f"blk.{layer}.indexer."])
+    return config | {
         "model_type": model_type,
         "index_n_heads": settings["attention.indexer.head_count"],
         "index_head_dim": settings["attention.indexer.key_length"],
