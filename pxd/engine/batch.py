@@ -14,6 +14,7 @@ from pxd.wire import (
     NewBlocks,
     NewRequest,
     Row,
+    StateCheckpoint,
     Step,
     Tensor,
     scored_tokens,
@@ -49,6 +50,8 @@ class PlannedStep:
     releases: list[int] = field(default_factory=list)
     store: BlockCopy | None = None
     load: BlockCopy | None = None
+    restores: list[StateCheckpoint] = field(default_factory=list)
+    saves: list[StateCheckpoint] = field(default_factory=list)
     new_request_bytes: int = 0
     num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
     num_vectors: int = 0
@@ -70,7 +73,13 @@ class PlannedStep:
             sequence.announced = True
             cached, history = sequence.num_sent, sequence.history()
             new_request = NewRequest(
-                number, request.sampling, cached, sequence.hits, history, task=request.task
+                number,
+                request.sampling,
+                cached,
+                sequence.hits,
+                history,
+                task=request.task,
+                state_blocks=tuple(sequence.state_blocks),
             )
             self.new_requests.append(new_request)
             self.new_request_bytes += _max_bytes(new_request)
@@ -108,6 +117,8 @@ class PlannedStep:
             releases=tuple(self.releases),
             store=self.store,
             load=self.load,
+            restores=tuple(self.restores),
+            saves=tuple(self.saves),
         )
         return step, array("i", self.tokens).tobytes()
 
@@ -117,6 +128,7 @@ def _max_bytes(new_request: NewRequest) -> int:
     sampling, history = new_request.sampling, new_request.history or History()
     lists = (
         new_request.hits,
+        new_request.state_blocks,
         sampling.suppressed,
         scored_tokens(new_request.task),
         history.prompt,

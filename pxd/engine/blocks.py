@@ -44,6 +44,10 @@ class BlockHashes:
 
 BLOCK_TOKENS = 64
 
+MAX_STATE_WINDOW = 1024
+"""The largest sliding window that MLX counts as state. Each request takes all of its state at once,
+so short requests would waste too much memory with larger ones."""
+
 
 def blocks_for(tokens: int) -> int:
     return -(-tokens // BLOCK_TOKENS)
@@ -148,6 +152,20 @@ class BlockPool:
         if block_hash not in self._by_hash and block not in self._hash_of:
             self._by_hash[block_hash] = block
             self._hash_of[block] = block_hash
+
+    def evict(self, block_hash: BlockHash) -> None:
+        """Evict the block with this hash now, if there is one and it is free."""
+        block = self._by_hash.get(block_hash)
+        if block is not None and block in self._idle:
+            del self._idle[block]
+            self.forget(block)
+            self._blank.append(block)
+
+    def touch(self, blocks: Sequence[int]) -> None:
+        """Mark cached blocks as just used, so that others are evicted first."""
+        for block in blocks:
+            self.hold(block)
+        self.drop(blocks)
 
     def restore(self, hashes: Mapping[int, BlockHash]) -> None:
         """Cache blocks in a new pool, because they have kept their content. The first ones

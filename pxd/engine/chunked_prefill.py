@@ -24,7 +24,7 @@ def prefill_chunks(
     shortest = sorted(prompts, key=lambda sequence: sequence.prompt_left)
     for sequence, share in ((oldest, 0.5), *((each, 1.0) for each in shortest)):
         before, per_token = counts.get(sequence, 0), work_at(sequence.num_sent)
-        wanted = min(sequence.prompt_left, max_chunk) - before
+        wanted = min(sequence.max_chunk, max_chunk) - before
         count = int(min(wanted, math.ceil(tokens * share), work * share / per_token))
         if count > 0:
             counts[sequence] = before + count

@@ -2,6 +2,9 @@
 
 The head does the bookkeeping for all stages, which mirror its block numbers. A sequence goes
 through `allocate`, then `append_slot`, `rollback` and `commit` with each step, and at last `free`.
+
+If the model has state, a sequence can start only from a checkpoint (`state_checkpoints.py`). These
+are blocks of the same pool with hashes of their own, so they are evicted and offloaded like KV.
 """
 
 from collections.abc import Iterable
@@ -11,7 +14,8 @@ from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, b
 from pxd.engine.kv_offload import LoadPart, OffloadManager
 from pxd.engine.requests import Sequence
 from pxd.engine.scheduler_config import SchedulerConfig
-from pxd.wire import MAX_CONTEXT, Embed
+from pxd.engine.state_checkpoints import checkpoint_hashes, first_message_end, save_positions
+from pxd.wire import MAX_CONTEXT, Embed, StateCheckpoint
 
 MAX_LOADING_BLOCKS = 256
 """The max blocks loaded at a time; a stage may hold each of them in memory twice."""
@@ -41,13 +45,14 @@ class KVCacheManager:
     @property
     def capacity(self) -> int:
         """The max tokens of a sequence that runs alone."""
-        return min(self.pool.capacity * BLOCK_TOKENS, MAX_CONTEXT)
+        blocks = max(self.pool.capacity - self._config.state_blocks, 0)
+        return min(blocks * BLOCK_TOKENS, MAX_CONTEXT)
 
     def hashes(self, salt: bytes) -> BlockHashes:
         return BlockHashes(self._config.root, BLOCK_TOKENS, salt)
 
     def longest_prefix(self, sequence: Sequence) -> list[int]:
-        """The cached blocks that a sequence can start from."""
+        """The cached blocks that match the beginning of a sequence."""
         return self.pool.find(self._prefix_hashes(sequence))
 
     def allocate(self, sequence: Sequence, watermark: int = 0) -> bool:
@@ -55,16 +60,24 @@ class KVCacheManager:
 
         Returns False, and allocates nothing, unless `watermark` blocks would stay free.
         """
-        hits = self.longest_prefix(sequence)
-        pool, shares = self.pool, self._config.shares_blocks
+        hashes, matched = self._prefix_hashes(sequence), self.longest_prefix(sequence)
+        pool, shares, state_blocks = (
+            self.pool,
+            self._config.shares_blocks,
+            self._config.state_blocks,
+        )
+        hits, restore_at, checkpoint = matched, 0, list[int]()
+        if state_blocks:
+            restore_at, checkpoint = self._find_checkpoint(sequence, len(matched))
+            hits = matched[:restore_at]
         reused = [block for block in hits if shares or pool.ref_count(block) == 0]
         copied = [block for block in hits if not shares and pool.ref_count(block) > 0]
         needed = blocks_for(sequence.num_known) - len(reused)
-        idle = sum(pool.ref_count(block) == 0 for block in reused)
-        if needed + watermark > pool.free - idle:
+        idle = sum(pool.ref_count(block) == 0 for block in (*reused, *checkpoint))
+        if needed + state_blocks + watermark > pool.free - idle:
             self._exhausted = True
             return False
-        for block in (*reused, *copied):
+        for block in (*reused, *copied, *checkpoint):
             pool.hold(block)
         fresh = pool.allocate(needed)
         in_place = set(reused)
@@ -74,11 +87,50 @@ class KVCacheManager:
         _skip_cached(sequence, len(hits))
         # Copies need not be cached while their originals are.
         sequence.num_committed_blocks = len(hits)
-        hashes = self._prefix_hashes(sequence)
+        sequence.num_matched = len(matched)
         self.offload.touch(hashes[: len(hits)])
-        if self.offload.find(hashes[len(hits) : len(hits) + 1]):
+        if state_blocks:
+            sequence.restore_at, sequence.restore_from = restore_at, checkpoint
+            self._allocate_state(sequence)
+        elif self.offload.find(hashes[len(hits) : len(hits) + 1]):
             self._queue_load(sequence)
         return True
+
+    def _find_checkpoint(self, sequence: Sequence, matched: int) -> tuple[int, list[int]]:
+        """The position of the last checkpoint whose KV is cached or offloaded, 0 if there is none;
+        and its blocks, unless it has to be loaded."""
+        hashes, size = self._prefix_hashes(sequence), self._config.state_blocks
+        # A sequence that nearly fills the pool could never hold a checkpoint as well.
+        has_room = blocks_for(sequence.num_known) + 2 * size <= self.pool.capacity
+        for position in range(matched + len(self.offload.find(hashes[matched:])), 0, -1):
+            if has_room and (blocks := self._checkpoint_in(self.pool, hashes[position - 1])):
+                return position, blocks
+            if self._checkpoint_in(self.offload.slots, hashes[position - 1]):
+                return position, []
+        return 0, []
+
+    def _checkpoint_in(self, pool: BlockPool, prefix: BlockHash) -> list[int]:
+        """The blocks or slots of the checkpoint after `prefix`; empty unless all are there."""
+        size = self._config.state_blocks
+        if not pool.find(checkpoint_hashes(prefix, size, count=1)):
+            return []
+        found = pool.find(checkpoint_hashes(prefix, size))
+        return found if len(found) == size else []
+
+    def _allocate_state(self, sequence: Sequence) -> None:
+        """Take the blocks for a sequence's own state, and plan its checkpoints."""
+        hashes, size = self._prefix_hashes(sequence), self._config.state_blocks
+        tokens, eos, start = sequence.tokens, sequence.request.eos, sequence.restore_at
+        sequence.state_blocks = self.pool.allocate(size)
+        if start and (start > len(sequence.hits) or not sequence.restore_from):
+            self._queue_load(sequence)
+        if hashes and not isinstance(sequence.request.task, Embed):
+            sequence.save_at = save_positions(
+                tokens, eos, start=start, matched=sequence.num_matched, state_blocks=size
+            )
+        # The next conversation will need this one, so it must outlive those of earlier turns.
+        if 0 < (system := first_message_end(tokens, eos)) < start:
+            self.pool.touch(self._checkpoint_in(self.pool, hashes[system - 1]))
 
     def awaits_prefix(self, sequence: Sequence) -> bool:
         """Whether a new sequence should wait because another one is computing its prefix.
@@ -87,13 +139,13 @@ class KVCacheManager:
         """
         if sequence.announced or sequence.loading:
             return False
-        hashes, hits = self._prefix_hashes(sequence), len(sequence.hits)
-        more_cached = hits < len(hashes) and self.pool.block_of(hashes[hits]) is not None
+        hashes, matched = self._prefix_hashes(sequence), sequence.num_matched
+        more_cached = bool(self.pool.find(hashes[matched : matched + 1]))
         if more_cached or not sequence.blocks:
             self.free(sequence)
             if not self.allocate(sequence):
                 return True
-        missing = hashes[len(sequence.hits) :]
+        missing = hashes[sequence.num_matched :]
         for block_hash in missing:
             self._computing.setdefault(block_hash, sequence)
         return bool(missing) and self._computing[missing[0]] is not sequence
@@ -115,6 +167,20 @@ class KVCacheManager:
         self.pool.drop(sequence.pinned)
         sequence.pinned = []
 
+    def add_checkpoints(self, sequence: Sequence, step: PlannedStep) -> None:
+        """Restore and save state as the sequence's row, just added to `step`, needs it. A save is
+        left out if there is no room."""
+        number, size = sequence.number, self._config.state_blocks
+        if sequence.restore_at:
+            position, sequence.restore_at = sequence.restore_at * BLOCK_TOKENS, 0
+            step.restores.append(StateCheckpoint(number, position, tuple(sequence.restore_from)))
+        if sequence.save_at and sequence.save_at[0] * BLOCK_TOKENS == sequence.num_sent:
+            position = sequence.save_at.pop(0)
+            prefix = self._prefix_hashes(sequence)[position - 1]
+            if self.pool.free >= size and not self._checkpoint_in(self.pool, prefix):
+                blocks = sequence.saving[position] = self.pool.allocate(size)
+                step.saves.append(StateCheckpoint(number, sequence.num_sent, tuple(blocks)))
+
     def rollback(self, sequence: Sequence, count: int) -> None:
         """Roll back the last `count` tokens sent. The sequence keeps its blocks; its next row
         starts that much earlier, which makes every stage truncate its KV."""
@@ -127,14 +193,30 @@ class KVCacheManager:
         if self._config.prefix_cache and full > first:
             hashes = sequence.hashes.of(sequence.tokens, full)
             for index in range(first, full):
-                self.pool.register(sequence.blocks[index], hashes[index])
+                self._register(sequence.blocks[index], hashes[index])
             self.offload.computed(hashes[first:])
             self._stop_computing(sequence, hashes[first:])
             sequence.num_committed_blocks = full
+        if sequence.restore_from and not sequence.restore_at:
+            self.pool.drop(sequence.restore_from)
+            sequence.restore_from = []
+        if blocks := sequence.saving.pop(full, []):
+            hashes = checkpoint_hashes(self._prefix_hashes(sequence)[full - 1], len(blocks))
+            for block, block_hash in zip(blocks, hashes, strict=True):
+                self._register(block, block_hash)
+            self.offload.computed(hashes)
+            self.pool.drop(blocks)
+
+    def _register(self, block: int, block_hash: BlockHash) -> None:
+        if self._config.state_blocks:
+            # Cached blocks after a checkpoint are computed again. The older copy would be evicted
+            # early, and all blocks after it could then not be found.
+            self.pool.evict(block_hash)
+        self.pool.register(block, block_hash)
 
     def invalidate(self, sequence: Sequence) -> None:
         """Remove a sequence's blocks from the prefix cache: a stage has lost their content."""
-        for block in sequence.blocks:
+        for block in (*sequence.blocks, *sequence.restore_from):
             self.pool.forget(block)
 
     def free(self, sequence: Sequence) -> None:
@@ -146,32 +228,52 @@ class KVCacheManager:
         self.pool.drop(sequence.pinned)
         self.pool.drop(sequence.blocks)
         sequence.pinned, sequence.blocks = [], []
+        for blocks in (sequence.state_blocks, sequence.restore_from, *sequence.saving.values()):
+            self.pool.drop(blocks)
+        sequence.state_blocks, sequence.restore_from, sequence.saving = [], [], {}
+        sequence.restore_at, sequence.save_at = 0, []
 
     def begin_step(self, step: PlannedStep) -> None:
         """Offload the blocks that will be evicted next. Call it before allocating any."""
         step.store = self.offload.store(blocks_for(self._config.step_tokens))
         self._exhausted = False
 
-    def start_loads(self, step: PlannedStep) -> None:
-        """Load offloaded blocks with `step`. Sequences with nothing more to load may run."""
+    def start_loads(self, step: PlannedStep) -> list[Sequence]:
+        """Load offloaded blocks with `step`. Sequences with nothing more to load may run.
+
+        Returns those that can no longer reach their checkpoint, which must be preempted.
+        """
         budget = MAX_LOADING_BLOCKS - self.offload.num_loading()
-        parts = []
+        parts, stranded = [], []
         for sequence in list(self._to_load.values()):
             if budget <= 0:
                 break
             del self._to_load[sequence.number]
             first = sequence.num_computed // BLOCK_TOKENS
-            slots = tuple(self.offload.find(self._prefix_hashes(sequence)[first : first + budget]))
+            blocks, slots = self._next_load(sequence, first, budget)
             if not slots:
                 sequence.loading = False
+                if sequence.restore_at and (
+                    first < sequence.restore_at or not sequence.restore_from
+                ):
+                    stranded.append(sequence)
                 continue
             self.announce(sequence, step)
-            blocks = tuple(sequence.blocks[first : first + len(slots)])
-            parts.append(LoadPart(sequence.number, first, blocks, slots))
+            parts.append(LoadPart(sequence.number, first, tuple(blocks), tuple(slots)))
             self._loading[sequence.number] = sequence
             budget -= len(slots)
         if parts:
             step.load = self.offload.load(parts)
+        return stranded
+
+    def _next_load(self, sequence: Sequence, first: int, limit: int) -> tuple[list[int], list[int]]:
+        """The blocks to load next, and their slots: up to `limit` of KV from index `first` on, and
+        at last the whole checkpoint, into the blocks of the sequence's own state."""
+        hashes = self._prefix_hashes(sequence)[: sequence.restore_at or None]
+        if first == sequence.restore_at > 0 and not sequence.restore_from:
+            return sequence.state_blocks, self._checkpoint_in(self.offload.slots, hashes[-1])
+        slots = self.offload.find(hashes[first : first + limit])
+        return sequence.blocks[first : first + len(slots)], slots
 
     def end_step(self, step: PlannedStep, *, idle: bool) -> None:
         """Add lost copies to a step. If the pipeline is `idle`, offload blocks ahead of time."""
@@ -198,12 +300,17 @@ class KVCacheManager:
             sequence = self._loading.pop(part.request, None)
             if sequence is None:
                 continue
-            if intact:
+            if not intact:
+                broken.append(sequence)
+                continue
+            if list(part.blocks) == sequence.state_blocks:
+                sequence.restore_from = list(part.blocks)
+                for block in part.blocks:
+                    self.pool.hold(block)
+            else:
                 _skip_cached(sequence, part.first + len(part.blocks))
                 self.commit(sequence, sequence.num_computed)
-                self._queue_load(sequence)
-            else:
-                broken.append(sequence)
+            self._queue_load(sequence)
         return broken
 
     def _prefix_hashes(self, sequence: Sequence) -> list[BlockHash]:

@@ -108,10 +108,7 @@ class OffloadManager:
     def touch(self, hashes: Iterable[BlockHash]) -> None:
         """Mark blocks as just used, so that others go first when slots run out."""
         known = (self.slots.block_of(block_hash) for block_hash in hashes)
-        used = [slot for slot in known if slot is not None]
-        for slot in used:
-            self.slots.hold(slot)
-        self.slots.drop(used)
+        self.slots.touch([slot for slot in known if slot is not None])
 
     def find(self, hashes: Iterable[BlockHash]) -> list[int]:
         """The slots of the longest prefix of `hashes` that can be loaded."""

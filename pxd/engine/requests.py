@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from pxd.engine.blocks import BlockHashes
+from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.wire import (
     Failure,
     Finish,
@@ -85,6 +85,14 @@ class Sequence:
     num_committed_blocks: int = 0  # how many of them are in the prefix cache
     hits: tuple[int, ...] = ()  # the cached blocks that it starts from
     pinned: list[int] = field(default_factory=list)  # hits to copy from, held until it is announced
+    num_matched: int = 0  # blocks of its prefix that were cached; with state, not all are hits
+
+    # Only if the model has state. Positions are counted in blocks.
+    state_blocks: list[int] = field(default_factory=list)  # they stand for its own state
+    restore_at: int = 0  # the position of the checkpoint to start from, until its first row
+    restore_from: list[int] = field(default_factory=list)  # its blocks, held until that row is done
+    save_at: list[int] = field(default_factory=list)  # the positions that it has yet to save
+    saving: dict[int, list[int]] = field(default_factory=dict)  # blocks of saves in flight
 
     def __post_init__(self) -> None:
         self.number = self.request.number
@@ -128,6 +136,11 @@ class Sequence:
         if (left := self.prefill_left) > 0:
             return left
         return 1 + len(unscored) if (unscored := self.unscored) and self.can_decode else 0
+
+    @property
+    def max_chunk(self) -> int:
+        """How many of those fit into one row, which must end where the state is to be saved."""
+        return self.save_at[0] * BLOCK_TOKENS - self.num_sent if self.save_at else self.prompt_left
 
     @property
     def can_decode(self) -> bool:

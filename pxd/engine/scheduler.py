@@ -140,7 +140,9 @@ class Scheduler:
         step = PlannedStep(self._num_steps)
         self.kv_cache.begin_step(step)
         self._admit()
-        self.kv_cache.start_loads(step)
+        for sequence in self.kv_cache.start_loads(step):
+            self._preempt(sequence)
+            self._force_step = True  # otherwise nothing might lead to its next admission
         self._fill(step, limits, max_in_flight)
         self.kv_cache.end_step(step, idle=not (self._running or self._in_flight))
         if step.is_empty and not self._releases and not self._force_step:
@@ -245,7 +247,8 @@ class Scheduler:
 
     def _victims_for(self, sequence: Sequence) -> list[Sequence]:
         """Whom to preempt, among sources over their fair share, so that `sequence` is admitted."""
-        needed, running = blocks_for(sequence.num_known), len(self._running)
+        needed = blocks_for(sequence.num_known) + self.config.state_blocks
+        running = len(self._running)
         return fair_share.victims_for_admission(
             self._running.values(),
             sequence.request.source,
@@ -319,6 +322,7 @@ class Scheduler:
     ) -> None:
         self.kv_cache.announce(sequence, step)
         step.add_row(sequence, count, draft_tokens)
+        self.kv_cache.add_checkpoints(sequence, step)
         # Sequences that were not served come first next time.
         self._running[sequence.number] = self._running.pop(sequence.number)
 

@@ -6,13 +6,15 @@ import msgspec
 
 from pxd.engine.draft_model import DraftModel
 
+MAX_RUNNING = 256
+
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
     kv_tokens: int
     """The KV capacity of the smallest stage."""
     max_in_flight: int = 1
     """Steps in the pipeline at once."""
-    max_running: int = 256
+    max_running: int = MAX_RUNNING
     max_waiting: int = 16384
     prefill_chunk: int = 2048
     """The max tokens of one prompt in a step."""
@@ -28,6 +30,9 @@ class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
     stages: int = 1
     offload_slots: int = 0
     """How many blocks each stage can offload. Offloading needs the prefix cache."""
+    state_blocks: int = 0
+    """How many blocks the state of a request fills, on the stage where that is most. Each running
+    request holds so many, and so does each checkpoint."""
 
 
 class StepLimits(msgspec.Struct, frozen=True, kw_only=True):

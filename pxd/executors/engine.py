@@ -72,7 +72,9 @@ class Engine:
         self._sampler = Sampler(runner.ops, Path(spec.path), runner.config.vocab_size)
         self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
         if spec.offload_bytes:
-            self._offloader = open_offloader(spec, runner.kv_cache, self._requests, self._report)
+            self._offloader = open_offloader(
+                spec, runner.kv_cache, self._checkpoints, self._requests, self._report
+            )
         cache = runner.kv_cache.spec
         return StageInfo(
             kv_tokens=cache.kv_tokens,

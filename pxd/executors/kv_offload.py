@@ -16,13 +16,18 @@ from pxd.executors.protocol import LoadSpec
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import CannotOffload, KVCache
 from pxd.executors.stage_memory import RESERVE
+from pxd.executors.state_checkpoints import StateCheckpoints
 from pxd.wire import BlockCopy, CopyDone, Step
 
 log = logging.getLogger("pxd.executors")
 
 
 def open_offloader(
-    spec: LoadSpec, cache: KVCache, requests: Mapping[int, RequestState], report: Report
+    spec: LoadSpec,
+    cache: KVCache,
+    checkpoints: StateCheckpoints,
+    requests: Mapping[int, RequestState],
+    report: Report,
 ) -> "KVOffloader | None":
     """Open the storage that `spec` allows; or log why there is none, and return None.
 
@@ -46,17 +51,25 @@ def open_offloader(
     except (CannotOffload, OSError) as error:
         log.warning("no KV offloading: %s", error)
         return None
-    return KVOffloader(slots, cache, CopyThread(file, report), requests)
+    return KVOffloader(slots, block.nbytes, cache, checkpoints, CopyThread(file, report), requests)
 
 
 class KVOffloader:
     """Copies blocks between a `KVCache` and `slots` slots. Call it only in the engine's thread."""
 
     def __init__(
-        self, slots: int, cache: KVCache, thread: CopyThread, requests: Mapping[int, RequestState]
+        self,
+        slots: int,
+        slot_bytes: int,
+        cache: KVCache,
+        checkpoints: StateCheckpoints,
+        thread: CopyThread,
+        requests: Mapping[int, RequestState],
     ) -> None:
         self.slots = slots
+        self._slot_bytes = slot_bytes
         self._cache = cache
+        self._checkpoints = checkpoints
         self._thread = thread
         self._requests = requests
 
@@ -64,9 +77,12 @@ class KVOffloader:
         """Read blocks now, and start to write them to their slots."""
         found, failed = [], []
         blocks = self._cache.read(copy.blocks)
-        for slot, block_hash, data in zip(copy.slots, copy.hashes, blocks, strict=True):
+        for block, slot, block_hash, kv in zip(
+            copy.blocks, copy.slots, copy.hashes, blocks, strict=True
+        ):
+            data = self._checkpoints.read(block) if kv is None else kv
             if data is not None and slot < self.slots:
-                found.append((slot, block_hash, data))
+                found.append((slot, block_hash, data if len(data) else bytes(self._slot_bytes)))
             else:
                 failed.append(slot)
         self._thread.store(_report_of(step, copy, failed), found)
@@ -75,7 +91,17 @@ class KVOffloader:
         """Start to read slots for the requests that own the blocks."""
         by_request: dict[int, list[tuple[int, int]]] = {}
         failed = []
-        for (request, index), slot in zip(self._cache.owners(copy.blocks), copy.slots, strict=True):
+        for_state = {
+            block: (request, index)
+            for request, state in self._requests.items()
+            for index, block in enumerate(state.state_blocks)
+        }
+        owners = self._cache.owners(copy.blocks)
+        loads_state = set()
+        for block, owner, slot in zip(copy.blocks, owners, copy.slots, strict=True):
+            request, index = for_state.get(block, owner)
+            if block in for_state:
+                loads_state.add(request)
             if request is None or slot >= self.slots:
                 failed.append(slot)
             else:
@@ -85,8 +111,11 @@ class KVOffloader:
             state, first = self._requests[request], pairs[0][0]
             slots = tuple(slot for _, slot in pairs)
             in_order = [index for index, _ in pairs] == list(range(first, first + len(pairs)))
-            if in_order and state.seq_len == first * BLOCK_TOKENS:
-                loads.append(SlotLoad(request, state, first, slots))
+            is_state = request in loads_state
+            whole = first == 0 and len(slots) == len(state.state_blocks)
+            if in_order and (whole if is_state else state.seq_len == first * BLOCK_TOKENS):
+                index = state.seq_len // BLOCK_TOKENS
+                loads.append(SlotLoad(request, state, index, slots, is_state))
             else:
                 failed += slots
         self._thread.load(_report_of(step, copy, failed), loads)
@@ -97,7 +126,11 @@ class KVOffloader:
             state = self._requests.get(load.request)
             if state is None or state is not load.state:
                 continue
-            if state.seq_len == load.index * BLOCK_TOKENS:
+            if state.seq_len != load.index * BLOCK_TOKENS:
+                continue
+            if load.is_checkpoint:
+                self._checkpoints.write(state.seq_len, state.state_blocks, data)
+            else:
                 self._cache.write(load.request, load.index, data)
                 state.seq_len += len(data) * BLOCK_TOKENS
 

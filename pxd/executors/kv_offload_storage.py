@@ -183,12 +183,13 @@ def _delete_unused(directory: Path, max_bytes: int) -> None:
 
 class SlotLoad(msgspec.Struct, frozen=True):
     """Slots to load into a request's blocks, from `index` in its table on. `state` identifies the
-    request even if its id is used again."""
+    request even if its id is used again. A checkpoint follows the first `index` blocks instead."""
 
     request: int
     state: object
     index: int
     slots: tuple[int, ...]
+    is_checkpoint: bool = False
 
 
 LoadedSlots = tuple[SlotLoad, Sequence[Buffer]]

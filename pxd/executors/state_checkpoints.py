@@ -13,7 +13,7 @@ from typing import cast
 from pxd.executors.protocol import StepRejected
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import KVCache, StatefulKVCache
-from pxd.wire import SCALE_BYTES, Buffer, Row, StateCheckpoint, Step, Tensor
+from pxd.wire import SCALE_BYTES, Buffer, Row, Step, Tensor
 
 
 class StateCheckpoints:
@@ -39,11 +39,14 @@ class StateCheckpoints:
                 f"this stage has room for the state of {self._spec.max_requests} requests",
                 tuple(new.request for new in step.new_requests),
             )
+        for new in step.new_requests:
+            if new.state_blocks:
+                self._check_blocks(new.request, new.state_blocks)
         new_requests = {new.request: RequestState.of(new) for new in step.new_requests}
         requests = {**self._requests, **new_requests}
         waiting = {number for number, request in requests.items() if request.lacks_state}
         for restore in step.restores:
-            self._check_blocks(restore)
+            self._check_blocks(restore.request, restore.blocks)
             wanted = [(restore.position, index) for index in range(len(restore.blocks))]
             if (
                 restore.request not in waiting
@@ -57,17 +60,17 @@ class StateCheckpoints:
                 raise _rejected(row.request, "has a cached prefix, but no checkpoint for it")
         running = {row.request for row in step.rows}
         for save in step.saves:
-            self._check_blocks(save)
+            self._check_blocks(save.request, save.blocks)
             if save.request not in running or seq_lens[save.request] != save.position:
                 raise _rejected(save.request, f"does not end at position {save.position}")
             running.remove(save.request)
 
-    def _check_blocks(self, checkpoint: StateCheckpoint) -> None:
-        blocks, spec = checkpoint.blocks, self._spec
+    def _check_blocks(self, request: int, blocks: Sequence[int]) -> None:
+        spec = self._spec
         if len(set(blocks)) != len(blocks) or len(blocks) < spec.state_blocks:
-            raise _rejected(checkpoint.request, f"needs {spec.state_blocks} blocks for its state")
+            raise _rejected(request, f"needs {spec.state_blocks} blocks for its state")
         if max(blocks) >= spec.num_blocks:
-            raise _rejected(checkpoint.request, f"has no block {max(blocks)} for its state")
+            raise _rejected(request, f"has no block {max(blocks)} for its state")
 
     def open(self, step: Step) -> None:
         """Restore the step's checkpoints, and forget those whose blocks it reuses. Call it after

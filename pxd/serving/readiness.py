@@ -28,6 +28,10 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     can_rollback: bool
     shares_blocks: bool
     """Whether several requests can share a KV block on all stages."""
+    state_blocks: int
+    """How many blocks the state of a request takes."""
+    max_requests: int
+    """How many requests may run at once; 0 if only blocks limit that."""
     wire_settings: tuple[str, ...]
     decode_s: float
     warning: str
@@ -80,6 +84,8 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
         offload_slots=min(report.offload_slots for report in reports) if ready else 0,
         can_rollback=ready and all(report.can_rollback for report in reports),
         shares_blocks=ready and all(report.shares_blocks for report in reports),
+        state_blocks=max((report.state_blocks for report in reports), default=0),
+        max_requests=min(filter(None, (report.max_requests for report in reports)), default=0),
         wire_settings=tuple(report.wire_setting for report in reports),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
         warning="; ".join(report.warning for report in reports if report.warning) if ready else "",
@@ -91,10 +97,11 @@ def context_of(model: ModelPlan, members: Members) -> int:
     that many. A stage that is not loaded yet counts with what is planned for it."""
     capacities = [
         min(_kv_tokens(model, pipeline, stage, members) for stage in pipeline.stages)
+        - state.state_blocks * BLOCK_TOKENS
         for pipeline in model.all_pipelines
-        if "failed" not in readiness(pipeline, members).states
+        if "failed" not in (state := readiness(pipeline, members)).states
     ]
-    blocks = max(capacities, default=MAX_CONTEXT) // BLOCK_TOKENS
+    blocks = max(max(capacities, default=MAX_CONTEXT), 0) // BLOCK_TOKENS
     return min(model.context, blocks * BLOCK_TOKENS, MAX_CONTEXT)
 
 

@@ -22,16 +22,15 @@ from mlx_lm.generate import generate_step
 from mlx_lm.models.cache import make_prompt_cache
 
 from pxd.executors.backends import Backend
-from pxd.executors.mlx.batching_trial import supports_batches, supports_speculation
+from pxd.executors.mlx.batching_trial import supports_batches
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import load_stage
-from pxd.executors.mlx.prefix_cache import can_share_prefixes
-from pxd.executors.mlx.request_caches import can_truncate
 from pxd.executors.mlx.skeleton import model_classes
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
 from pxd.models.describe import describe_checkpoint
 from tests.executors.architecture_table import REASON_CHARACTERS, Row
 from tests.executors.pipeline import Pipeline
+from tests.executors.scheduled import ScheduledPipeline
 from tests.models.files import keep_part
 from tests.tiny_configs import CONFIGS
 from tests.tiny_models import QUANTIZATIONS, VOCABULARY, make_in_process
@@ -216,8 +215,15 @@ def check_random_batches(subject: Subject) -> None:
     crowd.pipeline.release(running)
 
 
-# Whose caches keep all positions, and so can forget the last ones.
-TRIMS = {"qwen3", "llama", "qwen3_moe", "mixtral", "deepseek_v2", "deepseek_v3", "gemma2"}
+def check_prefixes(subject: Subject) -> None:
+    """After a prefix hit, a request gets exactly what it gets with the same chunks and no hit."""
+    prompt = random.Random(3).choices(range(VOCABULARY), k=96)
+    last = subject.pipelines[-1][1]
+    pipeline = ScheduledPipeline(last.engines, last.infos)
+    pipeline.start(prefill_chunk=64)
+    (first,), (second,) = pipeline.run([prompt], 3), pipeline.run([prompt], 3)
+    assert (first.cached, second.cached) == (0, 64)
+    assert (first.tokens, first.logprobs) == (second.tokens, second.logprobs), (first, second)
 
 
 def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
@@ -253,16 +259,17 @@ def try_out(architecture: str, directory: Path) -> Row:
     check_batches(subject)
     check_random_batches(subject)
     whole = load_stage(path, describe_checkpoint(path), 0, description.layers, lambda _: None)
-    caches = whole.stage.make_caches()
-    draft_tokens = can_truncate(caches) and supports_speculation(whole.stage, whole.dtype)
-    check_draft_tokens(subject, can_rollback=draft_tokens)
+    (info,) = subject.pipelines[0][1].infos
+    check_draft_tokens(subject, can_rollback=info.can_rollback)
+    if info.prefix_cache:
+        check_prefixes(subject)
     return Row(
         name=architecture,
         layers=description.layers,
         cuts=description.splits,
         batches=supports_batches(whole.stage, whole.dtype),
-        prefixes=can_share_prefixes(caches),
-        draft_tokens=draft_tokens,
+        prefixes=info.prefix_cache,
+        draft_tokens=info.can_rollback,
         reason=description.unsupported,
     )
 
@@ -298,7 +305,8 @@ def main() -> None:
     if arguments.dtype == "float32" and not arguments.quantize:
         check_batches(subject)
         check_random_batches(subject)
-        check_draft_tokens(subject, can_rollback=arguments.architecture in TRIMS)
+        check_draft_tokens(subject, can_rollback=True)
+    check_prefixes(subject)
 
 
 if __name__ == "__main__":

@@ -54,7 +54,7 @@ class Pipeline:
     """Stages in order. Hidden states travel as bytes, so nothing is shared by accident."""
 
     def __init__(self, engines: Sequence[Engine], infos: Sequence[StageInfo] = ()) -> None:
-        self.engines = list(engines)
+        self.engines, self.infos = list(engines), infos
         self.can_rollback = bool(infos) and all(info.can_rollback for info in infos)
         self._steps = itertools.count()
         self._blocks: dict[int, list[int]] = {}

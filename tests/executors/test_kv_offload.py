@@ -290,8 +290,8 @@ def test_no_directory_and_no_space_mean_no_offloading(model: Path, tmp_path: Pat
         assert engine.load(spec, lambda _: None).offload_slots == 0
 
 
-def test_caches_of_several_kinds_are_not_offloaded(tmp_path: Path) -> None:
-    path = make_tiny_model("gemma3_text", tmp_path / "gemma3", dtype="float32")
+def test_caches_of_unknown_kinds_are_not_offloaded(tmp_path: Path) -> None:
+    path = make_tiny_model("llama4", tmp_path / "llama4", dtype="float32")
     engine = Backend("mlx").engine()
     spec = LoadSpec(
         path=str(path), start=0, end=LAYERS, offload_bytes=32 << 20, offload_directory=str(tmp_path)

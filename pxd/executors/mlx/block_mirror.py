@@ -106,6 +106,10 @@ class BlockMirror:
                 segment.live += 1
         return emptied
 
+    def unassign(self, blocks: Iterable[int]) -> list[int]:
+        """Take blocks from their segments; returns segments that are now empty."""
+        return [segment for block in blocks for segment in self._unassign(block)]
+
     def release(self, requests: Iterable[int]) -> list[int]:
         """End requests; returns segments that are now empty. Unknown requests are ignored."""
         emptied = []

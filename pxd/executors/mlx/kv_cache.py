@@ -4,38 +4,35 @@ The head's blocks are only bookkeeping here. A prefix hit is a copy (`prefix_cac
 requests that decode together share mlx-lm's batch caches (`request_caches.py`).
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import mlx.core as mx
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
+from pxd.executors.mlx import state
 from pxd.executors.mlx.batching_trial import dummy_inputs
 from pxd.executors.mlx.measure import has_own_memory
-from pxd.executors.mlx.prefix_cache import PrefixCache, can_share_prefixes
+from pxd.executors.mlx.prefix_cache import PrefixCache
 from pxd.executors.mlx.request_caches import RequestCaches, batch_of, drop, own_caches
 from pxd.executors.mlx.stage import Caches, MlxStage
-from pxd.executors.mlx.tensors import dtype_of, from_wire, to_wire
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import BlockFormat, CacheSpec, CannotOffload
 from pxd.executors.step_checks import check_capacity
-from pxd.wire import Buffer, Step, Tensor
+from pxd.wire import Buffer, Step
 
 
 class MlxKVCache:
-    """Implements `pxd.executors.runner.KVCache`."""
+    """Implements `pxd.executors.runner.StatefulKVCache`."""
 
-    def __init__(
-        self, stage: MlxStage, dtype: mx.Dtype, kv_tokens: int, *, limited: bool, can_rollback: bool
-    ) -> None:
-        """Steps beyond `kv_tokens` are rejected only if the cache is `limited`."""
-        self._stage, self._dtype, self._limited = stage, dtype, limited
+    def __init__(self, stage: MlxStage, dtype: mx.Dtype, spec: CacheSpec, *, limited: bool) -> None:
+        """Steps beyond `spec.kv_tokens` are rejected only if the cache is `limited`."""
+        self._stage, self._dtype, self.spec, self._limited = stage, dtype, spec, limited
         self._requests: dict[int, RequestCaches] = {}
-        shareable = can_share_prefixes(stage.make_caches())
-        self._prefixes = PrefixCache(self._requests) if shareable else None
-        self.spec = CacheSpec(
-            kv_tokens, prefix_cache=shareable, can_rollback=can_rollback, shares_blocks=False
-        )
+        self._prefixes = PrefixCache(self._requests) if spec.prefix_cache else None
+        self._saved: dict[int, Buffer] = {}  # the blocks of checkpoints
+        self._layouts: dict[int, state.CacheLayout | None] = {}  # by the number of layers that run
 
     def caches_of(self, request: int) -> Caches:
         """A request's own caches, one for each layer, with a batch size of 1."""
@@ -52,16 +49,21 @@ class MlxKVCache:
         elif any(new_request.cached for new_request in step.new_requests):
             raise StepRejected("bad-step", "this model's caches cannot be shared")
         if step.rows and self._limited:
-            check_capacity(step, seq_lens, self.spec.kv_tokens)
+            for_state = len(seq_lens) * self.spec.state_blocks * BLOCK_TOKENS
+            check_capacity(step, seq_lens, self.spec.kv_tokens - for_state)
 
     def open(self, step: Step) -> None:
         for new in step.new_requests:
             caches = self._stage.make_caches()
             if self._prefixes is not None:
                 self._prefixes.open(new, caches)
-            self._requests[new.request] = RequestCaches(new.request, new.cached, caches)
+            self._requests[new.request] = RequestCaches(
+                new.request, new.cached, caches, state_blocks=new.state_blocks
+            )
         if self._prefixes is not None:
-            self._prefixes.assign(step.new_blocks)
+            self._prefixes.assign(step)
+        self._drop_saved(block for new in step.new_blocks for block in new.blocks)
+        self._drop_saved(step.state_blocks)
 
     def block_table(self, _request: int) -> Sequence[int]:
         return ()
@@ -69,7 +71,7 @@ class MlxKVCache:
     def truncate(self, request: int, length: int) -> None:
         entry = self._requests[request]
         if length < entry.seq_len:
-            for cache in own_caches(entry):
+            for cache in state.kv_of(own_caches(entry)):
                 cache.trim(entry.seq_len - length)
             entry.seq_len = length
 
@@ -99,6 +101,7 @@ class MlxKVCache:
     def clear(self) -> None:
         drop(self._requests.values())
         self._requests.clear()
+        self._saved.clear()
         if self._prefixes is not None:
             self._prefixes.clear()
 
@@ -108,57 +111,82 @@ class MlxKVCache:
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
-        saved = self._requests, self._prefixes, self._limited
-        self._requests, self._prefixes, self._limited = {}, None, False
+        saved = self._requests, self._prefixes, self._limited, self._saved
+        self._requests, self._prefixes, self._limited, self._saved = {}, None, False, {}
         try:
             yield 0
         finally:
-            self._requests, self._prefixes, self._limited = saved
+            self._requests, self._prefixes, self._limited, self._saved = saved
 
     def block_format(self) -> BlockFormat:
         """A block holds the keys and values of one cache after the other. It is padded while the
         stage skips layers."""
         self._blocks()
-        try:
-            parts = self._block_parts()
-        except TypeError as error:
-            raise CannotOffload(str(error)) from error
-        self._block_bytes = sum(part.nbytes for part in parts)
-        return BlockFormat(self._block_bytes, f"mlx {parts}", has_own_memory())
+        return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}", has_own_memory())
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
         return self._blocks().owners(blocks)
 
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
-        found = self._blocks().arrays_of(blocks)
-        mx.eval(found)
-        blobs = (b"".join(to_wire(array)[1] for array in arrays) for arrays in found)
-        return [blob.ljust(self._block_bytes, b"\0") if blob else None for blob in blobs]
+        parts, size = self._block_parts(), self.spec.block_bytes
+        return [
+            None if arrays is None else state.to_bytes(arrays, parts).ljust(size, b"\0")
+            for arrays in self._blocks().arrays_of(blocks)
+        ]
 
     def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
-        arrays, start = [], 0
-        for part in self._block_parts():
-            end = start + part.nbytes
-            blocks = [from_wire(part, memoryview(block)[start:end]) for block in data]
-            arrays.append(mx.concatenate(blocks, axis=2))
-            start = end
-        caches = self.caches_of(request)
+        blocks = [state.from_bytes(block, self._block_parts()) for block in data]
+        arrays = [mx.concatenate(list(parts), axis=2) for parts in zip(*blocks, strict=True)]
+        caches = state.kv_of(self.caches_of(request))
         for cache, keys, values in zip(caches, arrays[::2], arrays[1::2], strict=True):
             cache.update_and_fetch(keys, values)
         mx.eval([cache.state for cache in caches])
         self.commit(request, index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
 
+    def read_state(self, request: int) -> Buffer:
+        return state.read_state(self.caches_of(request), self._layout())
+
+    def write_state(self, request: int, data: Buffer) -> None:
+        entry = self._requests[request]
+        state.write_state(own_caches(entry), self._layout(), data, entry.seq_len)
+        # An offloaded checkpoint was loaded into these, but now they stand for the state itself.
+        self._drop_saved(entry.state_blocks)
+
+    def snapshot(self, request: int) -> object:
+        return state.snapshot(self.caches_of(request))
+
+    def restore(self, request: int, snapshot: Any) -> None:
+        state.restore(self.caches_of(request), snapshot)
+
+    def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
+        return [self._saved[block] for block in blocks]
+
+    def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
+        self._saved.update(zip(blocks, data, strict=True))
+
+    def _drop_saved(self, blocks: Iterable[int]) -> None:
+        for block in blocks:
+            self._saved.pop(block, None)
+
     def _blocks(self) -> PrefixCache:
         if self._prefixes is None:
-            raise CannotOffload("mixed or stateful caches cannot be divided into blocks")
+            raise CannotOffload("this model's caches cannot be divided into blocks")
         return self._prefixes
 
-    def _block_parts(self) -> list[Tensor]:
-        """One block's keys and values, in turn, for the layers that run now."""
+    def _layout(self) -> state.CacheLayout:
+        """The layout for the layers that run now."""
+        layers = len(self._stage.own_layers)
+        if layers not in self._layouts:
+            self._layouts[layers] = state.layout_of(self._stage, self._dtype)
+        if (layout := self._layouts[layers]) is None:
+            raise CannotOffload("this model's caches cannot be divided into blocks")
+        return layout
+
+    def _block_parts(self) -> list[state.ArraySpec]:
+        """One block's keys and values, in turn."""
         return [
-            Tensor(dtype_of(array), (1, array.shape[1], BLOCK_TOKENS, array.shape[3]))
-            for cache in example_caches(self._stage, self._dtype)
-            for array in (cache.keys, cache.values)
+            state.ArraySpec((*part.shape[:2], BLOCK_TOKENS, part.shape[3]), part.dtype)
+            for part in self._layout().kv
         ]
 
 

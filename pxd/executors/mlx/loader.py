@@ -26,13 +26,20 @@ from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.measure import free_memory, wired_limit
 from pxd.executors.mlx.repack import convert, format_of
-from pxd.executors.mlx.request_caches import can_truncate
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import cache_token_bytes, plan_split
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
+from pxd.executors.mlx.state import kv_of, layout_of
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
-from pxd.executors.stage_memory import ADVICE, check_fits, kv_cache_budget, stage_bytes
+from pxd.executors.runner import CacheSpec
+from pxd.executors.stage_memory import (
+    ADVICE,
+    block_bytes_of,
+    check_fits,
+    kv_cache_budget,
+    stage_bytes,
+)
 from pxd.models.describe import Checkpoint
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 from pxd.weights.safetensors import TensorInfo, read_header
@@ -64,19 +71,32 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
         )
     batch_decodes = supports_batches(stage, dtype)
     mx.clear_cache()
-    caches = example_caches(stage, dtype)
-    # Counting sliding windows in full promises too little, but holds for any mix of requests.
-    token_bytes = sum(cache_token_bytes(cache) for cache in caches)
-    kv_bytes = kv_cache_budget(spec.kv_bytes, free_memory(), token_bytes * BLOCK_TOKENS, _advice())
-    kv_cache = MlxKVCache(
-        stage,
-        dtype,
-        kv_bytes // token_bytes if token_bytes else 1 << 40,
-        limited=spec.kv_bytes > 0,
-        can_rollback=can_truncate(caches) and supports_speculation(stage, dtype),
-    )
+    cache_spec = _cache_spec(stage, dtype, spec.kv_bytes)
+    kv_cache = MlxKVCache(stage, dtype, cache_spec, limited=spec.kv_bytes > 0)
     mx.clear_cache()
     return MlxRunner(stage, dtype, kv_cache, batch_decodes=batch_decodes)
+
+
+def _cache_spec(stage: MlxStage, dtype: mx.Dtype, planned: int) -> CacheSpec:
+    """Find out what the caches can do, and how much fits into the `planned` bytes."""
+    layout = layout_of(stage, dtype)
+    if layout is None:
+        # Counting large windows in full promises too little, but holds for any mix of requests.
+        token_bytes = sum(cache_token_bytes(cache) for cache in example_caches(stage, dtype))
+    else:
+        token_bytes = layout.token_bytes
+    state_bytes, block_bytes = layout.state_bytes if layout else 0, token_bytes * BLOCK_TOKENS
+    if not token_bytes or (state_bytes and not kv_of(stage.without_shadows(stage.make_caches()))):
+        block_bytes += block_bytes_of(0, stage.hidden_size)
+    kv_bytes = kv_cache_budget(planned, free_memory(), block_bytes + state_bytes, _advice())
+    return CacheSpec(
+        kv_tokens=kv_bytes * BLOCK_TOKENS // block_bytes if token_bytes or state_bytes else 1 << 40,
+        prefix_cache=layout is not None,
+        can_rollback=layout is not None and supports_speculation(stage, dtype),
+        shares_blocks=False,
+        state_bytes=state_bytes,
+        block_bytes=block_bytes,
+    )
 
 
 def _advice() -> str:

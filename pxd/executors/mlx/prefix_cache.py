@@ -5,6 +5,7 @@ ends, the segment is kept while the head may still refer to any of its blocks.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import mlx.core as mx
 from mlx_lm.models.cache import KVCache
@@ -13,13 +14,16 @@ from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.mlx.block_mirror import BlockMirror, BlockRun, MirrorError
 from pxd.executors.mlx.request_caches import RequestCaches, copy_of, own_caches, slice_kv
 from pxd.executors.mlx.stage import Caches
+from pxd.executors.mlx.state import kv_of
 from pxd.executors.protocol import StepRejected
-from pxd.wire import NewBlocks, NewRequest, Step
+from pxd.wire import NewRequest, Step
 
 
-def can_share_prefixes(caches: Caches) -> bool:
-    """Whether single tokens can be copied out of these caches of one request."""
-    return all(type(cache) is KVCache for cache in caches)
+class _Kept(NamedTuple):
+    """The KV of a request that has ended. `caches` is empty if the stage has only state."""
+
+    length: int
+    caches: Caches
 
 
 class PrefixCache:
@@ -28,18 +32,18 @@ class PrefixCache:
     def __init__(self, requests: Mapping[int, RequestCaches]) -> None:
         self._requests = requests
         self._mirror = BlockMirror()
-        self._kept: dict[int, Caches] = {}
+        self._kept: dict[int, _Kept] = {}
 
     @property
     def blocks_kept(self) -> int:
         """The number of blocks kept from requests that have ended."""
-        return sum(blocks_for(_length(caches)) for caches in self._kept.values())
+        return sum(blocks_for(kept.length) for kept in self._kept.values())
 
     def check(self, step: Step) -> None:
         """Raises `StepRejected`, before any change, if a prefix hit is missing."""
         if not any(new_request.hits for new_request in step.new_requests):
             return
-        lengths = {segment: _length(caches) for segment, caches in self._kept.items()}
+        lengths = {segment: kept.length for segment, kept in self._kept.items()}
         lengths |= {segment: entry.seq_len for segment, entry in self._by_segment().items()}
         try:
             self._mirror.check(step.new_requests, lengths)
@@ -53,23 +57,22 @@ class PrefixCache:
         sources: list[tuple[BlockRun, Caches]] = []
         for run in self._mirror.open(new_request):
             kept = self._kept.get(run.segment)
-            sources.append((run, copy_of(by_segment[run.segment]) if kept is None else kept))
+            sources.append((run, copy_of(by_segment[run.segment]) if kept is None else kept.caches))
         if sources:
-            for layer, cache in enumerate(caches):
+            for layer, cache in enumerate(kv_of(caches)):
                 cache.state = _joined([(run, source[layer]) for run, source in sources])
             # Otherwise the sources could not be freed.
             mx.eval([cache.state for cache in caches])
 
-    def arrays_of(self, blocks: Sequence[int]) -> list[list[mx.array]]:
+    def arrays_of(self, blocks: Sequence[int]) -> list[list[mx.array] | None]:
         """For each block, the keys and values of every layer in turn, each ``(1, kv_heads,
-        BLOCK_TOKENS, head_dim)`` in the cache's dtype. Empty for a missing block."""
-        found: list[list[mx.array]] = []
+        BLOCK_TOKENS, head_dim)`` in the cache's dtype. None for a missing block."""
+        found: list[list[mx.array] | None] = []
         for entry, segment, index in self._locate(blocks):
             start, end = index * BLOCK_TOKENS, (index + 1) * BLOCK_TOKENS
-            kept = self._kept.get(segment, [])
-            length = _length(kept) if entry is None else entry.seq_len
-            if length < end or index < 0:
-                found.append([])
+            length, kept = self._kept.get(segment, _Kept(0, []))
+            if (length if entry is None else entry.seq_len) < end or index < 0:
+                found.append(None)
             elif entry is None or entry.batch is None:
                 found.append(slice_kv(kept if entry is None else own_caches(entry), 0, start, end))
             else:
@@ -91,18 +94,19 @@ class PrefixCache:
     def _by_segment(self) -> dict[int, RequestCaches]:
         return {self._mirror.segment_of(entry.request): entry for entry in self._requests.values()}
 
-    def assign(self, new_blocks: Sequence[NewBlocks]) -> None:
+    def assign(self, step: Step) -> None:
         """Give blocks to their new owners, and free the KV that they held before."""
-        for segment in self._mirror.assign(new_blocks):
+        mirror, for_state = self._mirror, step.state_blocks
+        for segment in (*mirror.assign(step.new_blocks), *mirror.unassign(for_state)):
             del self._kept[segment]
-        if new_blocks:
+        if step.new_blocks or for_state:
             self._shrink()
 
     def release(self, entry: RequestCaches) -> None:
         """Keep the KV of a request that ends. Call this before its caches are dropped."""
         segment = self._mirror.segment_of(entry.request)
         if not self._mirror.release([entry.request]):
-            self._kept[segment] = own_caches(entry)
+            self._kept[segment] = _Kept(entry.seq_len, kv_of(own_caches(entry)))
 
     def discard(self, request: int) -> None:
         """Record that a request's caches are lost."""
@@ -115,10 +119,11 @@ class PrefixCache:
 
     def _shrink(self) -> None:
         """Free the storage after a segment's last live block, once that is half of the segment."""
-        for segment, caches in self._kept.items():
+        for segment, (length, caches) in self._kept.items():
             needed = self._mirror.blocks_kept(segment) * BLOCK_TOKENS
             # A request that ended before its first token has no arrays yet.
-            if _length(caches) and needed * 2 <= caches[0].keys.shape[2]:
+            if length and caches and needed * 2 <= caches[0].keys.shape[2]:
+                self._kept[segment] = _Kept(min(needed, length), caches)
                 for cache in caches:
                     cache.state = (
                         mx.contiguous(cache.keys[..., :needed, :]),
@@ -126,10 +131,6 @@ class PrefixCache:
                         min(needed, cache.offset),
                     )
                 mx.eval([cache.state for cache in caches])
-
-
-def _length(caches: Caches) -> int:
-    return caches[0].offset if caches else 0
 
 
 def _joined(parts: list[tuple[BlockRun, KVCache]]) -> tuple[mx.array, mx.array, int]:

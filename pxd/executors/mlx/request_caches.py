@@ -12,9 +12,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import mlx.core as mx
-from mlx_lm.models.cache import BatchKVCache, KVCache
+from mlx_lm.models.cache import BatchKVCache
 
 from pxd.executors.mlx.stage import Caches
+from pxd.executors.mlx.state import compact, kv_of
 
 
 @dataclass(eq=False)
@@ -25,6 +26,7 @@ class RequestCaches:
     seq_len: int
     caches: Caches | None
     batch: "DecodeBatch | None" = None
+    state_blocks: tuple[int, ...] = ()
 
 
 class DecodeBatch:
@@ -59,6 +61,7 @@ class DecodeBatch:
                 request.batch = None
                 if request.caches:
                     # Otherwise this request would keep the whole batch's arrays alive.
+                    compact(request.caches)
                     mx.eval([cache.state for cache in request.caches])
         staying = [row for row, request in enumerate(self.members) if id(request) not in leaving]
         self.members = [self.members[row] for row in staying]
@@ -79,24 +82,19 @@ def own_caches(request: RequestCaches) -> Caches:
     return request.caches
 
 
-def can_truncate(caches: Caches) -> bool:
-    """Whether these caches can roll back to any length; a sliding window overwrites old tokens."""
-    return all(type(cache) is KVCache for cache in caches)
-
-
 def copy_of(request: RequestCaches) -> Caches:
-    """Return caches with the request's KV, without taking it out of its batch."""
+    """Return the caches with the request's KV, without taking it out of its batch."""
     if request.batch is not None:
         row = request.batch.members.index(request)
-        return [cache.extract(row) for cache in request.batch.caches]
-    return own_caches(request)
+        return [cache.extract(row) for cache in kv_of(request.batch.caches)]
+    return kv_of(own_caches(request))
 
 
 def slice_kv(caches: Caches, row: int, start: int, end: int) -> list[mx.array]:
     """The keys and values of every layer in turn, each ``(1, kv_heads, end - start, head_dim)`` in
     the cache's dtype, from one row; nothing is evaluated."""
     arrays = []
-    for cache in caches:
+    for cache in kv_of(caches):
         padding = cache.left_padding[row].item() if isinstance(cache, BatchKVCache) else 0
         for array in (cache.keys, cache.values):
             arrays.append(array[row : row + 1, :, padding + start : padding + end, :])

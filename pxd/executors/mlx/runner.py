@@ -12,6 +12,7 @@ from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.ops import MlxOps
 from pxd.executors.mlx.passes import RowChunk, split_batch
 from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.executors.mlx.state import compact
 from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.wire import ActivationQuant, Buffer, DType, Tensor
@@ -55,6 +56,7 @@ class MlxRunner:
             else:
                 chunks_run, caches = chunks, self.kv_cache.caches_of(first.request)
                 output, pooled = self._run_alone(inputs, first, caches, batch)
+                compact(caches)
             to_evaluate = [cache.state for cache in caches]
             # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
             if first.sampled or not self.stage.last:

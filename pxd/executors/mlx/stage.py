@@ -60,6 +60,10 @@ class MlxStage:
         """Caches for one request; mlx-lm's merge and extend make batches of them."""
         return make_prompt_cache(self.model)
 
+    def without_shadows(self, caches: Caches) -> Caches:
+        """Those of a request's caches that its own layers use."""
+        return caches
+
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
         """Build the graph for int32 token ids ``(batch, n)`` or hidden states ``(batch, n,
         width)``.
@@ -218,6 +222,9 @@ class PartialMlxStage(MlxStage):
     def make_caches(self) -> Caches:
         full = make_prompt_cache(self.model)
         return [full[index] for index in self._cache_indices]
+
+    def without_shadows(self, caches: Caches) -> Caches:
+        return caches[: self._own]
 
     def forward(self, inputs: mx.array, caches: Caches) -> mx.array:
         """The shapes and dtypes are those of `MlxStage.forward`."""

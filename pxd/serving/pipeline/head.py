@@ -17,7 +17,7 @@ from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import NeverFits, Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
+from pxd.engine.scheduler_config import MAX_RUNNING, SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline.draft_runner import DraftRunner
@@ -369,6 +369,8 @@ class Head:
             shares_blocks=state.shares_blocks,
             stages=len(self.pipeline.stages),
             offload_slots=state.offload_slots,
+            state_blocks=state.state_blocks,
+            max_running=min(state.max_requests or MAX_RUNNING, MAX_RUNNING),
             root=" ".join((self.pipeline.id, *state.wire_settings)).encode(),
         )
         self._scheduler, now = Scheduler(config), trio.current_time()

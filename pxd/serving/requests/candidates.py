@@ -57,7 +57,7 @@ def candidates_of(
             load=sum(report),
             kv_pressure=head.kv_pressure if head else 0,
             report=report,
-            fits=blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS,
+            fits=blocks_for(tokens) + state.state_blocks <= state.kv_tokens // BLOCK_TOKENS,
             degraded=degraded,
             retires=pipeline in model.retiring,
             prefix_cache=state.prefix_cache,

@@ -1,0 +1,187 @@
+"""Divides mlx-lm's caches into KV, which keeps every position, and state, which does not.
+
+State is that of recurrent layers (`ArraysCache`) and of sliding windows (`RotatingKVCache`).
+"""
+
+import copy
+import math
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any, NamedTuple
+
+import mlx.core as mx
+import numpy as np
+from mlx.utils import tree_map
+from mlx_lm.models.cache import ArraysCache, BatchKVCache, CacheList, KVCache, RotatingKVCache
+
+from pxd.engine.blocks import MAX_STATE_WINDOW
+from pxd.executors.mlx.batching_trial import dummy_inputs
+from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.wire import Buffer
+
+_EXAMPLE_CHUNKS = (8, 1, 5)
+
+
+class ArraySpec(NamedTuple):
+    shape: tuple[int, ...]
+    dtype: mx.Dtype
+
+    @property
+    def nbytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.size
+
+
+def leaves(caches: Caches) -> Iterator[Any]:
+    """The caches, with each `CacheList` replaced by its parts."""
+    for cache in caches:
+        if type(cache) is CacheList:
+            yield from leaves(list(cache.caches))
+        else:
+            yield cache
+
+
+def kv_of(caches: Caches) -> Caches:
+    """The caches of a request or batch that keep every position."""
+    return [cache for cache in leaves(caches) if type(cache) in (KVCache, BatchKVCache)]
+
+
+def _state_of(caches: Caches) -> Caches:
+    return [cache for cache in leaves(caches) if type(cache) is not KVCache]
+
+
+class CacheLayout(NamedTuple):
+    """The arrays of one request, in the order of its caches."""
+
+    kv: list[ArraySpec]  # keys and values in turn, each ``(1, kv_heads, 1, head_dim)``
+    state: list[ArraySpec | None]  # with full windows; None where a model leaves an entry empty
+
+    @property
+    def token_bytes(self) -> int:
+        return sum(array.nbytes for array in self.kv)
+
+    @property
+    def state_bytes(self) -> int:
+        return sum(array.nbytes for array in self.state if array is not None)
+
+
+def layout_of(stage: MlxStage, dtype: mx.Dtype) -> CacheLayout | None:
+    """Find the layout by a dry run; None if some cache is neither plain KV nor state of a fixed
+    size. Prefixes can then not be cached, nor draft tokens rolled back."""
+    caches, length, layouts = stage.make_caches(), 0, []
+    attributes = [set(vars(cache)) for cache in leaves(caches)]
+    if not all(map(_is_known, leaves(caches))):
+        return None
+    for count in _EXAMPLE_CHUNKS:
+        stage.forward(dummy_inputs(stage, 1, count, dtype), caches)
+        length += count
+        for cache, known in zip(leaves(caches), attributes, strict=True):
+            # A model that adds attributes keeps something there that would not be saved.
+            if set(vars(cache)) != known or getattr(cache, "offset", length) != length:
+                return None
+        kv = [spec for cache in kv_of(caches) for spec in _positions(cache, 1)]
+        layouts.append(CacheLayout(kv, [s for cache in _state_of(caches) for s in _specs(cache)]))
+    return layouts[0] if all(layout == layouts[0] for layout in layouts) else None
+
+
+def _is_known(cache: Any) -> bool:
+    if type(cache) is RotatingKVCache:
+        return bool(cache.max_size <= MAX_STATE_WINDOW and not cache.keep)
+    return type(cache) in (KVCache, ArraysCache)
+
+
+def _positions(cache: Any, count: int) -> list[ArraySpec]:
+    arrays = cache.keys, cache.values
+    return [ArraySpec((1, array.shape[1], count, array.shape[3]), array.dtype) for array in arrays]
+
+
+def _specs(cache: Any) -> Sequence[ArraySpec | None]:
+    if type(cache) is RotatingKVCache:
+        return _positions(cache, cache.max_size)
+    return [None if a is None else ArraySpec(tuple(a.shape), a.dtype) for a in cache.cache]
+
+
+def _window(cache: RotatingKVCache) -> list[mx.array]:
+    """The window's keys and values, oldest first: ``(1, kv_heads, positions, head_dim)``."""
+    # mlx-lm has no public way to undo the rotation.
+    ordered = map(cache._temporal_order, (cache.keys, cache.values))
+    return [array[..., -cache.size() :, :] for array in ordered]
+
+
+def _set_window(cache: RotatingKVCache, arrays: Sequence[mx.array], length: int) -> None:
+    keys, values = map(mx.contiguous, arrays)
+    cache.state = (keys, values, length, cache.keep, cache.max_size, keys.shape[2])
+
+
+def compact(caches: Caches) -> None:
+    """Let a request's state take only the memory that is counted for it: a window would keep a
+    whole prefill chunk, and a row of a batch the whole batch."""
+    for cache in leaves(caches):
+        if type(cache) is ArraysCache:
+            cache.cache = [a if a is None else mx.contiguous(a) for a in cache.cache]
+        elif type(cache) is RotatingKVCache and _is_known(cache) and _is_overfull(cache):
+            _set_window(cache, _window(cache), cache.offset)
+
+
+def _is_overfull(cache: RotatingKVCache) -> bool:
+    return cache.keys is not None and cache.keys.shape[2] > cache.max_size
+
+
+def to_bytes(arrays: Sequence[mx.array], specs: Sequence[ArraySpec]) -> bytearray:
+    """The bytes of arrays, one after the other. Raises `ValueError` for an unexpected shape."""
+    shapes, wanted = [tuple(array.shape) for array in arrays], [spec.shape for spec in specs]
+    if shapes != wanted:
+        raise ValueError(f"the caches have shapes {shapes}, not {wanted}")
+    flat = [
+        array.astype(spec.dtype).flatten().view(mx.uint8)
+        for array, spec in zip(arrays, specs, strict=True)
+        if array.size
+    ]
+    mx.eval(flat)
+    return bytearray().join(np.ascontiguousarray(array).data for array in flat)
+
+
+def from_bytes(data: Buffer, specs: Sequence[ArraySpec]) -> list[mx.array]:
+    """Undo `to_bytes`; `data` may be padded."""
+    arrays, start = [], 0
+    for spec in specs:
+        if spec.nbytes:
+            raw = mx.array(np.frombuffer(data, np.uint8, spec.nbytes, start))
+            arrays.append(raw.view(spec.dtype).reshape(spec.shape))
+        else:
+            arrays.append(mx.zeros(spec.shape, spec.dtype))
+        start += spec.nbytes
+    return arrays
+
+
+def read_state(caches: Caches, layout: CacheLayout) -> bytearray:
+    """A request's state as bytes. A window that is not full yet is padded at its end."""
+    arrays: list[mx.array] = []
+    for cache in _state_of(caches):
+        if type(cache) is RotatingKVCache:
+            padding = [(0, 0), (0, 0), (0, cache.max_size - cache.size()), (0, 0)]
+            arrays += (mx.pad(array, padding) for array in _window(cache))
+        else:
+            arrays += (array for array in cache.cache if array is not None)
+    return to_bytes(arrays, list(filter(None, layout.state)))
+
+
+def write_state(caches: Caches, layout: CacheLayout, data: Buffer, length: int) -> None:
+    """Undo `read_state`, for a request of `length` tokens."""
+    found = iter(from_bytes(data, list(filter(None, layout.state))))
+    arrays: Iterator[Any] = (spec and next(found) for spec in layout.state)
+    for cache in _state_of(caches):
+        if type(cache) is RotatingKVCache:
+            _set_window(cache, [array[..., :length, :] for array in islice(arrays, 2)], length)
+        else:
+            cache.cache = list(islice(arrays, len(cache.cache)))
+    mx.eval([cache.state for cache in caches])
+
+
+def snapshot(caches: Caches) -> list[dict[str, Any]]:
+    """A request's state. MLX copies an array's memory only when it is about to be overwritten."""
+    return [tree_map(copy.copy, vars(cache)) for cache in _state_of(caches)]
+
+
+def restore(caches: Caches, saved: list[dict[str, Any]]) -> None:
+    for cache, attributes in zip(_state_of(caches), saved, strict=True):
+        vars(cache).update(attributes)

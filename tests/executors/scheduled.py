@@ -1,0 +1,148 @@
+"""Engines in one process, driven by the real scheduler with several steps in flight."""
+
+import itertools
+import queue
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from pxd.engine.batch import PlannedStep
+from pxd.engine.prompt_lookup import PromptLookup
+from pxd.engine.requests import EngineRequest
+from pxd.engine.scheduler import Scheduler
+from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.executors.backends import Backend
+from pxd.executors.engine import Engine
+from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.executors.step_checks import sample_positions
+from pxd.wire import CopyDone, SampledToken, SamplingParams
+
+TIMEOUT_S = 60
+
+
+@dataclass
+class Output:
+    tokens: list[int] = field(default_factory=list)
+    logprobs: list[float] = field(default_factory=list)
+    cached: int = 0
+
+
+class Guesser:
+    """Proposes the continuation of `text`, but gets every third token wrong."""
+
+    acceptance_rate = 0.5
+
+    def __init__(self, text: Sequence[int]) -> None:
+        self._text = text
+
+    def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
+        ahead = list(enumerate(self._text))[len(tokens) : len(tokens) + max_tokens]
+        return [token ^ (position % 3 == 0) for position, token in ahead]
+
+    def update(self, num_proposed: int, num_accepted: int) -> None:
+        pass
+
+
+class ScheduledPipeline:
+    """`steps` are all that the current session has sent."""
+
+    def __init__(self, engines: Sequence[Engine], infos: Sequence[StageInfo]) -> None:
+        self.engines, self.infos = engines, infos
+        self.reports: queue.SimpleQueue[tuple[int, Any]] = queue.SimpleQueue()
+        self._numbers = itertools.count(100)
+
+    @classmethod
+    def load(
+        cls, path: Path, bounds: Sequence[int], kinds: Sequence[str] = ("mlx",), **spec: Any
+    ) -> "ScheduledPipeline":
+        """Load a stage between each two `bounds`, of `kinds` by turns."""
+        engines: list[Engine] = []
+        infos: list[StageInfo] = []
+        pipeline = cls(engines, infos)
+        for index, (start, end) in enumerate(itertools.pairwise(bounds)):
+            engines.append(
+                Backend(kinds[index % len(kinds)]).engine(partial(pipeline.report, index))
+            )
+            whole = LoadSpec(path=str(path), start=start, end=end, **{"kv_bytes": 1 << 26} | spec)
+            infos.append(engines[-1].load(whole, lambda _: None))
+        return pipeline
+
+    def report(self, stage: int, report: Any) -> None:
+        self.reports.put((stage, report))
+
+    @property
+    def state_blocks(self) -> int:
+        return max(info.state_blocks for info in self.infos)
+
+    def start(self, proposer: Callable[[], Any] = PromptLookup, **config: Any) -> None:
+        """Begin a session. `config` overrides what the stages offer."""
+        offered = SchedulerConfig(
+            kv_tokens=min(1 << 16, *(info.kv_tokens for info in self.infos)),
+            max_in_flight=len(self.engines),
+            stages=len(self.engines),
+            prefix_cache=all(info.prefix_cache for info in self.infos),
+            shares_blocks=all(info.shares_blocks for info in self.infos),
+            offload_slots=min(info.offload_slots for info in self.infos),
+            max_running=min(info.max_requests or 256 for info in self.infos),
+            state_blocks=self.state_blocks,
+        )
+        self.scheduler = Scheduler(replace(offered, **config), proposer)
+        self.session = next(self._numbers)
+        self.steps: list[PlannedStep] = []
+        self.scheduler.announce_session()
+        self.run([], 0)
+        for _ in filter(lambda info: info.offload_slots, self.infos):
+            self._take_report()
+
+    def run(
+        self, prompts: Sequence[Sequence[int]], count: int, *, drafts: int = 0, **request: Any
+    ) -> list[Output]:
+        """Generate greedily for all prompts at once, until the scheduler has nothing to do."""
+        outputs = {next(self._numbers): Output() for _ in prompts}
+        sampling = SamplingParams(temperature=0, logprobs=0)
+        for number, tokens in zip(outputs, prompts, strict=True):
+            self.scheduler.add(
+                EngineRequest(
+                    number=number, tokens=tokens, max_new=count, sampling=sampling, **request
+                )
+            )
+        in_flight: deque[PlannedStep] = deque()
+        while True:
+            if (step := self.scheduler.schedule(StepLimits(max_lookup_tokens=drafts))) is not None:
+                in_flight.append(step)
+            elif in_flight:
+                step = in_flight.popleft()
+                for result in self.scheduler.step_done(step.number, self._execute(step)):
+                    assert result.failure is None, result.failure
+                    output = outputs[result.request]
+                    output.tokens += result.tokens
+                    output.logprobs += (each.token for each in result.logprobs)
+                    output.cached += result.cached
+            elif self.scheduler.kv_cache.offload.copying:
+                self._take_report()
+            else:
+                assert not self.scheduler.requests, "the scheduler is stuck"
+                assert self.scheduler.kv_cache.pool.used == 0, "blocks have leaked"
+                return list(outputs.values())
+
+    def _execute(self, planned: PlannedStep) -> list[SampledToken]:
+        self.steps.append(planned)
+        step, body = planned.frame("p", self.session)
+        for engine in self.engines[:-1]:
+            tensor, hidden = engine.step(step, body)
+            step, body = replace(step, tensor=tensor), bytes(hidden)
+        outputs: Any = self.engines[-1].step(step, body)
+        samples = zip(sample_positions(step.rows), outputs, strict=True)
+        return [SampledToken(*where, *output) for where, output in samples]
+
+    def _take_report(self) -> None:
+        stage, report = self.reports.get(timeout=TIMEOUT_S)
+        if isinstance(report, CopyDone):
+            self.scheduler.copy_done(report.event, stage, report.failed)
+        else:
+            self.scheduler.kv_cache.offload.found(stage, report.blocks)

@@ -1,0 +1,113 @@
+"""Recurrent layers and sliding windows on MLX, with the real scheduler: whatever is cached,
+preempted, rolled back or offloaded, the output is that of a run without any of this."""
+
+import random
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.protocol import StepRejected
+from pxd.executors.state_checkpoints import Replay
+from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
+from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.tiny_models import make_tiny_model
+
+pytestmark = pytest.mark.slow
+
+TEXT = random.Random(1).choices(range(5, 90), k=400)
+# In three stages, some have only state, and some only KV.
+MODELS = {"qwen3_5": (0, 6), "qwen3_5 in stages": (0, 1, 2, 6), "gpt_oss in stages": (0, 1, 2, 6)}
+
+
+@pytest.fixture(scope="module", params=MODELS)
+def pipeline(request: Any, tmp_path_factory: pytest.TempPathFactory) -> ScheduledPipeline:
+    directory: Path = tmp_path_factory.mktemp("state")
+    path = make_tiny_model(request.param.split()[0], directory / "model")
+    offloading = {"offload_bytes": 1 << 24, "offload_directory": str(directory / "kv")}
+    return ScheduledPipeline.load(path, MODELS[request.param], **offloading)
+
+
+def uncached(pipeline: ScheduledPipeline, prompt: Sequence[int], count: int) -> Output:
+    pipeline.start(prefix_cache=False)
+    return pipeline.run([prompt], count)[0]
+
+
+def assert_same(got: Output, wanted: Output) -> None:
+    assert got.tokens == wanted.tokens
+    assert got.logprobs == pytest.approx(wanted.logprobs, abs=2e-3)
+
+
+def test_prompts_start_from_the_last_checkpoint_that_they_share(
+    pipeline: ScheduledPipeline,
+) -> None:
+    prompts = [TEXT[:170], TEXT[:132], TEXT[:129], TEXT[:120]]
+    wanted = [uncached(pipeline, prompt, 3) for prompt in prompts[1:]]
+    pipeline.start(offload_slots=0)
+    pipeline.run(prompts[:1], 2)
+    outputs = pipeline.run(prompts[1:], 3)
+    assert [output.cached for output in outputs] == [128, 128, 0]
+    for got, expected in zip(outputs, wanted, strict=True):
+        assert_same(got, expected)
+
+
+def test_rejected_draft_tokens_are_rolled_back(pipeline: ScheduledPipeline) -> None:
+    wanted = uncached(pipeline, TEXT[:30], 12)
+    pipeline.start(lambda: Guesser(TEXT[:30] + wanted.tokens), offload_slots=0)
+    assert_same(pipeline.run([TEXT[:30]], 12, drafts=4)[0], wanted)
+    rows = [row for step in pipeline.steps for row in step.rows]
+    assert sum(row.count for row in rows) > 30 + 12, "no draft token was rejected"
+    assert len(rows) < 12, "no draft token was accepted"
+
+
+def test_a_preempted_request_goes_on(pipeline: ScheduledPipeline) -> None:
+    prompts = [TEXT[:126], TEXT[1:127]]
+    wanted = [uncached(pipeline, prompt, 6) for prompt in prompts]
+    pipeline.start(kv_tokens=(5 + 2 * pipeline.state_blocks) * BLOCK_TOKENS, offload_slots=0)
+    for got, expected in zip(pipeline.run(prompts, 6), wanted, strict=True):
+        assert_same(got, expected)
+    assert sum(len(step.new_requests) for step in pipeline.steps) == 3
+
+
+def test_the_next_session_loads_an_offloaded_checkpoint(pipeline: ScheduledPipeline) -> None:
+    wanted = uncached(pipeline, TEXT[200:280], 3)
+    pipeline.start()
+    pipeline.run([TEXT[200:300]], 1)
+    pipeline.start()
+    (got,) = pipeline.run([TEXT[200:280]], 3)
+    assert got.cached == 64
+    assert_same(got, wanted)
+
+
+@pytest.mark.parametrize("fault", ["no checkpoint", "other blocks", "other position"])
+def test_a_prefix_without_its_state_is_rejected(pipeline: ScheduledPipeline, fault: str) -> None:
+    pipeline.start(offload_slots=0)
+    pipeline.run([TEXT[:100]], 1)
+    hits = next(new.blocks for step in pipeline.steps for new in step.new_blocks)[:1]
+    (save,) = (save for step in pipeline.steps for save in step.saves)
+    restores = {
+        "no checkpoint": (),
+        "other blocks": (StateCheckpoint(1, 64, (*hits, *save.blocks[1:])),),
+        "other position": (StateCheckpoint(1, 128, save.blocks),),
+    }
+    step = Step(
+        pipeline="p",
+        session=pipeline.session,
+        step=99,
+        rows=(Row(1, 64, 1, 1),),
+        tensor=Tensor("i32", (1,)),
+        new_requests=(NewRequest(1, SamplingParams(), 64, hits),),
+        new_blocks=(NewBlocks(1, (*hits, 99)),),
+        restores=restores[fault],
+    )
+    with pytest.raises(StepRejected, match=r"request 1 .*(checkpoint|restore)"):
+        pipeline.engines[0].step(step, bytes(4))
+
+
+def test_a_replay_takes_its_own_tokens_out_of_quantised_inputs() -> None:
+    rows = (Row(1, 0, 1, 0), Row(2, 7, 3, 3))
+    step = Step(pipeline="p", session=0, step=0, rows=rows, tensor=Tensor("f32", (4, 2), "int8"))
+    replay = Replay.of(step, b"AAAABBBBCCCCDDDDaabbccdd", 2, None)
+    assert replay.up_to(2, 9) == (Row(2, 7, 2, 0), Tensor("f32", (2, 2), "int8"), b"BBBBCCCCbbcc")
