@@ -16,11 +16,11 @@ from tests.executors.pipeline import Pipeline, new_engine
 torch = pytest.importorskip("torch")
 
 from safetensors.torch import load_file, save_file  # noqa: E402
-from transformers import AutoModelForCausalLM  # noqa: E402
+from transformers import AutoConfig  # noqa: E402
 
 from pxd.executors.torch import paged_attention, recurrent  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.torch_models import auto_class, make_torch_model  # noqa: E402
 
 LAYERS = 6
 TEXTS = {request: [(7 * n * request + n * n) % 250 for n in range(80)] for request in (1, 2, 3)}
@@ -40,7 +40,9 @@ class Compared:
     """A pipeline whose every sample is compared with transformers."""
 
     def __init__(self, path: Path, cuts: Sequence[int], layers: int = LAYERS) -> None:
-        own = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
+        own = auto_class(AutoConfig.from_pretrained(path)).from_pretrained(
+            path, dtype=torch.float32
+        )
         with torch.inference_mode():
             logits = own(torch.tensor([*TEXTS.values()]), use_cache=False).logits
         self.wanted = dict(zip(TEXTS, logits.log_softmax(-1).numpy(), strict=True))
@@ -85,6 +87,9 @@ def make(architecture: str, directory: Path) -> Path:
         ("lfm2", [1, 4]),
         ("falcon_h1", [1, 4]),  # Each layer has both.
         ("glm_moe_dsa", [1, 3]),
+        ("deepseek_v4", [2, 4]),
+        ("glm5_next", [1, 4]),
+        ("qwen4_exp_text", [2, 3]),
     ],
 )
 def test_logits_are_those_of_transformers(
@@ -124,8 +129,34 @@ def test_a_request_resumes_from_a_checkpoint(tmp_path: Path) -> None:
         )
 
 
-def test_no_cut_parts_a_layer_from_the_indexer_that_it_shares(tmp_path: Path) -> None:
-    assert describe(make("glm_moe_dsa", tmp_path)).splits == (1, 3, 4)
+@pytest.mark.parametrize(
+    ("architecture", "splits", "streams"),
+    [
+        ("glm_moe_dsa", (1, 3, 4), 1),
+        ("glm5_next", (1, 2, 3, 4), 4),
+        ("deepseek_v4", (2, 3, 4, 5), 4),
+        ("qwen4_exp_text", (2, 3, 4, 5), 4),
+    ],
+)
+def test_no_cut_parts_a_layer_from_its_indexer_or_from_token_ids(
+    tmp_path: Path, architecture: str, splits: tuple[int, ...], streams: int
+) -> None:
+    description = describe(make(architecture, tmp_path))
+    assert (description.splits, description.hidden_size) == (splits, 64 * streams)
+
+
+def test_deepseek_v4_loads_with_the_names_of_its_makers(tmp_path: Path) -> None:
+    path = make("deepseek_v4", tmp_path)
+    compared = Compared(path, [])
+    tensors = {
+        name.removeprefix("model.")
+        .replace("embed_tokens", "embed")
+        .replace("head.hc_", "head_"): one
+        for name, one in load_file(path / "model.safetensors").items()
+    }
+    save_file(tensors, path / "model.safetensors", {"format": "pt"})
+    compared.pipeline = Pipeline.load(path, LAYERS, [2, 4], kinds=["torch"])
+    compared.step((1, 0, 20, 1))
 
 
 def test_the_language_model_of_a_multimodal_checkpoint_is_served(tmp_path: Path) -> None:

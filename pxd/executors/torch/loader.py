@@ -7,6 +7,7 @@ import contextlib
 import copy
 import ctypes
 import logging
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +85,13 @@ def _allocate_cache(stage: TorchStage, planned: int, context: int | None) -> Tor
     )
 
 
+def _is_elsewhere(unused: str, known: Collection[str]) -> bool:
+    """Whether a tensor belongs to another stage of the model with the `known` names. transformers
+    completes names only for modules that are present: DeepSeek V4's lack a prefix, and its last
+    norm is mistaken for one of attention."""
+    return unused in known or f"model.{unused}" in known or unused == "model.kv_norm.weight"
+
+
 def load_stage(
     directory: Path,
     checkpoint: Checkpoint,
@@ -142,8 +150,7 @@ def load_stage(
             checkpoint,
             misshapen=[name for name, *_ in found["mismatched_keys"]],
             lacking=found["missing_keys"],
-            # Tensors of other stages are expected.
-            unused=set(found["unexpected_keys"]) - known,
+            unused=[name for name in found["unexpected_keys"] if not _is_elsewhere(name, known)],
         )
         use_linear(model)
         stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)

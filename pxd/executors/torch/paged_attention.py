@@ -12,7 +12,7 @@ from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.recurrent import Mixer, RecurrentBatch
-from pxd.executors.torch.sparse import Indexer, index_layer
+from pxd.executors.torch.sparse import Indexer, extra_key
 
 MAX_INDEX_PAIRS = 1 << 21
 """Of tokens and positions in one call of an indexer: the scores of 64 heads then take 0.5 GiB."""
@@ -111,9 +111,9 @@ class PagedAttention(TransformersCacheShim):
             joined[tokens] = output
         return joined
 
-    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+    def mix(self, layer: int, mixer: Mixer, *inputs: torch.Tensor) -> torch.Tensor:
         """See `AttentionBackend.mix` for shapes and dtypes."""
-        return self._recurrent.mix(layer, mixer, hidden)
+        return self._recurrent.mix(layer, mixer, *inputs)
 
     @cached_property
     def _recurrent(self) -> RecurrentBatch:
@@ -128,20 +128,38 @@ class PagedAttention(TransformersCacheShim):
             for n in range(len(tables))
         ]
 
-    def index(self, layer: int, indexer: Indexer, _count: int) -> torch.Tensor:
-        """See `AttentionBackend.index` for shapes and dtypes."""
-        cached, parts = self.kv_cache.keys[index_layer(layer)], []
+    def sequences(self, _hidden: torch.Tensor) -> list[tuple[slice, torch.Tensor]]:
+        """See `AttentionBackend.sequences` for shapes and dtypes."""
+        return self._sequences
 
-        def store(tokens: slice, slots: Slots, seq_len: int, keys: torch.Tensor) -> torch.Tensor:
-            cached.index_copy_(0, self._slot_mapping[tokens], keys.transpose(0, 1))
-            return _select(cached, slots)[:, 0, :seq_len]
-
+    @cached_property
+    def _sequences(self) -> list[tuple[slice, torch.Tensor]]:
+        runs = []
         for row, (tokens, slots) in zip(self.batch.rows, self._rows, strict=True):
+            if isinstance(slots, slice):
+                slots = torch.arange(slots.start, slots.stop, device=self.kv_cache.device)[None]
             size = max(1, MAX_INDEX_PAIRS // (row.position + row.count))
             for begin in range(tokens.start, tokens.stop, size):
-                some = slice(begin, min(begin + size, tokens.stop))
-                seq_len = row.position + some.stop - tokens.start
-                parts.append(indexer(some, seq_len, partial(store, some, slots, seq_len)))
+                end = min(begin + size, tokens.stop)
+                runs.append((slice(begin, end), slots[0, : row.position + end - tokens.start]))
+        return runs
+
+    def pool(self, key: int, _values: torch.Tensor) -> torch.Tensor:
+        """See `AttentionBackend.pool` for shapes and dtypes."""
+        return self.kv_cache.keys[key]
+
+    def index(self, layer: int, indexer: Indexer, _count: int) -> torch.Tensor:
+        """See `AttentionBackend.index` for shapes and dtypes."""
+        cached = self.kv_cache.keys[extra_key(layer)]
+
+        def store(tokens: slice, slots: torch.Tensor, keys: torch.Tensor) -> torch.Tensor:
+            cached.index_copy_(0, self._slot_mapping[tokens], keys.transpose(0, 1))
+            return cached.index_select(0, slots).transpose(0, 1)
+
+        parts = [
+            indexer(tokens, len(slots), partial(store, tokens, slots))
+            for tokens, slots in self._sequences
+        ]
         # Only a short sequence has fewer, and all of its positions are chosen: so is position 0.
         width = max(part.shape[2] for part in parts)
         return torch.cat([F.pad(part, (0, width - part.shape[2])) for part in parts], dim=1)

@@ -17,6 +17,7 @@ import torch.nn.functional as F
 from torch import nn
 from transformers.integrations import hub_kernels
 
+from pxd.executors.torch.sparse import extra_key
 from pxd.wire import Row
 
 MAX_TOKENS = 512
@@ -32,8 +33,8 @@ State = dict[int, LayerState]
 """A request's state by layer; empty before its first token. A pass replaces a layer's entry and
 never writes into it, so a shallow copy is a snapshot."""
 
-Mixer = Callable[[torch.Tensor, "MixerCache"], torch.Tensor]
-"""Takes and returns float ``(requests, tokens, hidden)``."""
+Mixer = Callable[[Sequence[torch.Tensor], "MixerCache"], torch.Tensor]
+"""Takes float ``(requests, tokens, hidden)``, perhaps with token ids, and returns the same."""
 
 
 def state_bytes(state: State) -> int:
@@ -109,16 +110,16 @@ class RecurrentBatch:
             some = tokens[first : first + MAX_DECODES]
             self._calls.append(_Call([decodes[token] for token in some], some))
 
-    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
-        """Takes and returns float ``(1, tokens, hidden)``."""
-        output = torch.empty_like(hidden)
+    def mix(self, layer: int, mixer: Mixer, *inputs: torch.Tensor) -> torch.Tensor:
+        """See `AttentionBackend.mix` for shapes and dtypes."""
+        output = torch.empty_like(inputs[0])
         for states, tokens in self._calls:
             before = [state.get(layer, {}) for state in states]
             cache = MixerCache(
                 {name: torch.cat([one[name] for one in before]) for name in before[0]}
             )
-            inputs = hidden[0, tokens].unflatten(0, (len(states), -1))
-            output[0, tokens] = mixer(inputs, cache).flatten(0, 1).to(output.dtype)
+            some = [each[0, tokens].unflatten(0, (len(states), -1)) for each in inputs]
+            output[0, tokens] = mixer(some, cache).flatten(0, 1).to(output.dtype)
             for index, state in enumerate(states):
                 # A view would keep the memory of all requests, or of all chunks of a row.
                 state[layer] = {
@@ -143,28 +144,41 @@ def route_mixers(layer: nn.Module) -> None:
         module.forward = partial(_forward, module)
 
 
-def _forward(module: Any, hidden_states: torch.Tensor, **kwargs: Any) -> torch.Tensor:
-    backend = kwargs.pop(_cache_argument(type(module).forward))
-    return call_mixer(module, hidden_states, backend, **kwargs)
+def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+    parameters = _parameters(type(module).forward)
+    kwargs |= zip(parameters, args, strict=False)
+    inputs = [kwargs[name] for name in ("hidden_states", "input_ids") if name in parameters]
+    return call_mixer(module, inputs, kwargs[_cache_argument(module)])
 
 
-def call_mixer(module: Any, hidden: torch.Tensor, backend: Any, **kwargs: Any) -> torch.Tensor:
-    """Run a mixer on float ``(1, tokens, hidden)``, through the `mix` of a `backend` if there is
-    one. Returns the same shape."""
+def call_mixer(module: Any, inputs: Sequence[torch.Tensor], backend: Any) -> torch.Tensor:
+    """Run a mixer on float ``(1, tokens, hidden)``, and on token ids ``(1, tokens)`` if it
+    `takes_tokens`, through the `mix` of a `backend` if there is one. It needs no mask, as nothing
+    is padded. Returns the shape of the first."""
 
-    def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
-        own = kwargs | {_cache_argument(type(module).forward): cache}
-        with _kernels_for(some.device):
-            output: torch.Tensor = type(module).forward(module, some, **own)
+    def mixer(some: Sequence[torch.Tensor], cache: MixerCache | None) -> torch.Tensor:
+        with _kernels_for(some[0].device):
+            own = type(module).forward
+            output: torch.Tensor = own(module, *some, **{_cache_argument(module): cache})
         return output
 
-    return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
+    key = extra_key(module.layer_idx) if takes_tokens(module) else module.layer_idx
+    return mixer(inputs, None) if backend is None else backend.mix(key, mixer, *inputs)
+
+
+def takes_tokens(mixer: nn.Module) -> bool:
+    """Whether it embeds n-grams. Its layer then has another mixer, too."""
+    return "input_ids" in _parameters(type(mixer).forward)
+
+
+def _cache_argument(mixer: nn.Module) -> str:
+    known = _parameters(type(mixer).forward)
+    return "cache_params" if "cache_params" in known else "past_key_values"
 
 
 @cache
-def _cache_argument(forward: Any) -> str:
-    known = inspect.signature(forward).parameters
-    return "cache_params" if "cache_params" in known else "past_key_values"
+def _parameters(forward: Any) -> list[str]:
+    return [*inspect.signature(forward).parameters][1:]
 
 
 @contextmanager

@@ -4,7 +4,7 @@ import torch
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention
-from pxd.executors.torch.recurrent import RecurrentBatch, call_mixer, mixers_of
+from pxd.executors.torch.recurrent import RecurrentBatch, call_mixer, mixers_of, takes_tokens
 from pxd.executors.torch.stage import TorchStage
 from pxd.wire import Row
 
@@ -22,12 +22,14 @@ def try_recurrence(stage: TorchStage) -> None:
     count, source = sum(row.count for row in CHUNKS), torch.Generator().manual_seed(0)
     hidden = torch.randn(1, count, stage.hidden_size, generator=source)
     hidden = hidden.to(stage.device, stage.dtype)
+    tokens = torch.arange(count, device=stage.device)[None]
     tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
     for number, layer in stage.own_layers.items():
         for mixer in mixers_of(layer):
+            inputs = [hidden, tokens] if takes_tokens(mixer) else [hidden[..., : stage.stream_size]]
             with torch.inference_mode():
-                whole = call_mixer(mixer, hidden, UncachedAttention()).float()
-                chunked = call_mixer(mixer, hidden, RecurrentBatch(CHUNKS, {0: {}})).float()
+                whole = call_mixer(mixer, inputs, UncachedAttention()).float()
+                chunked = call_mixer(mixer, inputs, RecurrentBatch(CHUNKS, {0: {}})).float()
             error = float(((chunked - whole).norm(dim=-1) / whole.norm(dim=-1)).max())
             if error > tolerance:  # Steps will report values that are not finite.
                 raise ExecutorError(

@@ -5,13 +5,13 @@ from typing import Any
 
 import torch
 from torch import nn
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 from transformers.initialization import no_init_weights
 from transformers.utils import logging as transformers_logging
 
 from pxd.executors.checkpoints import UNREADABLE
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.torch import sparse
+from pxd.executors.torch import own_attention, sparse
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.split import FEED_FORWARD
 from pxd.models.config import read_json
@@ -77,6 +77,7 @@ def model_class(config: Any) -> type[nn.Module]:
     text = config.get_text_config()
     kinds = {*(getattr(text, "layer_types", None) or ())}
     indexed = {"indexed_attention"} if text.model_type in sparse.FAMILIES else set()
+    indexed |= own_attention.FAMILIES.get(text.model_type, set())
     unknown = sorted(kinds - _KNOWN_LAYERS - _RECURRENT_LAYERS - indexed)
     if unknown:
         raise ExecutorError(
@@ -86,6 +87,8 @@ def model_class(config: Any) -> type[nn.Module]:
     if text.model_type == "jamba":  # The trial at load would find it, but only after planning.
         raise ExecutorError("transformers' jamba does not continue a prompt from its state")
     mapping = AutoModelForCausalLM._model_mapping
+    if config.model_type == "glm5_next":  # It has no class for text alone.
+        mapping = AutoModelForImageTextToText._model_mapping
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")
     found: type[nn.Module] = mapping[type(config)]

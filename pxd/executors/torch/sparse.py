@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 FAMILIES = ("deepseek_v32", "glm_moe_dsa")
-"""Others choose blocks or pooled positions. The trial at load is too short to notice that."""
+"""Others choose blocks or pooled positions, which the trial at load is too short to notice."""
 
 Store = Callable[[torch.Tensor], torch.Tensor]
 """Stores float keys ``(1, n, dim)``, and returns all of their sequence, ``(1, seq_len, dim)``."""
@@ -22,9 +22,18 @@ Indexer = Callable[[slice, int, Store], torch.Tensor]
 chosen positions, int32 ``(1, n, k)``. If there are too few, some lie after their token."""
 
 
-def index_layer(layer: int) -> int:
-    """The number under which a layer's indexer stores its keys."""
-    return ~layer
+_PARTS_APART = 1 << 20
+
+
+def extra_key(layer: int, part: int = 0) -> int:
+    """The number under which a layer stores something else than its plain KV or state, such as the
+    keys of its indexer."""
+    return ~(layer + part * _PARTS_APART)
+
+
+def layer_of(key: int) -> int:
+    """The layer that stores something under its own number or an `extra_key`."""
+    return key if key >= 0 else ~key % _PARTS_APART
 
 
 class _IndexerCache(NamedTuple):

@@ -7,15 +7,18 @@ that crosses a cut.
 """
 
 import inspect
-from typing import Any, NamedTuple
+import math
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import nn
+from torch.fx.experimental import _config as fx_config
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention, attention_backend
+from pxd.executors.torch.own_attention import own_attention_of, route_own_attention
 from pxd.executors.torch.recurrent import State, route_mixers
-from pxd.executors.torch.sparse import index_layer, route_indexers
+from pxd.executors.torch.sparse import extra_key, layer_of, route_indexers
 from pxd.models.describe import Checkpoint
 
 DRY_RUN_TOKENS = 3
@@ -27,7 +30,7 @@ class TorchSplitPlan(NamedTuple):
     """The result of a dry run."""
 
     layers: int
-    hidden_size: int
+    hidden_shape: tuple[int, ...]  # of a token between layers, with all residual streams
     vocab_size: int
     splits: tuple[int, ...]  # layers before which the model may be cut
     shapes: dict[int, tuple[int, int, int]]  # by layer: kv_heads, key and value head_dim
@@ -37,10 +40,13 @@ class TorchSplitPlan(NamedTuple):
     tuples: int  # the length of the tuple that begins with a layer's hidden state; 0 if it has none
     states: State  # on the meta device
 
+    @property
+    def hidden_size(self) -> int:
+        return math.prod(self.hidden_shape)
+
     def kv_shapes(self, start: int, end: int) -> dict[int, tuple[int, int, int]]:
         """The `shapes` that layers [start, end) store, with those of their indexers."""
-        stored = (key for layer in range(start, end) for key in (layer, index_layer(layer)))
-        return {key: self.shapes[key] for key in stored if key in self.shapes}
+        return {key: shape for key, shape in self.shapes.items() if start <= layer_of(key) < end}
 
     def state_layout(self, start: int, end: int, dtype: torch.dtype) -> State:
         """A request's state in layers [start, end) of a model in `dtype`, on the meta device."""
@@ -51,14 +57,16 @@ class TorchSplitPlan(NamedTuple):
                 for name, dry in tensors.items()
             }
             for layer, tensors in self.states.items()
-            if start <= layer < end
+            if start <= layer_of(layer) < end
         }
 
 
 def route(layer: nn.Module) -> None:
     """Make the parts of a decoder layer that must see one request at a time ask the backend."""
     route_mixers(layer)
-    route_indexers(layer)
+    if own_attention_of(layer) is None:
+        route_indexers(layer)
+    route_own_attention(layer)
 
 
 def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
@@ -81,7 +89,7 @@ def plan_stages(model: Any, checkpoint: Checkpoint) -> TorchSplitPlan:
         plan = plan_split(model, checkpoint.layers)
         kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
         feed_forward = {layer for layer, kind in enumerate(kinds) if kind in FEED_FORWARD}
-        if set(range(plan.layers)) - {*plan.shapes, *plan.states, *feed_forward}:
+        if set(range(plan.layers)) - {*map(layer_of, plan.shapes), *plan.states, *feed_forward}:
             raise ValueError("some of its layers have neither attention nor recurrent state")
     except Exception as error:
         raise ExecutorError(
@@ -110,7 +118,9 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     tokens = torch.zeros(1, DRY_RUN_TOKENS, dtype=torch.long, device="meta")
     positions = torch.arange(DRY_RUN_TOKENS, device="meta")[None]
     try:
-        with torch.enable_grad(), attention_backend(backend):
+        # Some indexers select by a mask, whose values a dry run does not know.
+        all_selected = cast(Any, fx_config).patch(meta_nonzero_assume_all_nonzero=True)
+        with torch.enable_grad(), attention_backend(backend), all_selected:
             logits = model(
                 input_ids=tokens, position_ids=positions, past_key_values=backend, use_cache=True
             ).logits
@@ -120,7 +130,9 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     if run.called != list(layers):
         raise ValueError("its layers are not called once each and in order")
     hidden = run.hidden[0]
-    if hidden.ndim != 3 or any(output.shape != hidden.shape for output in run.hidden):
+    if hidden.shape[:2] != tokens.shape or any(
+        output.shape != hidden.shape for output in run.hidden
+    ):
         raise ValueError("its layers do not all return the same kind of hidden state")
     if {layer for layer in backend.shapes if layer >= 0} != backend.params.keys():
         raise ValueError("its layers allow no other attention code")
@@ -128,15 +140,20 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     crossed = {
         layer
         for layer, params in backend.params.items()
-        if params.chosen is not None and index_layer(layer) not in backend.shapes
+        if params.chosen is not None and extra_key(layer) not in backend.shapes
     }
+    for number, layer in enumerate(layers):
+        if getattr(own_attention_of(layer), "indexer", True) is None:
+            crossed.add(number)
+        if _needs_tokens(layer):
+            crossed.update(range(1, number + 1))
     for user, result in enumerate([*run.hidden, logits]):
         for source in run.sources(result):
             # The source is known from its layer's stage on, and must still be known in the user's.
             crossed.update(range(source + 1, user + 1))
     return TorchSplitPlan(
         layers=count,
-        hidden_size=hidden.shape[-1],
+        hidden_shape=tuple(hidden.shape[2:]),
         vocab_size=logits.shape[-1],
         splits=tuple(cut for cut in range(1, count) if cut not in crossed),
         shapes=backend.shapes,
@@ -145,6 +162,14 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         idle=[name for name, module in weighted if module not in run.before],
         tuples=run.tuples,
         states=backend.states,
+    )
+
+
+def _needs_tokens(layer: nn.Module) -> bool:
+    """Whether a layer embeds token ids, or chooses experts by them. Only the first stage has them,
+    and they leave no gradient."""
+    return any(
+        isinstance(part, nn.Embedding) or hasattr(part, "tid2eid") for part in layer.modules()
     )
 
 

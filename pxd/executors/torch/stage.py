@@ -7,6 +7,7 @@ the incoming hidden state; the last own layer's output is captured.
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -84,7 +85,7 @@ def stage_class(
 
 
 def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
-    _, layers = find_layers(model, plan.layers)
+    prefix, layers = find_layers(model, plan.layers)
     boundary = _Boundary(layers)
     for number in range(plan.layers):
         if start <= number < end:
@@ -103,13 +104,20 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
             if not (end == plan.layers and tied and model.get_submodule(name) is embedding)
         ]
     if end < plan.layers:
-        removed += plan.back
+        # Whole, as the parts of a module that joins residual streams depend on each other's shapes.
+        removed += {_outermost(name, prefix) for name in plan.back}
         layers[end - 1].register_forward_hook(_tap(boundary))
     elif model.base_model is not model:
         model.base_model.register_forward_hook(_tap(boundary))
     for name in removed:
         model.set_submodule(name, _RemovedModule())
     return boundary
+
+
+def _outermost(name: str, layers: str) -> str:
+    """The largest module that contains the module `name`, but not the list of `layers`."""
+    parents = accumulate(name.split("."), "{}.{}".format)
+    return next((one for one in parents if not layers.startswith(f"{one}.")), name)
 
 
 def _tap(boundary: _Boundary) -> Any:
@@ -128,7 +136,12 @@ class TorchStage:
         self.first, self.last = start == 0, end == plan.layers
         self.hidden_size, self.vocab_size = plan.hidden_size, plan.vocab_size
         self.shapes = plan.kv_shapes(start, end)
-        self.dtype: torch.dtype = model.dtype
+        text = model.config.get_text_config()
+        self.stream_size: int = (
+            text.hidden_size if hasattr(text, "hc_count") else plan.hidden_shape[-1]
+        )
+        self._embeds_ngrams = bool(getattr(text, "ple_layer_ids", None))
+        self.dtype: torch.dtype = model.config.dtype  # Some weights may be kept in float32.
         self.device: torch.device = model.device
         self.state_layout = plan.state_layout(start, end, self.dtype)
         self._boundary: _Boundary = model.stage_boundary
@@ -175,7 +188,11 @@ class TorchStage:
         if self.first:
             kwargs["input_ids"] = inputs[None].long()
         else:
-            kwargs["inputs_embeds"] = self._boundary.incoming = inputs[None].to(self.dtype)
+            hidden = inputs[None].to(self.dtype)
+            self._boundary.incoming = hidden.unflatten(2, self._plan.hidden_shape)
+            kwargs["inputs_embeds"] = hidden[..., : self.stream_size]
+            if self._embeds_ngrams:  # only in the first stage, but the model asks for token ids
+                kwargs["ple_input_ids"] = positions[None]
         if not self.last:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None
@@ -188,4 +205,4 @@ class TorchStage:
             return logits[0]
         if outgoing is None:
             raise RuntimeError("the model did not call the last layer of this stage")
-        return outgoing[0].to(self.dtype)
+        return outgoing[0].flatten(1).to(self.dtype)
