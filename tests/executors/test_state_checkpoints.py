@@ -1,4 +1,4 @@
-"""Recurrent layers and sliding windows on MLX, with the real scheduler: whatever is cached,
+"""Recurrent layers and sliding windows, with the real scheduler: whatever is cached,
 preempted, rolled back or offloaded, the output is that of a run without any of this."""
 
 import random
@@ -20,14 +20,17 @@ pytestmark = pytest.mark.slow
 TEXT = random.Random(1).choices(range(5, 90), k=400)
 # In three stages, some have only state, and some only KV.
 MODELS = {"qwen3_5": (0, 6), "qwen3_5 in stages": (0, 1, 2, 6), "gpt_oss in stages": (0, 1, 2, 6)}
+MODELS["qwen3_5 on torch"] = 0, 2, 3, 6
 
 
 @pytest.fixture(scope="module", params=MODELS)
 def pipeline(request: Any, tmp_path_factory: pytest.TempPathFactory) -> ScheduledPipeline:
     directory: Path = tmp_path_factory.mktemp("state")
+    kind = "torch" if request.param.endswith("torch") else "mlx"
+    pytest.importorskip(kind)
     path = make_tiny_model(request.param.split()[0], directory / "model")
     offloading = {"offload_bytes": 1 << 24, "offload_directory": str(directory / "kv")}
-    return ScheduledPipeline.load(path, MODELS[request.param], **offloading)
+    return ScheduledPipeline.load(path, MODELS[request.param], [kind], **offloading)
 
 
 def uncached(pipeline: ScheduledPipeline, prompt: Sequence[int], count: int) -> Output:

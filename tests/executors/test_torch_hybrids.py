@@ -5,12 +5,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
-from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
+from pxd.wire import SamplingParams
 from tests.executors.pipeline import Pipeline, new_engine
 
 torch = pytest.importorskip("torch")
@@ -99,34 +97,6 @@ def test_logits_are_those_of_transformers(
     monkeypatch.setattr(recurrent, "MAX_DECODES", 2)
     monkeypatch.setattr(paged_attention, "MAX_INDEX_PAIRS", 200)
     Compared(make(architecture, tmp_path), cuts).mixed_batches()
-
-
-def test_a_request_resumes_from_a_checkpoint(tmp_path: Path) -> None:
-    compared = Compared(make("qwen3_5", tmp_path), [])
-    [engine], text = compared.pipeline.engines, TEXTS[1]
-    blocks = tuple(range(10, 10 + engine.runner.kv_cache.spec.state_blocks))
-
-    def run(request: int, start: int, end: int, **fields: Any) -> None:
-        tokens = np.array(text[start:end], "<i4")
-        rows, tensor = (Row(request, start, end - start, 1),), Tensor("i32", tokens.shape)
-        step = Step(pipeline="p", session=1, step=0, rows=rows, tensor=tensor, **fields)
-        [sampled] = engine.step(step, tokens.tobytes())
-        for token, score in sampled.logprobs.top:
-            assert score == pytest.approx(compared.wanted[1][end - 1, token], abs=2e-3)
-
-    saved = StateCheckpoint(1, BLOCK_TOKENS, blocks)
-    new, table = NewRequest(1, SCORED[1]), NewBlocks(1, (0, 1))
-    run(1, 0, BLOCK_TOKENS, new_requests=(new,), new_blocks=(table,), saves=(saved,))
-    run(1, BLOCK_TOKENS, BLOCK_TOKENS + 1)
-    for request, count in ((2, 1), (3, 5)):
-        run(
-            request,
-            BLOCK_TOKENS,
-            BLOCK_TOKENS + count,
-            new_requests=(NewRequest(request, SCORED[1], cached=BLOCK_TOKENS, hits=(0,)),),
-            new_blocks=(NewBlocks(request, (0, request)),),
-            restores=(StateCheckpoint(request, BLOCK_TOKENS, blocks),),
-        )
 
 
 @pytest.mark.parametrize(

@@ -109,7 +109,6 @@ class StatefulTorchKVCache(TorchKVCache):
         super().__init__(shapes, num_blocks, dtype, device)
         self._layout = layout
         self.spec = self.spec._replace(
-            prefix_cache=False,  # The head does not save checkpoints yet.
             state_bytes=state_bytes(layout),
             block_bytes=super().block_format().nbytes,
             max_requests=max_requests,
