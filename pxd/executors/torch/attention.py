@@ -247,7 +247,7 @@ def _with_sinks_on_cpu(
     keys, values, mask = keys[:, :, span], values[:, :, span], mask[:, None, :, span]
     if shape[2] == 1:  # The heads pose as a sequence, so that each key is read once.
         queries = queries.reshape(shape[0], keys.shape[1], -1, shape[3])
-    if is_slow(keys, queries.shape[2]):
+    if is_slow(keys, shape[2]):
         queries, keys, values = queries.float(), keys.float(), values.float()
     added = torch.zeros(mask.shape, dtype=queries.dtype).masked_fill_(~mask, -torch.inf)
     output, log_sum = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
