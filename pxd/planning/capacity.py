@@ -59,11 +59,14 @@ class StageSizes:
         if not model.is_consistent:
             raise ValueError("a model needs one or more layers and each value for each of them")
         self.model = model
-        self.min_kv_tokens = min_kv_tokens
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
         self._weights = tuple(accumulate(model.layer_bytes, initial=0))
-        self._kv = tuple(accumulate(model.kv_bytes_per_token, initial=0))
+        states = model.state_bytes or (0,) * model.layers
+        per_layer = zip(model.kv_bytes_per_token, states, strict=True)
+        self._kv = tuple(
+            accumulate((kv * min_kv_tokens + state for kv, state in per_layer), initial=0)
+        )
 
     def weights(self, start: int, end: int) -> int:
         """Bytes of layers [start, end) and of the model's ends that come with them."""
@@ -71,15 +74,15 @@ class StageSizes:
         last = end == self.model.layers
         return layers + self.model.ends_bytes(embedding=start == 0, lm_head=last)
 
-    def kv_per_token(self, start: int, end: int) -> int:
-        """Bytes of KV that one position takes in layers [start, end)."""
+    def min_kv(self, start: int, end: int) -> int:
+        """Bytes of KV and state that a request of `min_kv_tokens` takes in layers [start, end)."""
         return self._kv[end] - self._kv[start]
 
     def fits(self, budget: Budget, start: int, end: int) -> bool:
         return (
             end - start <= budget.layers
             and self.weights(start, end) <= budget.weights
-            and self.kv_per_token(start, end) * self.min_kv_tokens <= budget.kv
+            and self.min_kv(start, end) <= budget.kv
         )
 
     def reach(self, budget: Budget, position: int) -> int:

@@ -129,7 +129,7 @@ class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     The shares have no defaults on purpose: every capacity depends on them, so whoever plans says
     what they are. A stage must have KV capacity for at least `min_kv_tokens` positions of its
-    layers.
+    layers, and for the state of one request.
     """
 
     weight_share: Annotated[float, msgspec.Meta(gt=0, le=1)]

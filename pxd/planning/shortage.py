@@ -55,5 +55,5 @@ def _memory_from(sizes: StageSizes, settings: PlanSettings, start: int, expansio
     """Offered memory of which the shares would hold the layers from `start` on."""
     end = sizes.model.layers
     weights = sizes.weights(start, end) * expansion / settings.weight_share
-    kv = sizes.kv_per_token(start, end) * sizes.min_kv_tokens / settings.kv_share
+    kv = sizes.min_kv(start, end) / settings.kv_share
     return math.ceil(max(weights, kv))

@@ -157,4 +157,5 @@ def check_memory(inputs: PlanInputs, node: str, start: int, end: int) -> None:
     assert start < end
     assert weights <= math.floor(memory * settings.weight_share)
     kv = sum(model.kv_bytes_per_token[start:end]) * settings.min_kv_tokens
+    kv += sum(model.state_bytes[start:end])
     assert kv <= math.floor(memory * settings.kv_share)

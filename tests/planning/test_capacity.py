@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.capacity import budget_of, left_over, max_copies
+from pxd.planning.capacity import Budget, StageSizes, budget_of, left_over, max_copies
 from pxd.planning.model import NodeOffer
 
 from .clusters import GIB, SETTINGS, model_of
@@ -37,3 +37,10 @@ def test_how_often_the_layers_fit_at_most() -> None:
     assert max_copies((whole, replace(whole, max_layers=3)), MODEL, SETTINGS) == 1
     assert max_copies((replace(whole, memory=18 * GIB),), MODEL, SETTINGS) == 0
     assert max_copies((whole,) * 3, MODEL, SETTINGS) == 3
+
+
+def test_a_stage_must_have_room_for_the_state_of_one_request() -> None:
+    model = replace(MODEL, kv_bytes_per_token=(0, 0, 0, 2), state_bytes=(500, 500, 500, 0))
+    sizes, budget = StageSizes(model, 100), Budget(weights=1 << 50, kv=1200, layers=4)
+    assert [sizes.fits(budget, start, 4) for start in range(3)] == [False, True, True]
+    assert not sizes.fits(budget, 0, 3)

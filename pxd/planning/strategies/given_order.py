@@ -66,7 +66,7 @@ def cut_chain(
     only if no cut of the model fits this order. Takes len(budgets) * len(cuts)^2 steps at most.
     """
     model, cuts, last = sizes.model, sizes.cuts, len(budgets) - 1
-    kv_bytes = sizes.kv_per_token(0, model.layers) * sizes.min_kv_tokens
+    kv_bytes = sizes.min_kv(0, model.layers)
     capacities = []
     for index, budget in enumerate(budgets):
         memory = layer_capacity(budget.weights, model, embedding=index == 0, lm_head=index == last)

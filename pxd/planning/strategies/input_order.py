@@ -94,7 +94,7 @@ def _whole_model(sizes: StageSizes, *, cautious: bool) -> Budget:
     pieces = list(pairwise(sizes.cuts)) if cautious else [(0, sizes.model.layers)]
     return Budget(
         weights=len(pieces) * max(1, *(sum(sizes.model.layer_bytes[a:b]) for a, b in pieces)),
-        kv=len(pieces) * max(sizes.kv_per_token(a, b) for a, b in pieces) * sizes.min_kv_tokens,
+        kv=len(pieces) * max(sizes.min_kv(a, b) for a, b in pieces),
         layers=len(pieces) * max(b - a for a, b in pieces),
     )
 
