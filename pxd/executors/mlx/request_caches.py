@@ -30,7 +30,10 @@ class RequestCaches:
 
 
 class DecodeBatch:
-    """Requests that share batch caches; row i belongs to `members[i]`."""
+    """Requests that share batch caches; row i belongs to `members[i]`.
+
+    Caches are copied one layer at a time: all at once would double their memory for a moment.
+    """
 
     def __init__(self, members: Sequence[RequestCaches]) -> None:
         self.members: list[RequestCaches] = []
@@ -40,12 +43,14 @@ class DecodeBatch:
     def join(self, newcomers: Sequence[RequestCaches]) -> None:
         """Append requests that have caches of their own."""
         alone = [own_caches(request) for request in newcomers]
-        merged = [rows[0].merge(list(rows)) for rows in zip(*alone, strict=True)]
-        if self.members:
-            for cache, other in zip(self.caches, merged, strict=True):
-                cache.extend(other)
-        else:
-            self.caches = merged
+        for layer in range(len(alone[0])):
+            merged = alone[0][0].merge([caches.pop(0) for caches in alone])
+            if self.members:
+                self.caches[layer].extend(merged)
+            else:
+                self.caches.append(merged)
+            del merged
+            mx.eval(self.caches[layer].state)
         self.members.extend(newcomers)
         for request in newcomers:
             request.caches, request.batch = None, self
@@ -53,24 +58,23 @@ class DecodeBatch:
     def leave(self, leavers: Iterable[RequestCaches], *, keep_caches: bool) -> None:
         """Take requests out; with `keep_caches`, each keeps its row as its own caches."""
         leaving = {id(request) for request in leavers}
-        for row, request in enumerate(self.members):
-            if id(request) in leaving:
-                request.caches = (
-                    [cache.extract(row) for cache in self.caches] if keep_caches else None
-                )
-                request.batch = None
-                if request.caches:
-                    # Otherwise this request would keep the whole batch's arrays alive.
-                    compact(request.caches)
-                    mx.eval([cache.state for cache in request.caches])
         staying = [row for row, request in enumerate(self.members) if id(request) not in leaving]
+        left = [row for row, request in enumerate(self.members) if id(request) in leaving]
+        kept: dict[int, Caches] = {row: [] for row in left if keep_caches}
+        for layer in range(len(self.caches)):
+            cache = self.caches[layer] if staying else self.caches.pop(0)
+            changed = [cache.extract(row) for row in kept]
+            # Otherwise these requests would keep the whole batch's arrays alive.
+            compact(changed)
+            for caches, own in zip(kept.values(), changed, strict=True):
+                caches.append(own)
+            if staying:
+                cache.filter(mx.array(staying))
+                changed.append(cache)
+            mx.eval([each.state for each in changed])
+        for row in left:
+            self.members[row].caches, self.members[row].batch = kept.get(row), None
         self.members = [self.members[row] for row in staying]
-        if not staying:
-            self.caches = []
-            return
-        for cache in self.caches:
-            cache.filter(mx.array(staying))
-        mx.eval([cache.state for cache in self.caches])
 
 
 def own_caches(request: RequestCaches) -> Caches:
