@@ -1,8 +1,10 @@
 """Recurrent and sparse layers on PyTorch, against transformers without any cache."""
 
 import json
+import sys
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +17,8 @@ torch = pytest.importorskip("torch")
 
 from safetensors.torch import load_file, save_file  # noqa: E402
 from transformers import AutoConfig  # noqa: E402
+from transformers.integrations.hub_kernels import use_kernel_func_from_hub_with_fallback  # noqa: E402
+from transformers.models.lfm2 import modeling_lfm2  # noqa: E402
 
 from pxd.executors.torch import paged_attention, recurrent  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
@@ -37,14 +41,18 @@ CHANGES: dict[str, dict[str, Any]] = {
 class Compared:
     """A pipeline whose every sample is compared with transformers."""
 
-    def __init__(self, path: Path, cuts: Sequence[int], layers: int = LAYERS) -> None:
+    def __init__(self, path: Path) -> None:
         own = auto_class(AutoConfig.from_pretrained(path)).from_pretrained(
             path, dtype=torch.float32
         )
         with torch.inference_mode():
             logits = own(torch.tensor([*TEXTS.values()]), use_cache=False).logits
         self.wanted = dict(zip(TEXTS, logits.log_softmax(-1).numpy(), strict=True))
-        self.pipeline = Pipeline.load(path, layers, cuts, kinds=["torch"])
+        self._path = path
+
+    def load(self, cuts: Sequence[int]) -> "Compared":
+        self.pipeline = Pipeline.load(self._path, LAYERS, cuts, kinds=["torch"])
+        return self
 
     def step(self, *rows: tuple[int, int, int, int], **kwargs: Any) -> None:
         """Run rows of (request, start, end, num_samples)."""
@@ -96,7 +104,7 @@ def test_logits_are_those_of_transformers(
     monkeypatch.setattr(recurrent, "MAX_TOKENS", 17)
     monkeypatch.setattr(recurrent, "MAX_DECODES", 2)
     monkeypatch.setattr(paged_attention, "MAX_INDEX_PAIRS", 200)
-    Compared(make(architecture, tmp_path), cuts).mixed_batches()
+    Compared(make(architecture, tmp_path)).load(cuts).mixed_batches()
 
 
 @pytest.mark.parametrize(
@@ -117,7 +125,7 @@ def test_no_cut_parts_a_layer_from_its_indexer_or_from_token_ids(
 
 def test_deepseek_v4_loads_with_the_names_of_its_makers(tmp_path: Path) -> None:
     path = make("deepseek_v4", tmp_path)
-    compared = Compared(path, [])
+    compared = Compared(path)
     tensors = {
         name.removeprefix("model.")
         .replace("embed_tokens", "embed")
@@ -125,22 +133,48 @@ def test_deepseek_v4_loads_with_the_names_of_its_makers(tmp_path: Path) -> None:
         for name, one in load_file(path / "model.safetensors").items()
     }
     save_file(tensors, path / "model.safetensors", {"format": "pt"})
-    compared.pipeline = Pipeline.load(path, LAYERS, [2, 4], kinds=["torch"])
-    compared.step((1, 0, 20, 1))
+    compared.load([2, 4]).step((1, 0, 20, 1))
 
 
-def test_the_language_model_of_a_multimodal_checkpoint_is_served(tmp_path: Path) -> None:
-    path = make("qwen3_5", tmp_path)
-    compared = Compared(path, [])
+@pytest.mark.parametrize(
+    ("outer", "inner", "prefix"),
+    [
+        ("qwen3_5", "qwen3_5", "model.language_model."),
+        ("kimi_k25", "deepseek_v3", "language_model.model."),
+        ("mistral3", "llama", "language_model.model."),
+    ],
+)
+def test_the_language_model_of_a_multimodal_checkpoint_is_served(
+    tmp_path: Path, outer: str, inner: str, prefix: str
+) -> None:
+    path = make(inner, tmp_path)
+    compared = Compared(path)
     tensors = {
-        name.replace("language_model.", "").replace("model.", "model.language_model."): tensor
+        name.replace("language_model.", "").replace("model.", prefix): tensor
         for name, tensor in load_file(path / "model.safetensors").items()
     }
-    others = {"model.visual.pos_embed.weight": torch.ones(2), "mtp.fc.weight": torch.ones(2)}
+    others = {"vision_tower.pos_embed.weight": torch.ones(2), "mtp.fc.weight": torch.ones(2)}
     save_file(tensors | others, path / "model.safetensors", {"format": "pt"})
-    assert "text_config" in json.loads((path / "config.json").read_text())
-    compared.pipeline = Pipeline.load(path, LAYERS, [4], kinds=["torch"])
-    compared.step((1, 0, 20, 1))
+    config = json.loads((path / "config.json").read_text())
+    wrapped = {"model_type": outer, "text_config": config.get("text_config", config)}
+    (path / "config.json").write_text(json.dumps(wrapped))
+    compared.load([4]).step((1, 0, 20, 1))
+
+
+def test_kernels_for_gpus_are_left_alone_on_other_devices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def on_a_gpu_only(*_: Any, **__: Any) -> None:
+        raise AssertionError("no GPU")
+
+    monkeypatch.setitem(sys.modules, "kernel", SimpleNamespace(convolve=on_a_gpu_only))
+    prefer_kernel = use_kernel_func_from_hub_with_fallback("convolve", "kernel")
+    monkeypatch.setattr(
+        modeling_lfm2, "causal_conv1d_fn", prefer_kernel(modeling_lfm2.causal_conv1d_fn)
+    )
+    with pytest.raises(AssertionError, match="no GPU"):
+        modeling_lfm2.causal_conv1d_fn()
+    assert Pipeline.load(make("lfm2", tmp_path), LAYERS, kinds=["torch"]).generate([1, 2, 3], 1)
 
 
 def test_a_mixer_that_forgets_its_state_between_chunks_is_refused(

@@ -32,7 +32,7 @@ from pxd.executors.torch.kv_cache import StatefulTorchKVCache, TorchKVCache, ele
 from pxd.executors.torch.mlx_layout import from_mlx, is_quantized
 from pxd.executors.torch.packed import packable, packed_in, weight_bytes
 from pxd.executors.torch.packed_experts import packable_experts
-from pxd.executors.torch.recurrent import state_bytes
+from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
 from pxd.executors.torch.recurrent_trial import try_recurrence
 from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.runner import TorchRunner
@@ -154,6 +154,9 @@ def load_stage(
         )
         use_linear(model)
         stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
+        if device.type == "cpu":
+            for layer in stage.own_layers.values():
+                widen_convolutions(layer)
         try_recurrence(stage)
         try_attention(stage)
         for weight in packed_in(model):

@@ -138,6 +138,15 @@ def mixers_of(layer: nn.Module) -> list[Any]:
     ]
 
 
+def widen_convolutions(layer: nn.Module) -> None:
+    """Make a loaded layer's mixers convolve in float32; they convert their inputs to the weight's
+    type. In 16 bits a CPU convolves each channel apart, which takes longer than the whole layer."""
+    for mixer in mixers_of(layer):
+        for part in mixer.children():
+            if isinstance(part, nn.Conv1d) and not takes_tokens(mixer):
+                part.float()
+
+
 def route_mixers(layer: nn.Module) -> None:
     """Make a decoder layer's mixers run through the `mix` of the pass's `AttentionBackend`."""
     for module in mixers_of(layer):
