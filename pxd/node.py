@@ -239,8 +239,9 @@ class Node:
         if asked := self.settings.model or self.cluster.state.asked:
             serves = (asked,)
         if serves == (DEFAULT_MODEL,):
-            best = (await self.recommendations())[0]
-            better = "" if best.missing else best.name
+            better = next(
+                (each.name for each in await self.recommendations() if not each.missing), ""
+            )
         return Started(self._http_url, serves, better)
 
     def invite(self) -> identity.InvitationStatus:

@@ -1,57 +1,205 @@
-"""Regenerates pxd/models/catalogue.json from the config.json of each repository on the hub.
+"""Finds out which executors run each repository of pxd/models/catalogue.json, and writes it there.
 
-To add a model, add its name, repository and strengths there, with `"config": {}`, and run this.
+An executor must describe the real configuration and find a cut in it. It must also load a small
+model of that configuration, with random weights under the repository's kind of tensor names.
+Of the makers' quantisations, only MXFP4 is loaded; tests/executors/test_formats.py has the others.
+
+To add a model, add its name, strengths and repositories' ids, and run this with --hub.
 """
 
 import argparse
 import json
-from collections.abc import Callable
+import shutil
+import subprocess
+import sys
+from copy import deepcopy
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 from huggingface_hub import hf_hub_download
+from safetensors.numpy import load_file, save_file
 
+from pxd.executors.backends import Backend
+from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalogue
-from pxd.planning.cost.config import cost_from_config
+from pxd.models.chunks import SIDE_DIRECTORY
+from pxd.models.describe import INDEX_NAME
+
+Config = dict[str, Any]
 
 PATH = Path(catalogue.__file__).with_suffix(".json")
+EXECUTORS = ("mlx", "torch")
+QUANTIZATION = ("quantization", "quantization_config")
+UNUSED = ("vision_config", "audio_config", "auto_map", "transformers_version", "_name_or_path")
+MAX_RULES = 16
+LAYERS = 6
+SMALL = {
+    "hidden_size": 128, "intermediate_size": 128, "moe_intermediate_size": 64, "q_lora_rank": 64,
+    "shared_expert_intermediate_size": 64, "moe_shared_expert_intermediate_size": 64,
+    "num_experts": 16, "num_local_experts": 16, "n_routed_experts": 16, "vocab_size": 1024,
+    "num_hidden_layers": LAYERS, "pad_token_id": 1, "bos_token_id": 1, "eos_token_id": 1,
+}  # fmt: skip
 
 
-def essential(config: dict[str, Any]) -> dict[str, Any]:
-    """The fields without which pxd would expect another size or speed."""
-    cost = cost_from_config(config)
+def split_config(config: Config) -> tuple[Config, Config]:
+    """Split a config.json into the language model's settings and its quantisation. Long lists of
+    rules for single tensors are left out: they change a model's size little."""
+    found = {name: value for name, value in config.items() if name not in UNUSED + QUANTIZATION}
+    quantization: Config = {}
+    if "text_config" in config:
+        found["text_config"], quantization = split_config(config["text_config"])
+    for name in QUANTIZATION:
+        if config.get(name):
+            quantization[name] = {
+                key: value
+                for key, value in config[name].items()
+                if "." not in key and not (isinstance(value, list) and len(value) > MAX_RULES)
+            }
+    return found, quantization
 
-    def suffices(less: dict[str, Any]) -> bool:
-        try:
-            return cost_from_config(less) == cost
-        except ValueError:
-            return False
 
-    return _without_needless(config, suffices)
+def _small(config: Config) -> Config:
+    found = config | {name: size for name, size in SMALL.items() if config.get(name)}
+    for name, value in config.items():
+        if isinstance(value, list | str) and len(value) == config.get("num_hidden_layers"):
+            found[name] = value[:LAYERS]
+    if "num_attention_heads" in config and not config.keys() & {"head_dim", "kv_lora_rank"}:
+        found["hidden_size"] = 8 * config["num_attention_heads"]
+    if "text_config" in config:
+        found["text_config"] = _small(config["text_config"])
+        found["vocab_size"] = SMALL["vocab_size"]  # or mlx-lm's Gemma 4 takes its own default
+    return found
 
 
-def _without_needless(
-    fields: dict[str, Any], suffices: Callable[[dict[str, Any]], bool]
-) -> dict[str, Any]:
-    for name, value in tuple(fields.items()):
-        less = {other: fields[other] for other in fields if other != name}
-        if suffices(less):
-            fields = less
-        elif isinstance(value, dict):
+def _write_as_mlx(config: Config, directory: Path) -> None:
+    import mlx.core as mx
+    import mlx.nn as nn
+    from mlx.utils import tree_flatten
+    from mlx_lm.utils import _get_classes
 
-            def together(part: dict[str, Any], name: str = name, less: Any = less) -> bool:
-                return suffices({**less, name: part})
+    model_class, arguments = _get_classes(config)
+    model = model_class(arguments.from_dict(deepcopy(config)))
+    model.set_dtype(mx.bfloat16)
+    nn.quantize(model, **config["quantization"])
+    weights = dict(tree_flatten(model.parameters()))
+    mx.save_safetensors(str(directory / "model.safetensors"), weights, {"format": "mlx"})
+    (directory / "config.json").write_text(json.dumps(config))
 
-            fields = {**fields, name: _without_needless(value, together)}
-    return fields
+
+def _write_as_makers(config: Config, dtype: str, directory: Path) -> None:
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
+
+    sees, dtypes = "text_config" in config, {"dtype": dtype, "torch_dtype": dtype}
+    config = config | dtypes
+    if sees:
+        config["text_config"] = config["text_config"] | dtypes
+        config["vision_config"] = {"depth": 1, "num_hidden_layers": 1}
+    kind: Any = AutoModelForImageTextToText if sees else AutoModelForCausalLM
+    model = kind.from_config(AutoConfig.for_model(**deepcopy(config)), dtype=dtype)
+    model.save_pretrained(directory)
+    if config["model_type"] == "kimi_k25":
+        # transformers also applies a renaming of the vision tower to the language model.
+        weights = load_file(file := directory / "model.safetensors")
+        names = {
+            name: name.replace("model.model.blocks.", "model.model.layers.") for name in weights
+        }
+        save_file({names[name]: tensor for name, tensor in weights.items()}, file)
+    (directory / "config.json").write_text(json.dumps(config))
+
+
+def _pack_experts(quantization: Config, directory: Path) -> None:
+    """gpt-oss's experts in MXFP4 have other names and shapes than plain ones."""
+    file, config = directory / "model.safetensors", directory / "config.json"
+    weights, random = load_file(file), np.random.default_rng(0)
+    for name in [name for name in weights if ".experts." in name and name.endswith("_proj")]:
+        experts, columns, rows = weights.pop(name).shape
+        shape = experts, rows, columns // 32
+        weights[f"{name}_blocks"] = random.integers(256, size=(*shape, 16), dtype=np.uint8)
+        weights[f"{name}_scales"] = np.full(shape, 120, np.uint8)
+    save_file(weights, file)
+    config.write_text(json.dumps(json.loads(config.read_text()) | quantization))
+
+
+def _write_without_weights(config: Config, directory: Path) -> None:
+    """Write what a node has of a model when it plans."""
+    text = config.get("text_config", config)
+    names = [f"model.layers.{layer}.weight" for layer in range(text["num_hidden_layers"])]
+    names += [] if text.get("tie_word_embeddings") else ["lm_head.weight"]
+    files = dict.fromkeys(names, "model.safetensors")
+    index = {"metadata": {"total_size": 1 << 40}, "weight_map": files}
+    (directory / SIDE_DIRECTORY).mkdir(parents=True)
+    (directory / INDEX_NAME).write_text(json.dumps(index))
+    (directory / "config.json").write_text(json.dumps(config))
+
+
+def _write(config: Config, quantization: Config, directory: Path) -> None:
+    _write_without_weights(config | quantization, directory / "real")
+    small = directory / "small"
+    small.mkdir()
+    if "quantization" in quantization:
+        _write_as_mlx(_small(config) | quantization, small)
+    else:
+        # On a CPU, MLX runs experts only if they are quantised or in float32.
+        _write_as_makers(_small(config), "float32" if quantization else "bfloat16", small)
+    if quantization.get("quantization_config", {}).get("quant_method") == "mxfp4":
+        _pack_experts(quantization, small)
+    for name in ("tokenizer.json", "tokenizer_config.json"):
+        shutil.copyfile(PATH.with_name("demo") / name, small / name)
+
+
+def _refusal(kind: str, directory: Path) -> str:
+    backend = Backend(kind)
+    spec = LoadSpec(path=str(directory / "small"), start=0, end=LAYERS, kv_bytes=1 << 30)
+    try:
+        if unsupported := backend.describe(directory / "real").unsupported:
+            return unsupported
+        backend.engine().load(spec, lambda _: None)
+    except ExecutorError as error:
+        return str(error)
+    return ""
+
+
+def _try_all(kind: str, root: Path) -> None:
+    """Leave a file called `kind` with each model that this executor runs."""
+    for directory in sorted(root.glob("*/*")):
+        refusal = _refusal(kind, directory)
+        print(f"{directory.relative_to(root)} on {kind}: {refusal[:200] or 'runs'}", flush=True)
+        if not refusal:
+            (directory / kind).touch()
+
+
+def _fetch(entry: Config) -> None:
+    for repository in entry["repositories"]:
+        file = Path(hf_hub_download(repository["id"], "config.json"))
+        entry["config"], repository["quantization"] = split_config(json.loads(file.read_text()))
 
 
 def main() -> None:
-    argparse.ArgumentParser(prog="python -m scripts.catalogue", description=__doc__).parse_args()
+    parser = argparse.ArgumentParser(prog="python -m scripts.catalogue", description=__doc__)
+    parser.add_argument("names", nargs="*", help="only these models")
+    parser.add_argument("--hub", action="store_true", help="fetch the configurations first")
+    parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
+    given = parser.parse_args()
+    if given.worker:
+        _try_all(given.worker[0], Path(given.worker[1]))
+        return
     entries = json.loads(PATH.read_text())
-    for entry in entries:
-        file = hf_hub_download(entry["repository"], "config.json")
-        entry["config"] = essential(json.loads(Path(file).read_text()))
+    chosen = [entry for entry in entries if entry["name"] in given.names or not given.names]
+    with TemporaryDirectory() as root:
+        for entry in chosen:
+            if given.hub:
+                _fetch(entry)
+            for repository in entry["repositories"]:
+                _write(entry["config"], repository["quantization"], Path(root, repository["id"]))
+        # Executors change their libraries, so each has a process of its own.
+        for kind in EXECUTORS:
+            command = [sys.executable, "-m", "scripts.catalogue", "--worker", kind, root]
+            subprocess.run(command, check=True)
+        for repository in (each for entry in chosen for each in entry["repositories"]):
+            directory = Path(root, repository["id"])
+            repository["executors"] = [kind for kind in EXECUTORS if (directory / kind).exists()]
     lines = ",\n".join(f"  {json.dumps(entry)}" for entry in entries)
     PATH.write_text(f"[\n{lines}\n]\n")
 

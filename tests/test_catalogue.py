@@ -1,12 +1,13 @@
-"""The catalogue of models keeps what matters of their configurations, and nothing else."""
+"""The script that writes the catalogue of models."""
 
-import pytest
-
-from pxd.models.catalogue import CatalogueEntry, catalogue
-from scripts.catalogue import essential
+from scripts.catalogue import split_config
 
 
-@pytest.mark.parametrize("known", catalogue(), ids=lambda known: known.name)
-def test_of_a_configuration_only_what_matters_is_kept(known: CatalogueEntry) -> None:
-    whole = {**known.config, "architectures": ["Any"], "rope_theta": 1e6, "vision_config": {}}
-    assert essential(whole) == known.config
+def test_a_configuration_is_split_into_the_language_model_and_its_quantisation() -> None:
+    rules = {"bits": 4, "model.layers.0.mlp.gate": {"bits": 8}, "ignore": ["lm_head"]}
+    text = {"hidden_size": 64, "quantization_config": rules}
+    config = {"model_type": "sees", "text_config": text, "vision_config": {"depth": 27}}
+    assert split_config(config) == (
+        {"model_type": "sees", "text_config": {"hidden_size": 64}},
+        {"quantization_config": {"bits": 4, "ignore": ["lm_head"]}},
+    )

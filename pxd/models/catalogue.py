@@ -1,11 +1,11 @@
-"""Lists well-known models with their short names and strengths.
+"""Lists well-known models with their short names, strengths and repositories.
 
-catalogue.json lists them, the most capable first, each with the fields of its repository's
-config.json from which its size and speed follow. So nothing is fetched to compare them.
-`python -m scripts.catalogue` writes these fields.
+catalogue.json lists them, the most capable first, each with the language model's part of its
+config.json. So nothing is fetched to compare them. `python -m scripts.catalogue` writes that part,
+and finds out which executors run each repository.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -13,15 +13,49 @@ from typing import Any
 import msgspec
 
 from pxd.cluster.model_names import called
+from pxd.cluster.records import NodeRecord
+from pxd.planning.cost.config import cost_from_config
+from pxd.planning.memory_split import PLAN_SETTINGS
+from pxd.planning.model import ModelCost
+
+
+class Repository(msgspec.Struct, frozen=True):
+    id: str
+    """On the Hugging Face hub."""
+    quantization: dict[str, Any] = {}
+    """The fields that its config.json has on top of the entry's."""
+    executors: tuple[str, ...] = ()
+    """Those that loaded a small model of this architecture, with tensors named as here."""
+
+    def runs_on(self, node: NodeRecord) -> bool:
+        return node.device is not None and any(k in self.executors for k in node.device.executors)
 
 
 class CatalogueEntry(msgspec.Struct, frozen=True):
     name: str
     """As Ollama's users write it: qwen3:8b."""
-    repository: str
-    """On the Hugging Face hub."""
     good_at: str
-    config: dict[str, Any]
+    repositories: Sequence[Repository]
+    """The smallest first, the makers' own last."""
+    config: dict[str, Any] = {}
+
+    def cost(self, repository: Repository) -> ModelCost:
+        return cost_from_config(self.config | repository.quantization)
+
+    def repository_for(self, nodes: Collection[NodeRecord]) -> Repository:
+        """Choose the repository that most of `nodes` run, of those that fit their memory. If none
+        fits, choose the smallest that any of them runs."""
+        able = [[node for node in nodes if each.runs_on(node)] for each in self.repositories]
+        if not any(able):
+            # Executors that were never tried are most likely to read the makers' files.
+            return self.repositories[-1 if nodes else 0]
+
+        def rank(index: int) -> tuple[int, bool]:
+            memory = sum(node.memory for node in able[index]) * PLAN_SETTINGS.weight_share
+            fits = self.cost(self.repositories[index]).total_bytes <= memory
+            return len(able[index]) * fits, bool(able[index])
+
+        return self.repositories[max(range(len(able)), key=rank)]
 
 
 @cache
@@ -30,11 +64,12 @@ def catalogue() -> tuple[CatalogueEntry, ...]:
     return msgspec.json.decode(path.read_bytes(), type=tuple[CatalogueEntry, ...])
 
 
-def repository_of(name: str) -> str:
-    """The hub's repository that a short name means; any other name stays as it is."""
-    return next((known.repository for known in catalogue() if known.name == name), name)
+def repository_of(name: str, nodes: Collection[NodeRecord] = ()) -> str:
+    """The hub's repository that a short name means on `nodes`; any other name stays as it is."""
+    return next((each.repository_for(nodes).id for each in catalogue() if each.name == name), name)
 
 
 def asked_for(name: str, models: Mapping[str, str]) -> str | None:
     """Like `called`, but a model may also have been asked for by its short name."""
-    return called(name, models) or called(repository_of(name), models)
+    ids = [one.id for each in catalogue() if each.name == name for one in each.repositories]
+    return next(filter(None, (called(each, models) for each in (name, *ids))), None)

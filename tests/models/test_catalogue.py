@@ -2,10 +2,27 @@
 
 import pytest
 
-from pxd.models.catalogue import catalogue, repository_of
+from pxd.cluster.records import Device, NodeRecord
+from pxd.models.catalogue import CatalogueEntry, Repository, asked_for, catalogue, repository_of
 from pxd.planning.cost.config import cost_from_config
 
 PUBLISHED = {
+    "glm-5.2": 744,
+    "glm-5.1": 744,
+    "kimi-k2.5": 1026,
+    "kimi-k2": 1026,
+    "qwen3.5:397b": 397,
+    "minimax-m2.7": 229,
+    "deepseek-v3.1": 671,
+    "qwen3-coder:480b": 480,
+    "qwen3.5:122b": 122,
+    "gemma4:31b": 30.7,
+    "gemma4:26b": 25.2,
+    "glm-4.7-flash": 30,
+    "nemotron-3-nano:30b": 31.6,
+    "llama3.3:70b": 70.6,
+    "llama3.1:8b": 8.03,
+    "mistral-small:24b": 23.6,
     "gpt-oss:120b": 116.8,
     "qwen3.6:27b": 27,
     "qwen3.6:35b": 35,
@@ -21,14 +38,37 @@ PUBLISHED = {
 
 
 def test_the_configurations_are_those_of_the_published_models() -> None:
-    plain = {"quantization": None, "quantization_config": None, "dtype": "bfloat16"}
-    sizes = {
-        known.name: cost_from_config({**known.config, **plain}).total_bytes / 2e9
-        for known in catalogue()
-    }
+    sizes = {known.name: cost_from_config(known.config).total_bytes / 2e9 for known in catalogue()}
     assert sizes == pytest.approx(PUBLISHED, rel=0.015)
 
 
 def test_a_short_name_means_a_repository_and_any_other_itself() -> None:
     assert repository_of("qwen3:8b") == "mlx-community/Qwen3-8B-4bit"
     assert repository_of("Qwen/Qwen3-8B") == "Qwen/Qwen3-8B"
+
+
+def test_a_short_name_finds_a_model_from_any_of_its_repositories() -> None:
+    assert asked_for("qwen3:8b", {"Qwen3-8B": "Qwen/Qwen3-8B"}) == "Qwen3-8B"
+
+
+@pytest.mark.parametrize(
+    ("gib", "expected"),
+    [
+        ({"mlx": 64}, "small"),
+        ({"torch": 4}, "large"),
+        ({"mlx": 16, "torch": 16}, "large"),
+        ({"mlx": 12, "torch": 4}, "small"),
+        ({"sglang": 64}, "large"),
+    ],
+)
+def test_the_repository_is_one_that_most_nodes_run_and_hold(
+    gib: dict[str, int], expected: str
+) -> None:
+    [config] = [known.config for known in catalogue() if known.name == "qwen3:8b"]
+    small = Repository("small", {"quantization": {"bits": 4}}, ("mlx",))
+    entry = CatalogueEntry("m", "", [small, Repository("large", {}, ("mlx", "torch"))], config)
+    nodes = [
+        NodeRecord(id=kind, name=kind, memory=size << 30, device=Device(executors=(kind,)))
+        for kind, size in gib.items()
+    ]
+    assert entry.repository_for(nodes).id == expected

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 _LAYER = re.compile(r"(?P<prefix>(?:[\w-]+\.)*?)(?P<layer>\d{1,5})\.")
-IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|image|mtp)")
+IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|mm_projector|image|mtp)")
 EMBEDDING = re.compile(
     r"(^|\.)(embed_tokens|wte|tok_embeddings|word_embeddings|embeddings?|embed_in|embed)\."
 )

@@ -15,11 +15,12 @@ import trio
 from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import check_tokenizer, has_code
 from pxd.chat.tokenizer_process import TokenizerProcess
+from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
-from pxd.models.catalogue import repository_of
+from pxd.models.catalogue import asked_for, repository_of
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_checkpoint, revision_of
 from pxd.models.errors import ChecksumError, CodeRefused, DiskFull, ModelError
@@ -167,8 +168,14 @@ class ModelSource:
             return asked
         if found := await _in_thread(partial(find_local, asked, hub_only=hub_only)):
             return found
-        if (repository := repository_of(asked)) != asked or not may_be_gguf(asked):
-            return repository
+        records = (member.record for member in self._cluster.members.values() if member.live)
+        nodes = [record for record in records if record.device and not record.drained]
+        if (repository := repository_of(asked, nodes)) != asked:
+            # Nodes may have joined since another repository was chosen for this name.
+            chosen = served(self._cluster.choice)
+            return chosen.get(asked_for(asked, chosen) or "", repository)
+        if not may_be_gguf(asked):
+            return asked
         async with self._converting:
             with self._inspecting(asked) as inspection:
 

@@ -2,11 +2,10 @@
 
 import math
 
-from pxd.models.catalogue import CatalogueEntry, catalogue
-from pxd.planning.cost.config import cost_from_config
+from pxd.models.catalogue import CatalogueEntry, Repository, catalogue
 from pxd.planning.memory_split import PLAN_SETTINGS
 from pxd.planning.planner import plan_cluster
-from pxd.serving.plan.inputs import inputs_of
+from pxd.serving.plan.inputs import inputs_of, nodes_by_software
 from pxd.serving.readiness import Members
 from pxd.serving.status_types import Recommendation
 
@@ -15,8 +14,14 @@ READABLE = 8.0
 
 
 def recommend(members: Members) -> list[Recommendation]:
-    """Takes a moment: run it in a thread."""
-    return sorted((_recommendation(known, members) for known in catalogue()), key=_order)
+    """Leaves out the models that no node runs. Takes a moment: run it in a thread."""
+    nodes = [record for alike in nodes_by_software(members).values() for record in alike]
+    found = []
+    for known in catalogue():
+        repository = known.repository_for(nodes)
+        if able := {node.id: members[node.id] for node in nodes if repository.runs_on(node)}:
+            found.append(_recommendation(known, repository, able))
+    return sorted(found, key=_order)
 
 
 def _order(recommendation: Recommendation) -> tuple[int, float]:
@@ -25,16 +30,18 @@ def _order(recommendation: Recommendation) -> tuple[int, float]:
     return recommendation.missing, -recommendation.tokens_per_s if slow else -math.inf
 
 
-def _recommendation(known: CatalogueEntry, members: Members) -> Recommendation:
-    cost = cost_from_config(known.config)
-    inputs = inputs_of(known.repository, cost, members)
+def _recommendation(
+    known: CatalogueEntry, repository: Repository, members: Members
+) -> Recommendation:
+    cost = known.cost(repository)
+    inputs = inputs_of(repository.id, cost, members)
     plan = plan_cluster(inputs)
     # Some executors dequantise weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
     fastest = min((estimate.token_s for estimate in plan.estimates), default=0.0)
     return Recommendation(
         name=known.name,
-        repository=known.repository,
+        repository=repository.id,
         good_at=known.good_at,
         size=cost.total_bytes,
         memory=int(cost.total_bytes * expansion / PLAN_SETTINGS.weight_share),

@@ -11,7 +11,7 @@ import trio
 
 from pxd.cluster.model_names import with_adapter
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import HeldModel, ModelChoice
 from pxd.executors.protocol import ModelDescription
 from pxd.identity import NodeState
 from pxd.models import hugging_face
@@ -312,6 +312,9 @@ async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     source = Source(nursery, tmp_path, FakeFetcher(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
     assert await source.models.located("qwen3:8b") == repository
+    choice = ModelChoice(1, "a", ("Qwen3-8B",), sources=(("Qwen3-8B", "Qwen/Qwen3-8B"),))
+    source.cluster.update(choice=choice)
+    assert await source.models.located("qwen3:8b") == "Qwen/Qwen3-8B", "it is served already"
     source.cluster.local_sources["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
     assert await source.models.located("qwen3:8b") == "qwen3:8b"
 

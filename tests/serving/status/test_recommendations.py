@@ -1,14 +1,18 @@
 """Which models are recommended for which machines."""
 
+import msgspec
+import pytest
+
 from pxd.cluster.records import Device, NodeRecord
+from pxd.models.catalogue import Repository, catalogue
 from pxd.serving.status.recommendations import READABLE, recommend
 from tests.serving.views import Member
 
 GIB = 1 << 30
 
 
-def machine(name: str, gib: int, bandwidth: float) -> Member:
-    device = Device(kind="metal", tflops=8.0, bandwidth=bandwidth, executors=("mlx",))
+def machine(name: str, gib: int, bandwidth: float, executor: str = "mlx") -> Member:
+    device = Device(kind="metal", tflops=8.0, bandwidth=bandwidth, executors=(executor,))
     return Member(NodeRecord(id=name, name=name, memory=gib * GIB, device=device))
 
 
@@ -31,5 +35,16 @@ def test_what_is_slower_than_people_read_comes_after_what_is_not() -> None:
     assert speeds[-len(slow) :] == sorted(slow, reverse=True)
 
 
-def test_without_machines_nothing_fits() -> None:
-    assert all(each.missing for each in recommend({}))
+def test_without_machines_nothing_is_recommended() -> None:
+    assert recommend({}) == []
+
+
+def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    [known] = [each for each in catalogue() if each.name == "qwen3:8b"]
+    only = Repository("mlx/only", {"quantization": {"bits": 4}}, ("mlx",))
+    entry = msgspec.structs.replace(known, repositories=[only])
+    monkeypatch.setattr("pxd.serving.status.recommendations.catalogue", lambda: [entry])
+    card = machine("card", 64, 900.0, "torch")
+    assert recommend({"card": card}) == []
+    [found] = recommend({"card": card, "mac": machine("mac", 4, 100.0)})
+    assert (found.repository, found.missing > 0) == ("mlx/only", True)
