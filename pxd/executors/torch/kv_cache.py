@@ -58,7 +58,7 @@ class TorchKVCache(PagedKVCache):
     def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
         sources, targets = torch.tensor(pairs, device=self.device).unbind(1)
         for tensor in (*self.keys.values(), *self.values.values()):
-            blocks = tensor.view(-1, BLOCK_TOKENS, *tensor.shape[1:])
+            blocks = tensor.unflatten(0, (-1, BLOCK_TOKENS))
             blocks[targets] = blocks[sources]
 
     def block_format(self) -> BlockFormat:
