@@ -19,18 +19,23 @@ pytestmark = pytest.mark.slow
 
 TEXT = random.Random(1).choices(range(5, 90), k=400)
 # In three stages, some have only state, and some only KV.
-MODELS = {"qwen3_5": (0, 6), "qwen3_5 in stages": (0, 1, 2, 6), "gpt_oss in stages": (0, 1, 2, 6)}
-MODELS["qwen3_5 on torch"] = 0, 2, 3, 6
+MODELS = {
+    "qwen3_5 mlx": (0, 6),
+    "gpt_oss mlx": (0, 1, 2, 6),
+    "qwen3_5 torch": (0, 2, 3, 6),
+    "qwen3_5 torch mlx": (0, 1, 2, 6),
+}
 
 
 @pytest.fixture(scope="module", params=MODELS)
 def pipeline(request: Any, tmp_path_factory: pytest.TempPathFactory) -> ScheduledPipeline:
     directory: Path = tmp_path_factory.mktemp("state")
-    kind = "torch" if request.param.endswith("torch") else "mlx"
-    pytest.importorskip(kind)
-    path = make_tiny_model(request.param.split()[0], directory / "model")
+    architecture, *kinds = request.param.split()
+    for kind in kinds:
+        pytest.importorskip(kind)
+    path = make_tiny_model(architecture, directory / "model")
     offloading = {"offload_bytes": 1 << 24, "offload_directory": str(directory / "kv")}
-    return ScheduledPipeline.load(path, MODELS[request.param], [kind], **offloading)
+    return ScheduledPipeline.load(path, MODELS[request.param], kinds, **offloading)
 
 
 def uncached(pipeline: ScheduledPipeline, prompt: Sequence[int], count: int) -> Output:
@@ -54,6 +59,19 @@ def test_prompts_start_from_the_last_checkpoint_that_they_share(
     assert [output.cached for output in outputs] == [128, 128, 0]
     for got, expected in zip(outputs, wanted, strict=True):
         assert_same(got, expected)
+
+
+def test_a_turn_keeps_only_the_blocks_that_the_next_one_left(pipeline: ScheduledPipeline) -> None:
+    """The third prompt takes over the first four blocks, and the fourth needs the fifth again."""
+    wanted = uncached(pipeline, TEXT[:360], 2)
+    pipeline.start(offload_slots=0)
+    pipeline.run([TEXT[:300]], 1)
+    pipeline.run([TEXT[:360]], 1)
+    pipeline.run([TEXT[:256] + TEXT[:9]], 1)
+    assert max(engine.memory().kept for engine in pipeline.engines) <= 8
+    (got,) = pipeline.run([TEXT[:360]], 2)
+    assert got.cached == 320
+    assert_same(got, wanted)
 
 
 def test_rejected_draft_tokens_are_rolled_back(pipeline: ScheduledPipeline) -> None:

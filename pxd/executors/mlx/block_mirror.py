@@ -57,13 +57,16 @@ class BlockMirror:
         """The segment that holds a block, and the block's index in it."""
         return self._where.get(block)
 
-    def blocks_kept(self, segment: int) -> int:
-        """How many leading blocks a segment must keep; the storage after them may be freed."""
+    def live_span(self, segment: int, first: int = 0) -> tuple[int, int]:
+        """The indices [start, end) of the blocks that a segment must keep; the storage around them
+        may be freed. It is known to keep none before `first`."""
         blocks = self._segments[segment].blocks
-        for index in reversed(range(len(blocks))):
-            if self._where.get(blocks[index]) == (segment, index):
-                return index + 1
-        return 0
+        start, end = first, len(blocks)
+        while start < end and self._where.get(blocks[start]) != (segment, start):
+            start += 1
+        while start < end and self._where.get(blocks[end - 1]) != (segment, end - 1):
+            end -= 1
+        return start, end
 
     def check(self, new_requests: Iterable[NewRequest], lengths: Mapping[int, int]) -> None:
         """Raises `MirrorError` if a hit is missing. `lengths` counts each segment's positions."""

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import mlx.core as mx
-from mlx_lm.models.cache import KVCache
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.mlx.block_mirror import BlockMirror, BlockRun, MirrorError
@@ -20,10 +19,12 @@ from pxd.wire import NewRequest, Step
 
 
 class _Kept(NamedTuple):
-    """The KV of a request that has ended. `caches` is empty if the stage has only state."""
+    """The KV of positions [start, length) of a request. `caches` is empty if the stage has only
+    state."""
 
     length: int
     caches: Caches
+    start: int = 0
 
 
 class PrefixCache:
@@ -37,7 +38,7 @@ class PrefixCache:
     @property
     def blocks_kept(self) -> int:
         """The number of blocks kept from requests that have ended."""
-        return sum(blocks_for(kept.length) for kept in self._kept.values())
+        return sum(blocks_for(kept.length - kept.start) for kept in self._kept.values())
 
     def check(self, step: Step) -> None:
         """Raises `StepRejected`, before any change, if a prefix hit is missing."""
@@ -54,13 +55,16 @@ class PrefixCache:
     def open(self, new_request: NewRequest, caches: Caches) -> None:
         """Fill a new request's empty `caches` with its prefix hits."""
         by_segment = self._by_segment()
-        sources: list[tuple[BlockRun, Caches]] = []
+        sources: list[tuple[BlockRun, _Kept]] = []
         for run in self._mirror.open(new_request):
             kept = self._kept.get(run.segment)
-            sources.append((run, copy_of(by_segment[run.segment]) if kept is None else kept.caches))
+            if kept is None:
+                entry = by_segment[run.segment]
+                kept = _Kept(entry.seq_len, copy_of(entry))
+            sources.append((run, kept))
         if sources:
             for layer, cache in enumerate(kv_of(caches)):
-                cache.state = _joined([(run, source[layer]) for run, source in sources])
+                cache.state = _joined(sources, layer)
             # Otherwise the sources could not be freed.
             mx.eval([cache.state for cache in caches])
 
@@ -70,11 +74,13 @@ class PrefixCache:
         found: list[list[mx.array] | None] = []
         for entry, segment, index in self._locate(blocks):
             start, end = index * BLOCK_TOKENS, (index + 1) * BLOCK_TOKENS
-            length, kept = self._kept.get(segment, _Kept(0, []))
+            length, kept, offset = self._kept.get(segment, _Kept(0, []))
             if (length if entry is None else entry.seq_len) < end or index < 0:
                 found.append(None)
-            elif entry is None or entry.batch is None:
-                found.append(slice_kv(kept if entry is None else own_caches(entry), 0, start, end))
+            elif entry is None:
+                found.append(slice_kv(kept, 0, start - offset, end - offset))
+            elif entry.batch is None:
+                found.append(slice_kv(own_caches(entry), 0, start, end))
             else:
                 row = entry.batch.members.index(entry)
                 found.append(slice_kv(entry.batch.caches, row, start, end))
@@ -118,25 +124,31 @@ class PrefixCache:
         self._kept.clear()
 
     def _shrink(self) -> None:
-        """Free the storage after a segment's last live block, once that is half of the segment."""
-        for segment, (length, caches) in self._kept.items():
-            needed = self._mirror.blocks_kept(segment) * BLOCK_TOKENS
+        """Free the storage around a segment's live blocks, once that is half of the segment.
+
+        The next turn of a conversation takes over the first blocks and leaves only the last ones,
+        which would otherwise keep a copy of the whole conversation for each turn.
+        """
+        for segment, kept in self._kept.items():
             # A request that ended before its first token has no arrays yet.
-            if length and caches and needed * 2 <= caches[0].keys.shape[2]:
-                self._kept[segment] = _Kept(min(needed, length), caches)
-                for cache in caches:
-                    cache.state = (
-                        mx.contiguous(cache.keys[..., :needed, :]),
-                        mx.contiguous(cache.values[..., :needed, :]),
-                        min(needed, cache.offset),
-                    )
-                mx.eval([cache.state for cache in caches])
+            if kept.length == kept.start:
+                continue
+            live = self._mirror.live_span(segment, kept.start // BLOCK_TOKENS)
+            start, end = (min(index * BLOCK_TOKENS, kept.length) for index in live)
+            if not kept.caches or (end - start) * 2 <= kept.caches[0].keys.shape[2]:
+                span = slice(start - kept.start, end - kept.start)
+                for cache in kept.caches:
+                    keys, values = cache.keys[..., span, :], cache.values[..., span, :]
+                    cache.state = (mx.contiguous(keys), mx.contiguous(values), end - start)
+                mx.eval([cache.state for cache in kept.caches])
+                self._kept[segment] = _Kept(end, kept.caches, start)
 
 
-def _joined(parts: list[tuple[BlockRun, KVCache]]) -> tuple[mx.array, mx.array, int]:
+def _joined(parts: list[tuple[BlockRun, _Kept]], layer: int) -> tuple[mx.array, mx.array, int]:
     keys, values = [], []
-    for run, cache in parts:
-        start, end = run.first * BLOCK_TOKENS, (run.first + run.count) * BLOCK_TOKENS
+    for run, source in parts:
+        start = run.first * BLOCK_TOKENS - source.start
+        end, cache = start + run.count * BLOCK_TOKENS, source.caches[layer]
         keys.append(cache.keys[..., start:end, :])
         values.append(cache.values[..., start:end, :])
     joined = mx.concatenate(keys, axis=2)
