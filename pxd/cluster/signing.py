@@ -11,13 +11,13 @@ from typing import Protocol
 import msgspec
 
 from pxd.cluster.messages import MAX_RECORD, Claim, SignedRecord
-from pxd.cluster.records import NodeRecord
+from pxd.cluster.records import NodeRecord, StageReport
 from pxd.wire import DECODE_ERRORS
 
 _RECORD = b"pxd record 1\n"
 _LEFT = b"pxd left 1\n"
 _VERSION_BYTES, _DIGEST_BYTES, _SIGNATURE_BYTES = 8, 32, 64
-_SHORT = 80
+_SHORT = 100
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(NodeRecord)
@@ -93,9 +93,14 @@ def _digest(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()
 
 
+class _CompactStageReport(StageReport, frozen=True, omit_defaults=True):
+    """Decodes to the same report. Most of a report's bytes are the names of unset fields."""
+
+
 def _fitted(record: NodeRecord) -> bytes:
     stages = tuple(
-        msgspec.structs.replace(stage, reason=stage.reason[:_SHORT]) for stage in record.stages
+        _CompactStageReport(**{**msgspec.structs.asdict(stage), "reason": stage.reason[:_SHORT]})
+        for stage in record.stages
     )
     quarantined = tuple(
         msgspec.structs.replace(each, reason=each.reason[:_SHORT]) for each in record.quarantined

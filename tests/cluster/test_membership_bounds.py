@@ -35,10 +35,11 @@ from tests.cluster.single import (
 from tests.signers import signed
 
 
-def large(node: str, version: int = 0, reason: int = 1750, stages: int = 15) -> NodeRecord:
-    report = StageReport(
-        model="m", pipeline="p", start=0, end=1, state="failed", reason="x" * reason
-    )
+def large(node: str, version: int = 0, reason: int = 0, stages: int = 15) -> NodeRecord:
+    """By default, a record of just under `MAX_RECORD` bytes."""
+    report = StageReport(model="m", pipeline="p", start=0, end=1, state="failed")
+    reason = reason or (MAX_RECORD - 600) // stages - len(msgspec.msgpack.encode(report))
+    report = msgspec.structs.replace(report, reason="x" * reason)
     return record(node, 1, version, stages=(report,) * stages)
 
 
@@ -310,7 +311,7 @@ def test_a_record_that_is_too_large_is_cut_short_for_others() -> None:
     seen.receive(0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed["me"],))))
     record_seen = seen.members["me"].record
     assert len(record_seen.stages) == 64
-    assert all(len(stage.reason) == 80 for stage in record_seen.stages)
+    assert all(len(stage.reason) == 100 for stage in record_seen.stages)
     wide = StageReport(model="m" * 512, pipeline="p" * 128, start=0, end=1, state="ready")
     membership.update(stages=(wide,) * 64)
     assert len(membership._table.signed["me"].content) <= MAX_RECORD
