@@ -5,11 +5,11 @@ from collections.abc import Callable, Collection
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
-from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pxd.api.callers import IdentifyCaller
 from pxd.api.control_routes import control_routes
+from pxd.api.cors import cors_middleware
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import chat_completions, completions, embeddings, messages, ollama, responses
 from pxd.api.dialects.models import ModelRoutes
@@ -52,10 +52,6 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         *control_routes(daemon, sign_in),
     ]
     below_v1 = {route.path.split("/")[2] for route in routes if route.path.startswith("/v1/")}
-    origins = [origin.strip() for origin in daemon.settings.cors.split(",") if origin.strip()]
-    cors = Middleware(
-        CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"]
-    )
     asks = daemon.settings.asks_for_key
     app = Starlette(
         routes=routes,
@@ -64,7 +60,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
             Middleware(DiscardUnreadBody),
             Middleware(CatchExceptions),
             Middleware(NormalizePath, below_v1=below_v1),
-            *([cors] if origins else []),
+            *cors_middleware(daemon.settings.cors),
             *([] if asks else [Middleware(KnownHosts, names=known_names(daemon.settings))]),
         ],
         exception_handlers=HANDLERS,

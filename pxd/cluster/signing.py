@@ -98,7 +98,7 @@ class _CompactStageReport(StageReport, frozen=True, omit_defaults=True):
 
 
 def _fitted(record: NodeRecord) -> bytes:
-    stages = tuple(
+    stages: tuple[StageReport, ...] = tuple(
         _CompactStageReport(**{**msgspec.structs.asdict(stage), "reason": stage.reason[:_SHORT]})
         for stage in record.stages
     )

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from collections.abc import Sequence as Items
 
-from pxd.engine import fair_share
+from pxd.engine import fair_share, preemption
 from pxd.engine.batch import PlannedStep, work_of
 from pxd.engine.blocks import blocks_for
 from pxd.engine.chunked_prefill import prefill_chunks
@@ -38,7 +38,8 @@ class NeverFits(Exception):
 class Scheduler:
     """Every added request ends exactly once: by a `Generated` with a finish or a failure, by
     `cancel` returning True, or by being listed by `expire` or `step_failed`. To give up all
-    requests at once, discard the scheduler; a new one starts a new session."""
+    requests at once, discard the scheduler; a new one starts a new session, which makes every stage
+    drop its requests and KV cache."""
 
     def __init__(
         self, config: SchedulerConfig, proposer: Callable[[], Proposer] = PromptLookup
@@ -130,8 +131,8 @@ class Scheduler:
     def schedule(self, limits: StepLimits = NO_LIMITS) -> PlannedStep | None:
         """Return the next step to send; None if there is nothing to do or enough is in flight.
 
-        A step without rows only carries releases and block copies. It still goes through all
-        stages, in order.
+        A step without rows only carries block copies and releases (the requests to free). It still
+        goes through all stages, in order.
         """
         max_in_flight = self.config.max_in_flight + limits.spare_steps
         if len(self._in_flight) >= max_in_flight or (self._draining and self._in_flight):
@@ -142,7 +143,7 @@ class Scheduler:
         self._admit()
         for sequence in self.kv_cache.start_loads(step):
             self._preempt(sequence)
-            self._force_step = True  # otherwise nothing might lead to its next admission
+            self._force_step = True  # or `schedule` might never run again to readmit it
         self._fill(step, limits, max_in_flight)
         self.kv_cache.end_step(step, idle=not (self._running or self._in_flight))
         if step.is_empty and not self._releases and not self._force_step:
@@ -199,8 +200,9 @@ class Scheduler:
         if step is not None:
             lost += [row.request for row in step.rows]
             lost += self.kv_cache.step_lost(step)
-            # Stages after the failed one missed these. Repeating a release is harmless, except for
-            # a request announced again since: such a stage refuses it, so it ends too.
+            # Stages after the failed one missed these. Resending a release is harmless, unless the
+            # request has been resubmitted since. Those stages reject it as a duplicate, so it fails
+            # too.
             self._lost_releases += step.releases
             lost += [n for n in step.releases if n in self._running and self._running[n].announced]
         sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
@@ -228,7 +230,7 @@ class Scheduler:
         while (first := self._waiting.first()) is not None:
             sequence = first
             if not self._allocate(first):
-                # A source that is blocked must not hold up one that has received less.
+                # A tenant whose request does not fit must not block one that was served less.
                 sequence = self._waiting.least_served(first)
                 victims = self._victims_for(sequence)
                 for victim in victims:
@@ -249,7 +251,7 @@ class Scheduler:
         """Whom to preempt, among sources over their fair share, so that `sequence` is admitted."""
         needed = blocks_for(sequence.num_known) + self.config.state_blocks
         running = len(self._running)
-        return fair_share.victims_for_admission(
+        return preemption.victims_for_admission(
             self._running.values(),
             sequence.request.source,
             needed,
@@ -279,7 +281,7 @@ class Scheduler:
             if len(step.rows) >= max_decodes:
                 break
             if self._can_decode(sequence, step) and self._grow(sequence):
-                # Only a step's single decode speculates, so that draft tokens delay no other.
+                # Speculate only in a step with one decode, so that draft tokens delay no other.
                 spare = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
                 draft_tokens = self._speculator.propose(sequence, spare, limits)
                 if draft_tokens is not None:
@@ -309,7 +311,7 @@ class Scheduler:
             if sequence.prefill_left > 0:
                 self._add_row(step, sequence, count)
             elif (count := min(count, MAX_SCORED - step.num_scored)) > 0:
-                # Tokens to score run like draft tokens that are always accepted.
+                # Prompt tokens that need logprobs run like draft tokens that are always accepted.
                 self._add_row(step, sequence, 1, sequence.unscored[: count - 1])
         if limits.shared and step.rows:
             spent: defaultdict[str, float] = defaultdict(float)
@@ -333,7 +335,7 @@ class Scheduler:
             if self.kv_cache.offload.copying:
                 # That copy will free blocks.
                 return False
-            victim = fair_share.victim_for_growth(sequence, list(self._running.values()))
+            victim = preemption.victim_for_growth(sequence, list(self._running.values()))
             if victim is None:
                 return False
             self._preempt(victim)

@@ -12,6 +12,7 @@ from itertools import takewhile
 from typing import Protocol
 
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.finish_reason import finish_reason
 from pxd.engine.requests import Generated, Sequence
 from pxd.engine.scheduler_config import StepLimits
 from pxd.wire import MAX_DRAFT_TOKENS, Finish, SampledToken
@@ -94,15 +95,11 @@ class Speculator:
             if item.failure:
                 failure = item.failure
                 break
-            if item.token in sequence.request.eos and not sequence.unscored:
-                finish = "stop"
-                break
-            output.append(item)
-            sequence.tokens.append(item.token)
-            if len(sequence.tokens) >= sequence.max_length:
-                finish = "length"
-                break
-            if accepted == len(draft_tokens) or draft_tokens[accepted] != item.token:
+            finish = finish_reason(sequence, item.token)
+            if finish != "stop":
+                output.append(item)
+                sequence.tokens.append(item.token)
+            if finish or accepted == len(draft_tokens) or draft_tokens[accepted] != item.token:
                 break
             accepted += 1
         else:

@@ -91,7 +91,7 @@ class Engine:
         """Run a step. The first one of a new session frees all requests of the previous session.
 
         Raises `StepRejected`. A step that is rejected before it runs changes nothing, except that
-        its `releases` are freed. One that fails while it runs loses its requests.
+        its `releases` are freed. If it fails while it runs, its requests are dropped.
         """
         runner = self._loaded()
         if step.session != self._session:

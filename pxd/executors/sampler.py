@@ -73,7 +73,7 @@ class Sampler:
             broken = {requests[int(row)] for row in np.flatnonzero(~np.isfinite(peaks))}
             raise NotFinite("the logits", tuple(sorted(broken)))
         results: list[SampleResult] = greedy[:, 0].tolist()
-        # Rows with top-k are much cheaper without the others, and so are those at temperature 0.
+        # Greedy rows and top-k rows get batches of their own: both are much cheaper than the rest.
         groups: dict[tuple[bool, bool], list[_Row]] = {}
         for number, (state, position) in enumerate(zip(states, positions, strict=True)):
             try:

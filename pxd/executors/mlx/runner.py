@@ -67,7 +67,7 @@ class MlxRunner:
                 normed[first.row].append(pooled)
                 to_evaluate.append(pooled)
             if chunks is passes[-1] and first.sampled and self.stage.last:
-                # The sampler waits, once for both.
+                # Do not block here: the sampler waits for the result.
                 mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
             else:
                 mx.eval(to_evaluate)  # which frees the activations before the next pass
@@ -108,7 +108,8 @@ class MlxRunner:
         self, hidden_states: mx.array, quant: ActivationQuant | None
     ) -> tuple[Tensor, Buffer]:
         """Encode float ``(tokens, hidden)``."""
-        # A row has one scale for all columns, but carried values may have a different magnitude.
+        # Do not quantise extra columns (`cut_values`): a row has one scale, and their magnitude may
+        # differ from the hidden state's.
         carries = hidden_states.shape[-1] > self.stage.hidden_size
         return to_wire(hidden_states, None if carries else quant)
 

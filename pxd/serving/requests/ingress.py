@@ -22,7 +22,6 @@ from pxd.serving.readiness import Members, context_of, readiness
 from pxd.serving.requests.candidates import pipeline_states
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
-from pxd.serving.requests.failover import Failover
 from pxd.serving.requests.find_model import find_model, refuse_stopped
 from pxd.serving.requests.generation import (
     NO_KEY,
@@ -35,9 +34,10 @@ from pxd.serving.requests.generation import (
     Prompt,
     Tenant,
 )
+from pxd.serving.requests.output_validation import Validation
 from pxd.serving.requests.recovery import PIPELINE_WAIT_S, RequestStream
 from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults
-from pxd.serving.requests.validation import Validation
+from pxd.serving.requests.unresponsive_nodes import Failover
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
     MAX_TIMEOUT_S,
