@@ -141,7 +141,7 @@ def to_bytes(arrays: Sequence[mx.array], specs: Sequence[ArraySpec]) -> bytearra
 
 
 def from_bytes(data: Buffer, specs: Sequence[ArraySpec]) -> list[mx.array]:
-    """Undo `to_bytes`; `data` may be padded."""
+    """Undo `to_bytes`: arrays with the shapes and dtypes of `specs`. `data` may be padded."""
     arrays, start = [], 0
     for spec in specs:
         if spec.nbytes:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from pxd.models.config import Config
-from pxd.models.convert.gguf_contents import Settings, Tensor, Tensors
+from pxd.models.convert.gguf_contents import GgufMetadata, GgufTensor, Tensors
 from pxd.models.errors import ModelError
 
 
@@ -35,7 +35,7 @@ _SIGMOID = 2
 """llama.cpp's number for this `expert_gating_func`."""
 
 
-def translate(name: str, settings: Settings, tensors: Tensors) -> Config:
+def translate(name: str, settings: GgufMetadata, tensors: Tensors) -> Config:
     """Return config.json, and fill `tensors.named`. Raises `ModelError` unless every setting and
     every tensor is understood."""
     blocks = settings["block_count"]
@@ -64,11 +64,11 @@ def translate(name: str, settings: Settings, tensors: Tensors) -> Config:
     return outer | shared
 
 
-def _layers(settings: Settings) -> int:
+def _layers(settings: GgufMetadata) -> int:
     return int(settings["block_count"] - settings.get("nextn_predict_layers", 0))
 
 
-def _sizes(settings: Settings) -> Config:
+def _sizes(settings: GgufMetadata) -> Config:
     return {
         "max_position_embeddings": settings["context_length"],
         "hidden_size": settings["embedding_length"],
@@ -78,7 +78,7 @@ def _sizes(settings: Settings) -> Config:
     }
 
 
-def _usual(settings: Settings, tensors: Tensors, rotary: int | None = None) -> Config:
+def _usual(settings: GgufMetadata, tensors: Tensors, rotary: int | None = None) -> Config:
     """The settings of a model whose layers all have the same grouped-query attention. `rotary`
     dimensions of a head are rotated; all, if it is None."""
     config = _sizes(settings)
@@ -101,7 +101,7 @@ def _usual(settings: Settings, tensors: Tensors, rotary: int | None = None) -> C
     return config | ({"rope_scaling": scaling} if scaling else {})
 
 
-def _scaling(settings: Settings) -> Config:
+def _scaling(settings: GgufMetadata) -> Config:
     """The RoPE scaling; empty if there is none."""
     kind, factor = settings.get("rope.scaling.type", "none"), settings.get("rope.scaling.factor")
     length = settings.get("rope.scaling.original_context_length")
@@ -118,7 +118,7 @@ def _scaling(settings: Settings) -> Config:
     raise ModelError(f"its RoPE scaling is {kind!r}, which pxd cannot convert")
 
 
-def _llama3_scaling(stored: Tensor, config: Config) -> Config:
+def _llama3_scaling(stored: GgufTensor, config: Config) -> Config:
     """The file has only the resulting factors; the settings are known if they give the same."""
     factors = np.array(stored.stored.data, np.float32)
     half = config["head_dim"] // 2
@@ -138,7 +138,7 @@ def _llama3_scaling(stored: Tensor, config: Config) -> Config:
 
 
 def _experts(
-    settings: Settings, tensors: Tensors, layer: int, names: dict[str, str] = _EXPERTS
+    settings: GgufMetadata, tensors: Tensors, layer: int, names: dict[str, str] = _EXPERTS
 ) -> None:
     halves = dict.fromkeys(("ffn_gate_exps", "ffn_up_exps"), settings["expert_feed_forward_length"])
     tensors.unfuse(layer, "ffn_gate_up_exps", halves)
@@ -146,7 +146,7 @@ def _experts(
 
 
 def _dense(
-    model_type: str, modules: dict[str, str], settings: Settings, tensors: Tensors
+    model_type: str, modules: dict[str, str], settings: GgufMetadata, tensors: Tensors
 ) -> Config:
     """A model without experts, all of whose layers have `modules`."""
     for key in ("expert_count", "expert_used_count"):
@@ -156,7 +156,7 @@ def _dense(
     return _usual(settings, tensors) | {"model_type": model_type}
 
 
-def _llama(settings: Settings, tensors: Tensors) -> Config:
+def _llama(settings: GgufMetadata, tensors: Tensors) -> Config:
     settings.expect("attention.sliding_window", 0)
     config = _dense("llama", _NORMS | _QKV | _OUTPUT | _DENSE, settings, tensors)
     heads = {"q": config["num_attention_heads"], "k": config["num_key_value_heads"]}
@@ -169,19 +169,19 @@ def _llama(settings: Settings, tensors: Tensors) -> Config:
     return config
 
 
-def _qwen2(settings: Settings, tensors: Tensors) -> Config:
+def _qwen2(settings: GgufMetadata, tensors: Tensors) -> Config:
     settings.expect("attention.sliding_window", 0)
     for layer in range(_layers(settings)):
         tensors.rename(layer, _QKV, ".bias")
     return _dense("qwen2", _NORMS | _QKV | _OUTPUT | _DENSE, settings, tensors)
 
 
-def _qwen3(settings: Settings, tensors: Tensors) -> Config:
+def _qwen3(settings: GgufMetadata, tensors: Tensors) -> Config:
     settings.expect("attention.sliding_window", 0)
     return _dense("qwen3", _NORMS | _QKV | _OUTPUT | _QK_NORMS | _DENSE, settings, tensors)
 
 
-def _qwen3_moe(settings: Settings, tensors: Tensors) -> Config:
+def _qwen3_moe(settings: GgufMetadata, tensors: Tensors) -> Config:
     settings.expect("attention.sliding_window", 0)
     for layer in range(_layers(settings)):
         tensors.rename(layer, _NORMS | _QKV | _OUTPUT | _QK_NORMS)
@@ -197,7 +197,7 @@ def _qwen3_moe(settings: Settings, tensors: Tensors) -> Config:
     }
 
 
-def _phi3(settings: Settings, tensors: Tensors) -> Config:
+def _phi3(settings: GgufMetadata, tensors: Tensors) -> Config:
     fused = {
         "attn_qkv": "self_attn.qkv_proj",
         "ffn_up": "mlp.gate_up_proj",
@@ -208,7 +208,7 @@ def _phi3(settings: Settings, tensors: Tensors) -> Config:
     return config | {"sliding_window": window, "pad_token_id": None}
 
 
-def _gemma3(settings: Settings, tensors: Tensors) -> Config:
+def _gemma3(settings: GgufMetadata, tensors: Tensors) -> Config:
     modules = _GEMMA_NORMS | _QKV | _OUTPUT | _QK_NORMS | _DENSE
     config = _dense("gemma3_text", modules, settings, tensors)
     for name, tensor in tensors.named.items():
@@ -229,7 +229,7 @@ def _gemma3(settings: Settings, tensors: Tensors) -> Config:
     }
 
 
-def _qwen3_5(settings: Settings, tensors: Tensors) -> Config:
+def _qwen3_5(settings: GgufMetadata, tensors: Tensors) -> Config:
     """Its norms keep the 1 that llama.cpp adds, since mlx-lm adds it, too."""
     from transformers.integrations.gguf.gguf_config_mapping import get_gguf_config
 
@@ -273,7 +273,7 @@ def _delta_rule(config: Config, tensors: Tensors, layer: int) -> None:
     tensors.unfuse(layer, "attn_qkv_gate", {"attn_qkv": len(channels), "attn_gate": len(values)})
     tensors.unfuse(layer, "ssm_beta_alpha", {"ssm_beta": value_heads, "ssm_alpha": value_heads})
 
-    def take(key: str) -> Tensor:
+    def take(key: str) -> GgufTensor:
         return tensors.take(f"blk.{layer}.{key}")
 
     convolution = take("ssm_conv1d.weight").with_rows(channels)
@@ -291,7 +291,7 @@ def _delta_rule(config: Config, tensors: Tensors, layer: int) -> None:
     tensors.named |= {f"model.layers.{layer}.linear_attn.{k}": each for k, each in made.items()}
 
 
-def _gpt_oss(settings: Settings, tensors: Tensors) -> Config:
+def _gpt_oss(settings: GgufMetadata, tensors: Tensors) -> Config:
     config, layers = _usual(settings, tensors), _layers(settings)
     settings.expect("expert_feed_forward_length", config["intermediate_size"])
     if config.get("rope_scaling", {}).get("rope_type") == "yarn":
@@ -317,7 +317,7 @@ def _layer_types(sliding: list[bool]) -> list[str]:
     return ["sliding_attention" if each else "full_attention" for each in sliding]
 
 
-def _gemma4(settings: Settings, tensors: Tensors) -> Config:
+def _gemma4(settings: GgufMetadata, tensors: Tensors) -> Config:
     config = _gemma4_config(settings, tensors)
     layers = _layers(settings)
     if config["hidden_size_per_layer_input"]:
@@ -363,7 +363,7 @@ _GEMMA_ROUTER = {
 }
 
 
-def _gemma4_config(settings: Settings, tensors: Tensors) -> Config:
+def _gemma4_config(settings: GgufMetadata, tensors: Tensors) -> Config:
     layers = _layers(settings)
     sliding = settings.each("attention.sliding_window_pattern", layers)
     if {*sliding} != {True, False} or sliding[-1]:
@@ -423,7 +423,7 @@ def _gemma4_config(settings: Settings, tensors: Tensors) -> Config:
     }
 
 
-def _deepseek_experts(settings: Settings, tensors: Tensors) -> Config:
+def _deepseek_experts(settings: GgufMetadata, tensors: Tensors) -> Config:
     """The feed-forward layers of DeepSeek V3, which GLM has, too."""
     settings.expect("expert_gating_func", _SIGMOID)
     dense, shared = settings.get("leading_dense_block_count", 0), settings["expert_shared_count"]
@@ -454,7 +454,7 @@ def _deepseek_experts(settings: Settings, tensors: Tensors) -> Config:
     }
 
 
-def _glm4_moe(settings: Settings, tensors: Tensors) -> Config:
+def _glm4_moe(settings: GgufMetadata, tensors: Tensors) -> Config:
     rotary = settings["rope.dimension_count"]
     config = _usual(settings, tensors, rotary) | _deepseek_experts(settings, tensors)
     biases, norms = (
@@ -489,7 +489,7 @@ _INDEXER = {
 _INDEXER_NORM = {"indexer.k_norm": "self_attn.indexer.k_norm"}
 
 
-def _deepseek_v3(settings: Settings, tensors: Tensors) -> Config:
+def _deepseek_v3(settings: GgufMetadata, tensors: Tensors) -> Config:
     config = _sizes(settings) | _deepseek_experts(settings, tensors)
     rank, rotary = settings["attention.kv_lora_rank"], settings["rope.dimension_count"]
     config |= {
@@ -517,7 +517,7 @@ def _deepseek_v3(settings: Settings, tensors: Tensors) -> Config:
     return config
 
 
-def _sparse(model_type: str, settings: Settings, tensors: Tensors) -> Config:
+def _sparse(model_type: str, settings: GgufMetadata, tensors: Tensors) -> Config:
     """DeepSeek V3 with indexers, which choose the positions to attend to."""
     layers = _layers(settings)
     config, own = _deepseek_v3(settings, tensors), [True] * layers
@@ -541,7 +541,7 @@ def _sparse(model_type: str, settings: Settings, tensors: Tensors) -> Config:
     }
 
 
-ARCHITECTURES: dict[str, Callable[[Settings, Tensors], Config]] = {
+ARCHITECTURES: dict[str, Callable[[GgufMetadata, Tensors], Config]] = {
     "llama": _llama,
     "qwen2": _qwen2,
     "qwen3": _qwen3,

@@ -13,7 +13,7 @@ from pxd.models.errors import ModelError
 _LISTS = {"rope.dimension_sections"}
 
 
-class Settings:
+class GgufMetadata:
     """The settings of the file's architecture, by their keys with or without its name."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
@@ -63,7 +63,7 @@ class Settings:
             raise ModelError(f"it has settings that pxd does not know: {_listed(self._unread)}")
 
 
-class Tensor(NamedTuple):
+class GgufTensor(NamedTuple):
     """A tensor of the copy, and how it is made from one in the file."""
 
     stored: ReaderTensor
@@ -77,7 +77,7 @@ class Tensor(NamedTuple):
     float32: bool = False
     """Whether bfloat16 is too coarse for it."""
 
-    def with_rows(self, order: np.ndarray) -> "Tensor":
+    def with_rows(self, order: np.ndarray) -> "GgufTensor":
         """Reorder the rows of a matrix. Raises `ModelError` unless `order` has one for each."""
         self.check(self.shape[:-1] == order.shape)
         return self._replace(rows=order if self.rows is None else self.rows[order])
@@ -94,12 +94,12 @@ class Tensors:
 
     def __init__(self, stored: Iterable[ReaderTensor]) -> None:
         self.left = {
-            each.name: Tensor(each, tuple(int(size) for size in reversed(each.shape)))
+            each.name: GgufTensor(each, tuple(int(size) for size in reversed(each.shape)))
             for each in stored
         }
-        self.named: dict[str, Tensor] = {}
+        self.named: dict[str, GgufTensor] = {}
 
-    def take(self, key: str) -> Tensor:
+    def take(self, key: str) -> GgufTensor:
         if key not in self.left:
             raise ModelError(f"it lacks the tensor {key}")
         return self.left.pop(key)
@@ -110,7 +110,7 @@ class Tensors:
         for key, name in names.items():
             self.named[f"{new}{name}{part}"] = self.take(f"{old}{key}{part}")
 
-    def change(self, key: str, how: Callable[[Tensor], Tensor]) -> None:
+    def change(self, key: str, how: Callable[[GgufTensor], GgufTensor]) -> None:
         self.left[key] = how(self.take(key))
 
     def unfuse(self, layer: int, fused: str, parts: Mapping[str, int]) -> None:

@@ -22,7 +22,7 @@ from gguf import GGMLQuantizationType, GGUFReader, dequantize
 
 from pxd.models.convert.copy_process import make_copy
 from pxd.models.convert.gguf_architectures import ARCHITECTURES, translate
-from pxd.models.convert.gguf_contents import Settings, Tensor, Tensors
+from pxd.models.convert.gguf_contents import GgufMetadata, GgufTensor, Tensors
 from pxd.models.convert.gguf_tokenizer import chat_templates, eos_tokens, write_tokenizer
 from pxd.models.convert.modelfile import generation_config
 from pxd.models.errors import ModelError
@@ -61,7 +61,7 @@ def convert(file: Path, target: Path) -> Iterator[float]:
     if values.get("split.count", 1) != 1 + len(others):
         raise ModelError("it is one of several parts, and not the first")
     tensors = Tensors(tensor for part in (reader, *others) for tensor in part.tensors)
-    config = translate(name, Settings(values), tensors)
+    config = translate(name, GgufMetadata(values), tensors)
     if quantization := _quantization(tensors.named):
         config["quantization"] = quantization
     generation, templates = generation_config(file, values, chat_templates(values))
@@ -76,7 +76,7 @@ def convert(file: Path, target: Path) -> Iterator[float]:
     yield from _write_weights(tensors.named, target)
 
 
-def _packing(tensor: Tensor) -> tuple[str, int] | None:
+def _packing(tensor: GgufTensor) -> tuple[str, int] | None:
     """MLX's mode and bits for a tensor; None for plain weights."""
     kind = tensor.stored.tensor_type
     if kind == GGMLQuantizationType.MXFP4:
@@ -84,7 +84,7 @@ def _packing(tensor: Tensor) -> tuple[str, int] | None:
     return ("affine", bits) if (bits := bits_of(kind)) else None
 
 
-def _quantization(tensors: dict[str, Tensor]) -> dict[str, Any]:
+def _quantization(tensors: dict[str, GgufTensor]) -> dict[str, Any]:
     """mlx-lm's setting: the most common packing, and the modules that have another."""
     packings = {name: found for name, each in tensors.items() if (found := _packing(each))}
     if not packings:
@@ -101,7 +101,7 @@ def _quantization(tensors: dict[str, Tensor]) -> dict[str, Any]:
     }
 
 
-def _parts(name: str, tensor: Tensor) -> list[tuple[str, str, tuple[int, ...]]]:
+def _parts(name: str, tensor: GgufTensor) -> list[tuple[str, str, tuple[int, ...]]]:
     """What is stored for a tensor: name, type and shape."""
     if (packing := _packing(tensor)) is None:
         return [(name, "F32" if tensor.float32 else "BF16", tensor.shape)]
@@ -115,7 +115,7 @@ def _parts(name: str, tensor: Tensor) -> list[tuple[str, str, tuple[int, ...]]]:
     return [codes, (f"{module}.scales", "F16", groups), (f"{module}.biases", "F16", groups)]
 
 
-def _write_weights(tensors: dict[str, Tensor], target: Path) -> Iterator[float]:
+def _write_weights(tensors: dict[str, GgufTensor], target: Path) -> Iterator[float]:
     header: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
     end, starts = 0, {}
     for name, dtype, shape in (part for each in tensors.items() for part in _parts(*each)):
@@ -135,7 +135,7 @@ def _write_weights(tensors: dict[str, Tensor], target: Path) -> Iterator[float]:
                 yield done / total
 
 
-def _write(tensor: Tensor, file: BinaryIO, offsets: list[int]) -> Iterator[int]:
+def _write(tensor: GgufTensor, file: BinaryIO, offsets: list[int]) -> Iterator[int]:
     """Write a tensor in chunks of whole rows, each part at its own offset."""
     data, size = tensor.stored.data, int(tensor.stored.shape[0])
     rows = data.reshape(-1, data.shape[-1])
@@ -154,7 +154,7 @@ def _write(tensor: Tensor, file: BinaryIO, offsets: list[int]) -> Iterator[int]:
         yield len(chunk) * size
 
 
-def _converted(tensor: Tensor, chunk: np.ndarray) -> list[np.ndarray]:
+def _converted(tensor: GgufTensor, chunk: np.ndarray) -> list[np.ndarray]:
     """Turn stored rows ``(rows, …)`` into the same rows of each of the tensor's `_parts`."""
     kind = tensor.stored.tensor_type
     with np.errstate(all="ignore"):
