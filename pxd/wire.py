@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-PROTOCOL_VERSION = 13
+PROTOCOL_VERSION = 14
 
 _PREFIX = struct.Struct(">II")
 PREFIX_SIZE = _PREFIX.size
@@ -130,6 +130,8 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     scaled_context: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTEXT)] = 0
     """The context to which rope scaling extends the model's own; 0 for no scaling."""
     kv_bits: KvBits = 16
+    vision: bool = True
+    """Whether the vision encoder is loaded, if the model has one that pxd can run."""
 
     def identify(self, fingerprint: str) -> str:
         """Identify this variant of the weights with `fingerprint`."""
@@ -275,6 +277,42 @@ MAX_SAMPLES = 4096
 """The max samples of a step, over all of its rows."""
 
 
+MAX_IMAGES = 128
+"""The max images of a request."""
+ImageDigest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+"""The SHA-256 of an image's file."""
+
+
+class ImageSpan(msgspec.Struct, frozen=True, array_like=True):
+    """The `count` tokens from position `start` that stand for an image in a prompt.
+
+    They reach from its first placeholder to its last, and include any tokens that the processor
+    puts between tiles or rows. Only spans say where images are: a placeholder elsewhere is text.
+
+    With a grid of `rows` and `columns`, the tokens have multimodal rotary positions (M-RoPE). If
+    they are `bidirectional`, they attend to each other, so no row may end among them.
+    """
+
+    start: Count
+    count: Annotated[int, msgspec.Meta(ge=1, le=MAX_CONTEXT)]
+    digest: ImageDigest
+    rows: Count = 0
+    columns: Count = 0
+    bidirectional: bool = False
+
+    def __post_init__(self) -> None:
+        if (self.rows or self.columns) and self.rows * self.columns != self.count:
+            raise ValueError("an image's grid must have one cell for each token")
+
+    @property
+    def end(self) -> int:
+        return self.start + self.count
+
+
+ImageSpans = Annotated[tuple[ImageSpan, ...], msgspec.Meta(max_length=MAX_IMAGES)]
+"""All images of a prompt, in order and without overlap."""
+
+
 class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """A request that first appears with this step; its first row has position `cached`.
 
@@ -285,6 +323,8 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     If it starts from an offloaded `StateCheckpoint`, that will be loaded into `state_blocks`, which
     it holds until its first row. Their previous content is discarded.
+
+    `images` include those in the cached prefix, which still shift later rotary positions.
     """
 
     request: Count
@@ -295,6 +335,7 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     drafts: bool = False
     task: Task = Generate()
     state_blocks: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
+    images: ImageSpans = ()
 
 
 class StateCheckpoint(msgspec.Struct, frozen=True, array_like=True):

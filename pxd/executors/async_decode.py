@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.array_ops import Array
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.protocol import StepOutput, TokenWithLogprobs
 from pxd.executors.request_state import RequestState
@@ -109,8 +110,9 @@ class AsyncDecoder:
         rows = tuple(replace(row, position=row.position + 1) for row in step.rows)
         tables = [self._runner.kv_cache.block_table(row.request) for row in rows]
         tokens = self._sampler.device_tokens(samples).reshape(-1)
+        images = BatchImages.of(rows, [self._requests[row.request].images for row in rows])
         output, undo = self._runner.forward_async(
-            ForwardBatch.build(rows, tables), tokens, samples.arrays
+            ForwardBatch.build(rows, tables, images=images), tokens, samples.arrays
         )
         following = Step(
             pipeline=step.pipeline, session=step.session, step=0, rows=rows, tensor=step.tensor

@@ -6,13 +6,14 @@ has the `ModelRunner` run it, and returns hidden states or, on the last stage, s
 
 import copy
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
 from pxd.engine.blocks import blocks_for
 from pxd.engine.sampling import SamplingState
 from pxd.executors.async_decode import AsyncDecoder, open_async_decoder
+from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.cache_budget import CacheBudget
 from pxd.executors.fast_paths import take_fast_paths
 from pxd.executors.kv_offload import KVOffloader, open_offloader
@@ -47,7 +48,7 @@ from pxd.executors.step_checks import (
 from pxd.executors.step_errors import code_of
 from pxd.executors.step_size import max_step_samples, max_step_tokens
 from pxd.units import layer_range
-from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
@@ -72,6 +73,7 @@ class Engine:
         self.runner: ModelRunner | None = None
         self._requests: dict[int, RequestState] = {}
         self._replays: dict[int, Replay] = {}
+        self.encoded_images: dict[bytes, ImageEmbeddings] = {}
         self._offloader: KVOffloader | None = None
         self._async: AsyncDecoder | None = None
         self._session = _NO_SESSION
@@ -106,6 +108,7 @@ class Engine:
             state_blocks=cache.state_blocks,
             max_requests=cache.max_requests,
             clipped=self._budget.is_clipped(spec.kv_bytes),
+            takes_images=runner.config.takes_images,
             fast_paths=take_fast_paths(),
         )
 
@@ -318,7 +321,7 @@ class Engine:
         cache.truncate(request, replay.position)
         cache.restore(request, replay.snapshot)
         row, inputs, body = replay.up_to(request, length)
-        runner.forward(ForwardBatch.build([row], [cache.block_table(request)], inputs, body))
+        runner.forward(self._batch(runner, [row], inputs, body))
         cache.commit(request, replay.position, length)
 
     def _prepare_replays(self, cache: StatefulKVCache, step: Step, body: Buffer) -> None:
@@ -327,6 +330,19 @@ class Engine:
                 snapshot = cache.snapshot(row.request)
                 self._replays[row.request] = Replay.of(step, body, row.request, snapshot)
 
+    def _batch(
+        self,
+        runner: ModelRunner,
+        rows: Sequence[Row],
+        inputs: Tensor,
+        body: Buffer,
+        pooled: Collection[int] = (),
+    ) -> ForwardBatch:
+        tables = [runner.kv_cache.block_table(row.request) for row in rows]
+        spans = [self._requests[row.request].images for row in rows]
+        images = BatchImages.of(rows, spans, self.encoded_images if runner.config.first else None)
+        return ForwardBatch.build(rows, tables, inputs, body, pooled, images)
+
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
         cache = runner.kv_cache
         states = {
@@ -334,13 +350,8 @@ class Engine:
             for row in step.rows
             if (state := self._requests[row.request].sampling) is not None
         }
-        forward_batch = ForwardBatch.build(
-            step.rows,
-            [cache.block_table(row.request) for row in step.rows],
-            step.tensor,
-            body,
-            pooled={request for request, state in states.items() if state.pool is not None},
-        )
+        pooled = {request for request, state in states.items() if state.pool is not None}
+        forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
         if cache.spec.state_bytes:
             self._prepare_replays(cast(StatefulKVCache, cache), step, body)
         started = self._async.take() if self._async is not None else None

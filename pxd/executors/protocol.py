@@ -104,6 +104,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     clipped: bool = False  # see `CacheSize`
     step_tokens: Count = 0  # the max tokens of a step; 0 for no limit
     step_samples: Count = 0  # the max tokens that a step samples or scores; 0 for no limit
+    takes_images: bool = False
     fast_paths: tuple[FastPath, ...] = ()
     warning: Reason = ""  # what looks damaged about its weights
     baseline: Baseline = Baseline()

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from pxd.engine.sampling import SamplingState
-from pxd.wire import NewRequest, scored_tokens
+from pxd.wire import ImageSpan, NewRequest, scored_tokens
 
 
 @dataclass(eq=False, kw_only=True)
@@ -17,6 +17,7 @@ class RequestState:
     needs_history: bool  # it has penalties or a grammar, which rule out draft tokens
     sampling: SamplingState | None  # only on the last stage
     state_blocks: tuple[int, ...] = ()  # see `NewRequest`
+    images: tuple[ImageSpan, ...] = ()
     has_state: bool = False  # it has run, or a checkpoint was restored
 
     @property
@@ -33,4 +34,5 @@ class RequestState:
             needs_history=new_request.sampling.needs_history,
             sampling=sampling,
             state_blocks=new_request.state_blocks,
+            images=new_request.images,
         )

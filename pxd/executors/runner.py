@@ -4,7 +4,7 @@
 """
 
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.array_ops import Array, ArrayOps
+from pxd.executors.batch_images import BatchImages, ImageEmbeddings
+from pxd.models.image_inputs import ImageInputs
 from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor
 
 Indices = NDArray[np.int64]
@@ -43,6 +45,7 @@ class ForwardBatch:
     block_tables: Indices  # (rows, max blocks), padded with zeros
     logits_indices: Indices  # (samples,): the tokens whose logits are sampled, ascending
     pooled: Collection[int]  # requests for which `ForwardOutput.normed` is needed
+    images: BatchImages | None = None
 
     @classmethod
     def build(
@@ -52,6 +55,7 @@ class ForwardBatch:
         inputs: Tensor = _NO_INPUTS,
         body: Buffer = b"",
         pooled: Collection[int] = (),
+        images: BatchImages | None = None,
     ) -> "ForwardBatch":
         """Lay out at least one row. `block_tables` has the table of each row's request."""
         tables = np.zeros((len(rows), max(map(len, block_tables))), np.int64)
@@ -79,6 +83,7 @@ class ForwardBatch:
             block_tables=tables,
             logits_indices=np.flatnonzero(positions >= (seq_lens - num_samples)[row_indices]),
             pooled=pooled,
+            images=images,
         )
 
 
@@ -229,6 +234,11 @@ class StatefulKVCache(KVCache, Protocol):
         """Put `spec.block_bytes` arbitrary bytes into each block, which is in no block table."""
 
 
+EncodeImage = Callable[[ImageInputs], ImageEmbeddings]
+"""Runs the vision encoder. It is called from a thread of its own, beside forward passes, so it must
+share no state with them. May raise anything."""
+
+
 class RunnerConfig(NamedTuple):
     """What the engine needs to know about a loaded stage."""
 
@@ -239,6 +249,8 @@ class RunnerConfig(NamedTuple):
     hidden_dtype: DType = "f32"  # a type in which it takes hidden states
     max_model_len: int = sys.maxsize
     needs_heartbeat: bool = False  # see `pxd.executors.heartbeat`
+    takes_images: bool = False  # it honours `ForwardBatch.images`
+    encode_image: EncodeImage | None = None  # only on a first stage that takes images
 
 
 class ModelRunner(Protocol):

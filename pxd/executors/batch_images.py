@@ -1,0 +1,91 @@
+"""Lays out what the images of a batch's requests change in its forward pass.
+
+Rotary positions follow M-RoPE (Qwen2-VL, arXiv:2409.12191, section 2.1). DeepStack embeddings are
+those of Qwen3-VL (arXiv:2406.04334).
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.wire import ImageSpan, Row
+
+ImageEmbeddings = NDArray[np.float32]
+"""``(1 + deepstack layers, tokens, hidden)``. The first replace the output of the token embedding,
+after any scaling. The others are added to the outputs of layers 0, 1 and so on."""
+
+
+@dataclass(frozen=True)
+class BatchImages:
+    """The effects of images on the tokens of a `ForwardBatch`; None where there is none."""
+
+    rope_positions: NDArray[np.int64] | None
+    """``(3, tokens)``: time, row and column, for the rotation only. Masks, windows and the KV cache
+    still go by `ForwardBatch.positions`."""
+    attention_ends: NDArray[np.int64] | None
+    """``(tokens,)``: the last position that each token attends to, in the layers where the model
+    lets an image's tokens see each other. It lies within the token's row."""
+    embeddings: ImageEmbeddings | None
+    """For the tokens `indices`; only on the first stage."""
+    indices: NDArray[np.int64]
+    """The tokens that belong to images, ascending."""
+
+    @classmethod
+    def of(
+        cls,
+        rows: Sequence[Row],
+        images: Sequence[Sequence[ImageSpan]],
+        encoded: Mapping[bytes, ImageEmbeddings] | None = None,
+    ) -> "BatchImages | None":
+        """`images` has the spans of each row's request. A first stage passes the `encoded` images
+        by digest. Returns None if the batch runs as if it had no images."""
+        if not any(images):
+            return None
+        total = sum(row.count for row in rows)
+        rope, ends = np.empty((3, total), np.int64), np.empty(total, np.int64)
+        indices: list[int] = []
+        parts, first, looks_ahead = [], 0, False
+        for row, spans in zip(rows, images, strict=True):
+            positions = np.arange(row.position, row.position + row.count)
+            rope[:, first : first + row.count] = rope_positions(positions, spans)
+            ends[first : first + row.count] = positions
+            for span in spans:
+                low, high = max(span.start, row.position), min(span.end, row.position + row.count)
+                if low >= high:
+                    continue
+                own = range(first + low - row.position, first + high - row.position)
+                indices += own
+                if span.bidirectional:
+                    ends[own.start : own.stop], looks_ahead = span.end - 1, True
+                if encoded is not None:
+                    parts.append(encoded[span.digest][:, low - span.start : high - span.start])
+            first += row.count
+        has_grid = any(span.rows for spans in images for span in spans)
+        if not (has_grid or looks_ahead or parts):
+            return None
+        return cls(
+            rope if has_grid else None,
+            ends if looks_ahead else None,
+            np.concatenate(parts, axis=1) if parts else None,
+            np.array(indices, np.int64),
+        )
+
+
+def rope_positions(positions: NDArray[np.int64], spans: Sequence[ImageSpan]) -> NDArray[np.int64]:
+    """Time, row and column ``(3, n)`` of the tokens at ascending `positions` ``(n,)``.
+
+    An image with a grid advances the rotary position only by its longer side.
+    """
+    rope, shift = np.tile(positions, (3, 1)), 0
+    for span in spans:
+        if not span.rows:
+            continue
+        low, high = np.searchsorted(positions, (span.start, span.end))
+        rope[:, low:high] = span.start - shift
+        rope[1:, low:high] += np.divmod(positions[low:high] - span.start, span.columns)
+        saved = span.count - max(span.rows, span.columns)
+        rope[:, high:] -= saved
+        shift += saved
+    return rope
