@@ -266,6 +266,17 @@ def indexed_files(directory: Path) -> frozenset[str]:
     return frozenset(index.weight_map.values()) if index else frozenset()
 
 
+def tensor_names(directory: Path) -> frozenset[str]:
+    """The names of all tensors, also of those that are not fetched yet. Unlike
+    `describe_checkpoint`, it reads no weights. Raises `ModelError`."""
+    index = _read_index(directory)
+    headers = {name: read_header(directory / name) for name in _weight_files(directory, index)}
+    here = frozenset(tensor for header in headers.values() for tensor in header)
+    if index is None or _is_stale(index, headers, ModelConfig.read(directory).layers):
+        return here
+    return here.union(index.weight_map)
+
+
 def _weight_files(directory: Path, index: _Index | None) -> list[str]:
     """The weight files that are present: loaders read them all, whatever an index says."""
     files = sorted(path.name for path in directory.glob("model*.safetensors") if path.is_file())

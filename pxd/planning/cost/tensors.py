@@ -7,7 +7,12 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 _LAYER = re.compile(r"(?P<prefix>(?:[\w-]+\.)*?)(?P<layer>\d{1,5})\.")
-IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|mm_projector|image|mtp)")
+IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|mm_projector|connector|image|mtp)")
+"""What is no part of the language model."""
+VISION = re.compile(
+    r"(^|\.)(visual|vision_tower|vision_model|connector|multi_modal_projector|embed_vision)\."
+)
+"""The vision encoder and its projector, by transformers' and mlx-vlm's names."""
 EMBEDDING = re.compile(
     r"(^|\.)(embed_tokens|wte|tok_embeddings|word_embeddings|embeddings?|embed_in|embed)\."
 )

@@ -1,0 +1,114 @@
+"""Says from a model's files whether pxd can run its vision encoder, and what images change in its
+language model. This is the one table of the families that see."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from pxd.models.config import Config, ModelConfig, read_json
+from pxd.models.describe import tensor_names
+from pxd.planning.cost.tensors import VISION
+
+IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG = "preprocessor_config.json", "processor_config.json"
+
+
+class _Family(NamedTuple):
+    mrope: bool = False
+    bidirectional: bool = False
+    deepstack: bool = False
+
+
+_FAMILIES = {
+    "idefics3": _Family(),
+    "smolvlm": _Family(),
+    "mistral3": _Family(),
+    "gemma3": _Family(bidirectional=True),
+    "gemma4": _Family(),  # its configuration says whether it is bidirectional
+    "qwen2_vl": _Family(mrope=True),
+    "qwen2_5_vl": _Family(mrope=True),
+    "qwen3_vl": _Family(mrope=True, deepstack=True),
+    "qwen3_vl_moe": _Family(mrope=True, deepstack=True),
+    "qwen3_5": _Family(mrope=True),
+    "qwen3_5_moe": _Family(mrope=True),
+}
+"""By `model_type`."""
+_DEFAULT_DEEPSTACK = (8, 16, 24)
+
+
+class Vision(msgspec.Struct, frozen=True, kw_only=True):
+    """What pxd knows about a model that was made to see."""
+
+    architecture: str
+    """The `model_type` of the whole model."""
+    refusal: str = ""
+    """Why pxd cannot show it images, as a clause about "it"; empty if pxd can."""
+    mrope: bool = False
+    """Whether an image's tokens have rotary positions of time, row and column."""
+    bidirectional: bool = False
+    """Whether an image's tokens attend to each other."""
+    deepstack_layers: int = 0
+    """To the outputs of how many first layers the encoder's DeepStack embeddings are added."""
+
+
+def is_vision_tensor(name: str) -> bool:
+    """Whether a checkpoint's tensor belongs to the vision encoder or its projector."""
+    return bool(VISION.search(name))
+
+
+def read_vision(directory: Path) -> Vision | None:
+    """None for a text model. Needs no weights, only their index or headers. Blocks. Raises
+    `ModelError`."""
+    config = ModelConfig.read(directory)
+    vision = vision_of(config)
+    if vision is None or vision.refusal:
+        return vision
+    refusal = _lacks_encoder(tensor_names(directory)) or _lacks_processor(directory)
+    return msgspec.structs.replace(vision, refusal=refusal)
+
+
+def vision_of(config: ModelConfig) -> Vision | None:
+    """Like `read_vision`, as far as the configuration tells."""
+    encoder = config.raw.get("vision_config")
+    if not isinstance(encoder, dict):
+        return None
+    name = config.architecture
+    family = _FAMILIES.get(name)
+    if family is None:
+        how = "sees through cross-attention" if name == "mllama" else "has a vision encoder"
+        return Vision(architecture=name, refusal=f"{name:.40} {how}, which pxd cannot run")
+    text = config.raw.get("text_config")
+    attention = text.get("use_bidirectional_attention") if isinstance(text, dict) else None
+    indexes = encoder.get("deepstack_visual_indexes", _DEFAULT_DEEPSTACK)
+    return Vision(
+        architecture=name,
+        mrope=family.mrope,
+        bidirectional=family.bidirectional or (name == "gemma4" and attention == "vision"),
+        deepstack_layers=len(indexes) * family.deepstack
+        if isinstance(indexes, list | tuple)
+        else 0,
+    )
+
+
+def read_image_processor(directory: Path) -> Config | None:
+    """The settings of the image processor, from the file that transformers prefers; None if there
+    are none. Raises `ModelError`."""
+    if (directory / PROCESSOR_CONFIG).is_file():
+        nested = read_json(directory / PROCESSOR_CONFIG).get("image_processor")
+        if isinstance(nested, dict):
+            return nested
+    path = directory / IMAGE_PROCESSOR_CONFIG
+    return read_json(path) if path.is_file() else None
+
+
+def _lacks_encoder(tensors: Iterable[str]) -> str:
+    if any(map(is_vision_tensor, tensors)):
+        return ""
+    return "this copy of it lacks the weights of the vision encoder"
+
+
+def _lacks_processor(directory: Path) -> str:
+    if read_image_processor(directory) is not None:
+        return ""
+    return f"this copy of it lacks {IMAGE_PROCESSOR_CONFIG}"
