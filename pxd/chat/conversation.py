@@ -12,6 +12,16 @@ class ToolCall(msgspec.Struct, frozen=True):
     """A JSON object, as the model wrote it."""
 
 
+class MessageImage(msgspec.Struct, frozen=True):
+    """An image file as a client sent it. Only a tokenizer's worker may decode it."""
+
+    file: bytes
+    at: int
+    """How many characters of its message's content come before it."""
+    field: str = ""
+    """What errors call it, such as `messages[2].content[1]`."""
+
+
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     role: Literal["system", "developer", "user", "assistant", "tool"]
     content: str
@@ -22,6 +32,8 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     """The id of the call whose result a tool's message has."""
     name: str = ""
     """Who speaks: the tool, or one of several participants."""
+    images: tuple[MessageImage, ...] = ()
+    """In the order of their places."""
 
 
 class Tool(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -55,9 +56,10 @@ from pxd.chat.tokenizer_pool import (
     WorkerEnded,
 )
 from pxd.models.errors import ModelError
+from pxd.models.image_inputs import ImageInputs
 from pxd.process.child_process import ChildProcess, worker_environment
 from pxd.process.fork_server import PID
-from pxd.wire import WireError, encode, read_frame
+from pxd.wire import ImageSpan, WireError, encode, read_frame
 
 log = logging.getLogger("pxd.models")
 
@@ -71,6 +73,14 @@ MAX_SHORT = 64 << 10
 
 class TokenizerStopped(ModelError):
     """A tokenizer or template exceeded its limits, or its process ended by itself."""
+
+
+@dataclass(frozen=True)
+class EncodedPrompt:
+    tokens: list[int]
+    images: tuple[ImageSpan, ...] = ()
+    files: Mapping[bytes, bytes] = field(default_factory=dict)
+    """The files of `images` by digest."""
 
 
 class _Fork:
@@ -111,12 +121,20 @@ class TokenizerProcess:
         tools: tuple[Tool, ...] = (),
         *,
         tenant: str = "",
-    ) -> list[int]:
+    ) -> EncodedPrompt:
         """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
-        raise `TokenizerStopped` too."""
+        raise `TokenizerStopped` too. An image that cannot be used is a `ModelError` that names it.
+        """
+        if not isinstance(prompt, str) and any(message.images for message in prompt):
+            raise ModelError(f"{self._name} cannot see images")
         reply = await self._encode(Encode(prompt, dict(options), max_tokens, tools), tenant)
         assert isinstance(reply, Encoded)
-        return reply.tokens
+        return EncodedPrompt(reply.tokens)
+
+    async def preprocess_image(self, file: bytes, *, tenant: str = "") -> ImageInputs:
+        """What the vision encoder takes for an image file. Raises `ModelError`, which is a
+        `TokenizerStopped` only if the file is not to blame."""
+        raise ModelError(f"{self._name} cannot see images: {len(file)} bytes of {tenant!r}")
 
     async def encode_input(
         self, text: str | TextPair, max_tokens: int, *, truncate: bool, tenant: str = ""

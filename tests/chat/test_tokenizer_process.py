@@ -53,7 +53,8 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             chat: TokenizerProcess = await nursery.start(TokenizerProcess("greedy", directory).run)
-            tokens = await chat.encode((Message("user", "hi"),), {}, 100)
+            encoded = await chat.encode((Message("user", "hi"),), {}, 100)
+            tokens = encoded.tokens
             assert all(chat.vocabulary.knows(token) for token in tokens)
             with pytest.raises(PromptTooLong) as caught:
                 await chat.encode((Message("user", "hi"),), {}, len(tokens) - 1)
@@ -87,7 +88,7 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
             async with trio.open_nursery() as clients:
                 clients.start_soon(hog)
                 # Waits for its turn, and gets it from the next process.
-                assert await chat.encode((Message("user", "hi"),), {}, 100) == tokens
+                assert await chat.encode((Message("user", "hi"),), {}, 100) == encoded
             chat.stop()
     with pytest.raises(TokenizerStopped, match="no longer served"):
         await chat.encode((Message("user", "hi"),), {}, 100)
@@ -160,7 +161,7 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
             process = TokenizerProcess("coded", directory, run_code=True)
             chat: TokenizerProcess = await nursery.start(process.run)
             assert (directory / "ran").exists()
-            tokens = await chat.encode("é🎉", {}, 100)
+            tokens = (await chat.encode("é🎉", {}, 100)).tokens
             pieces = [chat.vocabulary.pieces[token] or b"" for token in tokens]
             assert len(pieces) == 6
             assert b"".join(pieces).decode() == "é🎉"

@@ -19,6 +19,7 @@ from pxd.chat.grammars import ToolConstraint, write_grammar
 from pxd.chat.reasoning import ReasoningParser
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
+from pxd.chat.tokenizer_process import EncodedPrompt
 from pxd.chat.tool_formats import PLAIN
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
@@ -116,8 +117,8 @@ class FakeTokenizer:
         most: int,
         tools: object = (),
         **_: object,
-    ) -> list[int]:
-        return self.encode_chat(messages, options, most)
+    ) -> EncodedPrompt:
+        return EncodedPrompt(self.encode_chat(messages, options, most))
 
     def encode_chat(
         self, messages: tuple[Message, ...], options: object = None, most: int = 1 << 30
@@ -161,10 +162,10 @@ class InThisProcess:
         tools: tuple[Tool, ...] = (),
         *,
         tenant: str = "",
-    ) -> list[int]:
+    ) -> EncodedPrompt:
         if isinstance(prompt, str):
-            return self._tokenizer.encode_text(prompt, most)
-        return self._tokenizer.encode_chat(prompt, options, most, tools)
+            return EncodedPrompt(self._tokenizer.encode_text(prompt, most))
+        return EncodedPrompt(self._tokenizer.encode_chat(prompt, options, most, tools))
 
     async def encode_infill(self, prefix: str, suffix: str, most: int, *, tenant: str) -> list[int]:
         return self._tokenizer.encode_infill(prefix, suffix, most)
@@ -172,7 +173,7 @@ class InThisProcess:
     async def count(
         self, prompt: Any, options: Any, tools: tuple[Tool, ...], *, tenant: str
     ) -> int:
-        return len(await self.encode(prompt, options, MAX_TOKENS, tools))
+        return len((await self.encode(prompt, options, MAX_TOKENS, tools)).tokens)
 
     async def write_grammar(
         self,

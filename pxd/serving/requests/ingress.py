@@ -344,7 +344,7 @@ async def _encode(
         tokens = await chat.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
     elif (text := _text_of(prompt)) is not None:
         options, tools = generation.template_options, generation.tools
-        tokens = await chat.encode(text, options, max_tokens, tools, tenant=tenant)
+        tokens = (await chat.encode(text, options, max_tokens, tools, tenant=tenant)).tokens
     elif len(ids) > max_tokens:
         raise PromptTooLong(len(ids))
     else:
