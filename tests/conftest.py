@@ -32,8 +32,20 @@ settings.register_profile("thorough", settings.get_profile("pxd"), max_examples=
 settings.load_profile("pxd")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--sample", action="store_true", help="only a sample of the extended tests")
+
+
+def _is_in_sample(item: pytest.Item) -> bool:
+    extended = item.get_closest_marker("extended")
+    return extended is None or any(part in item.name for part in extended.args)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Files with slow tests go first: a worker that got one last would keep the others waiting."""
+    if config.getoption("sample"):
+        config.hook.pytest_deselected(items=[item for item in items if not _is_in_sample(item)])
+        items[:] = filter(_is_in_sample, items)
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: item.path not in slow)
 

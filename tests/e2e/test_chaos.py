@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.extended
 def test_a_short_run_loses_no_request(tmp_path: Path) -> None:
     written = tmp_path / "report.json"
     # In less time nothing happens where daemons get no disks of their own, which takes root.

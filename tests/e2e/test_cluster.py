@@ -232,6 +232,7 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
         dora.end()
 
 
+@pytest.mark.extended
 def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
     """Two slow nodes hold the same layer, which only one of them is needed for. Hidden states
     travel in 8 bits."""
@@ -261,6 +262,7 @@ def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
         assert [daemon.executors() for daemon in survivors] == kept
 
 
+@pytest.mark.extended
 def test_nodes_that_can_hold_the_model_are_replicas(tmp_path: Path) -> None:
     with cluster(tmp_path, NAMES, ready=all_hold(3)) as daemons:
         lines = pipelines(daemons[0].status())

@@ -151,6 +151,7 @@ def at_stage(daemons: Sequence[Daemon], number: int) -> tuple[Daemon, str, list[
 
 
 @pytest.mark.parametrize("stage", [0, 1])
+@pytest.mark.extended("[0]")
 def test_drains_under_load_cost_no_answer(
     three: list[Daemon], right: dict[str, set[str]], stage: int
 ) -> None:

@@ -184,6 +184,7 @@ def of_mlx(models: Path) -> dict[str, list[float]]:
         (EXPERTS, "diagonal", ["experts in groups"]),
     ],
 )
+@pytest.mark.extended("small-moe")
 def test_a_path_with_wrong_results_is_left_and_reported(
     models: Path,
     of_mlx: dict[str, list[float]],

@@ -37,6 +37,7 @@ def on_the_host(pipeline: Pipeline) -> list[str]:
 
 
 @pytest.mark.parametrize(("family", "bits"), [("Qwen3.5, 3.6 MoE", 0), ("Qwen3-Coder", 4)])
+@pytest.mark.extended("Qwen3.5")
 def test_experts_on_the_host_give_the_tokens_of_one_device(
     tmp_path: Path, family: str, bits: int
 ) -> None:

@@ -106,6 +106,9 @@ def make(architecture: str, directory: Path) -> Path:
         ("qwen4_exp_text", [2, 3]),
     ],
 )
+@pytest.mark.extended(
+    "qwen3_5", "nemotron_h", "glm_moe_dsa", "gemma3_text", "gpt_oss", "deepseek_v4"
+)
 def test_logits_are_those_of_transformers(
     tmp_path: Path, architecture: str, cuts: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ SHARED = {"index_topk": 8, "index_n_heads": 32, "indexer_types": ["full", "share
     ],
     ids=lambda value: getattr(value, "architecture", ""),
 )
+@pytest.mark.extended("deepseek_v4", "qwen4_exp")
 def test_stages_around_one_of_pytorch_compute_what_transformers_does(
     tmp_path: Path, family: Family, length: int
 ) -> None:
@@ -84,6 +85,7 @@ def plain_weights(runner: Any) -> list[str]:
 @pytest.mark.parametrize(
     "family", [DEEPSEEK_V4, Family("glm5_next"), Family("qwen4_exp_text")], ids=lambda one: one[0]
 )
+@pytest.mark.extended("qwen4_exp")
 def test_pytorch_reads_mlx_vlms_copies(tmp_path: Path, family: Family) -> None:
     path = Reference(family, tmp_path).path
     model = check_weights(path, describe_checkpoint(path))

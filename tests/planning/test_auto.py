@@ -47,6 +47,7 @@ def near_best(inputs: PlanInputs) -> None:
 
 
 @pytest.mark.parametrize("layers", [1, 4, 12])
+@pytest.mark.extended("[1]", "[4]")
 def test_within_two_percent_of_the_best_for_every_small_cluster(layers: int) -> None:
     for nodes in range(1, 6):
         for machines in combinations_with_replacement(MACHINES, nodes):
@@ -54,6 +55,7 @@ def test_within_two_percent_of_the_best_for_every_small_cluster(layers: int) -> 
 
 
 @pytest.mark.parametrize("layers", [7, 9, 12])
+@pytest.mark.extended("[7]")
 def test_and_where_every_pipeline_breaks_the_latency_bound(layers: int) -> None:
     strict = Workload(token_limit_s=0.02)
     for nodes in range(1, 5):

@@ -45,6 +45,7 @@ def opened(request: int, blocks: Sequence[int], **more: Any) -> dict[str, Any]:
     return {"new_requests": (new_request,), "new_blocks": (NewBlocks(request, tuple(blocks)),)}
 
 
+@pytest.mark.extended("[mlx]", "[torch]", "[toy]")
 def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> None:
     whole = Pipeline.load(model, LAYERS, kinds=[kind])
     wanted = whole.generate(PROMPT, 10)
@@ -55,6 +56,7 @@ def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> Non
             assert pipeline.generate(PROMPT, 10, chunk=chunk) == wanted
 
 
+@pytest.mark.extended("[mlx]", "[torch]", "[toy]")
 def test_overlapping_stages_skip_layers_and_give_the_same_tokens(kind: str, model: Path) -> None:
     if not KINDS[kind].skips_layers:
         pytest.skip(f"{kind} skips no layers")

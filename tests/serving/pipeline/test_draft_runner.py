@@ -124,6 +124,7 @@ async def test_another_model_becomes_the_draft(clock: MockClock) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
+@pytest.mark.extended("[a]", "[ab]")
 async def test_answers_are_those_without_a_draft(clock: MockClock, names: str) -> None:
     """Batches of 1 to 8 requests, while executors of drafts and stages die."""
     dice = random.Random(names)

@@ -339,6 +339,7 @@ async def test_the_loss_of_the_leader_and_of_a_node_during_a_load_costs_a_pause(
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.extended("[0]")
 async def test_clients_that_take_turns_neither_thrash_nor_starve(
     clock: MockClock, seed: int
 ) -> None:

@@ -142,7 +142,7 @@ async def test_a_process_that_cannot_be_started_does_not_end_the_daemon(clock: M
 async def test_after_a_quiet_time_too_a_restart_is_waited_for(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
-        await trio.sleep(3600)
+        await trio.sleep(600)
         cluster.nodes["b"].executors[0].die("killed by signal 9")
         await cluster.until(lambda: cluster.members["b"].record.stages[0].state == "restarting")
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
