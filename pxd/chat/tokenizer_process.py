@@ -75,6 +75,17 @@ class TokenizerStopped(ModelError):
     """A tokenizer or template exceeded its limits, or its process ended by itself."""
 
 
+class ImagesRefused(ModelError):
+    """Images of a chat cannot be used. `reasons` says why, by their `MessageImage.field`.
+
+    The ingress puts notes in the place of old ones and asks again, so name all that are known.
+    """
+
+    def __init__(self, reasons: Mapping[str, str]) -> None:
+        super().__init__(next(f"{name}: {reason}" for name, reason in reasons.items()))
+        self.reasons = reasons
+
+
 @dataclass(frozen=True)
 class EncodedPrompt:
     tokens: list[int]
@@ -123,8 +134,7 @@ class TokenizerProcess:
         tenant: str = "",
     ) -> EncodedPrompt:
         """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
-        raise `TokenizerStopped` too. An image that cannot be used is a `ModelError` that names it.
-        """
+        raise `TokenizerStopped` too. Images that cannot be used raise `ImagesRefused`."""
         if not isinstance(prompt, str) and any(message.images for message in prompt):
             raise ModelError(f"{self._name} cannot see images")
         reply = await self._encode(Encode(prompt, dict(options), max_tokens, tools), tenant)
