@@ -142,6 +142,8 @@ def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) ->
     assert machine.install()[0] == ["cu130 vlm torch cuda", "sglang"]
     machine.has("")
     assert machine.install()[0] == ["cu130 vlm torch cuda", "sglang"]
+    # MLX may then be the executor, and needs mlx-vlm for images.
+    assert machine.install("cuda")[0] == ["cu130 torch vlm cuda", "sglang"]
     machine.has("580.95", "8.9")
     for arguments in (["--no-sglang"], []):
         assert machine.install(*arguments)[0] == ["cu130 torch"]

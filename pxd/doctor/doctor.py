@@ -26,7 +26,7 @@ from pxd.doctor import (
     versions_and_files,
 )
 from pxd.doctor.announced_addresses import announced
-from pxd.doctor.executor_check import ENDPOINT, downgrades, executors, several_devices
+from pxd.doctor.executor_check import ENDPOINT, downgrades, executors, images, several_devices
 from pxd.doctor.facts import gather, interfaces
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
@@ -160,6 +160,7 @@ class Doctor:
             *run_check(disk_and_memory.disk, machine),
             *run_check(disk_and_memory.memory, machine, offered),
             *([ENDPOINT] if device is None else run_check(executors, device, no_gpu, maker)),
+            *run_check(images, device),
             *run_check(downgrades, facts.own),
             *run_check(several_devices, facts.own),
             *run_check(sandbox, self._settings.data_dir),
@@ -202,6 +203,7 @@ async def examine_alone(
         *run_check(disk_and_memory.disk, machine),
         *run_check(disk_and_memory.memory, machine, None),
         *run_check(executors, *(device or (None, "it took too long")), gpu or ""),
+        *run_check(images, device and device[0]),
         *run_check(sandbox, settings.data_dir),
     ]
     return _report(settings.name, began, found, daemon=False)

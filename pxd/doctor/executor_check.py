@@ -5,6 +5,7 @@ from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.executors.backends import KINDS
 from pxd.executors.environments import is_installed, python_for
+from pxd.executors.executor_choice import missing_for_images
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.unusable_gpu import explain_unused
 from pxd.units import layer_range
@@ -50,6 +51,16 @@ def _preferred(kind: str) -> Finding:
     except ExecutorError as error:
         return findings.warning("executor", f"{kind} is not used", str(error))
     return findings.ok("executor", f"{kind} is installed, and is tried first for each model")
+
+
+def images(device: Device | None) -> list[Finding]:
+    """Say what to install if this node's executor takes no images."""
+    remedy = "add it with `scripts/install vlm`, then `pxd restart`"
+    return [
+        findings.warning("executor", f"{kind} lacks {missing}, so models here cannot see", remedy)
+        for kind in (device.executors if device else ())
+        if (missing := missing_for_images(kind))
+    ]
 
 
 def downgrades(record: NodeRecord) -> list[Finding]:

@@ -42,6 +42,7 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     expands_quantized: bool = False  # whether quantised weights take as much memory as plain ones
     offloads_experts: bool = False  # whether routed experts can stay in the memory of a GPU's host
     expands_float8: bool = False  # the same for 8-bit floating-point weights
+    images_need: str = ""  # a distribution without which it takes no images
     encoders: tuple[str, ...] = ()
     """The `model_type`s that `encoder.check_encoder` and `load_encoder` of its package take."""
 
@@ -56,6 +57,7 @@ KINDS = {
         package="pxd.executors.mlx",
         title="MLX",
         needs_torch=False,
+        images_need="mlx-vlm",
         encoders=("bert", "roberta", "xlm-roberta", "camembert", "modernbert"),
     ),
     "torch": ExecutorKind(

@@ -13,7 +13,7 @@ import pxd
 from pxd.executors.protocol import ExecutorError
 from pxd.process.child_process import PACKAGE_ROOT, worker_environment
 
-_LIBRARIES = ("mlx", "mlx-lm", "sglang", "torch", "transformers")
+_LIBRARIES = ("mlx", "mlx-lm", "mlx-vlm", "sglang", "torch", "transformers")
 _COMPLETE = ".pxd-installed"
 """The file that `scripts/setup` writes last."""
 

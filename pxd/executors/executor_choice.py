@@ -1,9 +1,10 @@
 """Chooses the kinds of executor that a node runs.
 
-A Mac uses MLX. Elsewhere MLX and PyTorch are measured: a GPU beats a CPU, then the faster beats
-the slower. On a CPU, PyTorch wins: for a model of 100 million weights in bfloat16 it took a
-twentieth of MLX's processor time for prefill and half of it per decoded token. For the smallest
-models, such as the bundled one, a token takes about the same with either.
+A Mac uses MLX. Elsewhere MLX and PyTorch are measured: a GPU beats a CPU, then one that takes
+images beats one that does not, then the faster beats the slower. On a CPU, PyTorch wins: for a
+model of 100 million weights in bfloat16 it took a twentieth of MLX's processor time for prefill and
+half of it per decoded token. For the smallest models, such as the bundled one, a token takes about
+the same with either.
 
 NVIDIA GPUs also get SGLang, if it is installed. `executor_per_model.py` decides between the two.
 """
@@ -30,6 +31,12 @@ def installed_kinds() -> tuple[str, ...]:
 
 def installed_versions() -> str:
     return ", ".join(f"{kind} {metadata.version(kind)}" for kind in installed_kinds())
+
+
+def missing_for_images(kind: str) -> str:
+    """The distribution that a kind of executor lacks here to take images; empty if none."""
+    needed = KINDS[kind].images_need if kind in KINDS else ""
+    return "" if not needed or is_in_this_environment(needed) else needed
 
 
 def software(settings: Settings, device: Device) -> str:
@@ -83,4 +90,9 @@ async def best_device(
             failures.append(f"{kind}: {error}")
     if not found:
         raise ExecutorError("; ".join(failures) or f"none of {', '.join(KINDS)} is installed")
-    return max(found, key=lambda device: (device.kind != "cpu", device.tflops * device.bandwidth))
+    return max(found, key=_merit)
+
+
+def _merit(device: Device) -> tuple[bool, bool, float]:
+    takes_images = not any(map(missing_for_images, device.executors))
+    return device.kind != "cpu", takes_images, device.tflops * device.bandwidth

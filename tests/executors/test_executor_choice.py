@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from pxd.cluster.records import Device
+from pxd.doctor import executor_check
 from pxd.executors import executor_choice
 from pxd.executors.executor_choice import best_device, choose_executor, installed_kinds
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -32,6 +33,18 @@ async def test_a_gpu_goes_before_a_cpu_and_the_faster_before_the_slower() -> Non
     assert await best(slow_gpu, device("mlx", "cuda", 0.2)) == device("mlx", "cuda", 0.2)
     assert await best(device("mlx"), device("torch", speed=2.0)) == device("torch", speed=2.0)
     assert await best(device("mlx"), device("torch")) == device("mlx")
+
+
+async def test_one_that_takes_images_goes_before_a_faster_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(executor_choice, "is_in_this_environment", lambda name: name != "mlx-vlm")
+    mlx, torch = device("mlx", "cuda", 2.0), device("torch", "cuda")
+    assert await best(mlx, torch) == torch
+    assert await best(mlx, device("torch")) == mlx
+    [finding] = executor_check.images(mlx)
+    assert "mlx-vlm" in finding.text
+    assert executor_check.images(torch) == []
 
 
 async def test_one_that_does_not_work_is_passed_over() -> None:
