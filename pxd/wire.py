@@ -8,6 +8,7 @@ Both lengths are checked against `Limits` before anything is allocated.
 import math
 import struct
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import pairwise
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -313,6 +314,15 @@ ImageSpans = Annotated[tuple[ImageSpan, ...], msgspec.Meta(max_length=MAX_IMAGES
 """All images of a prompt, in order and without overlap."""
 
 
+def in_order(spans: Sequence[ImageSpan]) -> bool:
+    return all(one.end <= other.start for one, other in pairwise(spans))
+
+
+def bidirectional_around(spans: Sequence[ImageSpan], position: int) -> ImageSpan | None:
+    """The span that a row would cut by ending before `position`, though it must not."""
+    return next((s for s in spans if s.bidirectional and s.start < position < s.end), None)
+
+
 class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """A request that first appears with this step; its first row has position `cached`.
 
@@ -324,7 +334,8 @@ class NewRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     If it starts from an offloaded `StateCheckpoint`, that will be loaded into `state_blocks`, which
     it holds until its first row. Their previous content is discarded.
 
-    `images` include those in the cached prefix, which still shift later rotary positions.
+    `images` include those in the cached prefix, which still shift later rotary positions. Their
+    digests are the keys under which the first stage has their encodings.
     """
 
     request: Count
@@ -464,6 +475,8 @@ FailureCode = Literal[
     "constraint",
     "invalid-grammar",
     # From the head.
+    "invalid-image",
+    "image-failed",
     "deadline",
     "never-fits",
     "not-started",
@@ -577,7 +590,8 @@ class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defau
     0 and including those that the ingress submitted. `cached` is how many of the submitted tokens
     came from the prefix cache, and comes with the first new token. `logprobs` has one entry per
     token, or none if nobody asked. `failure` says why the head gave up the request; the ingress may
-    submit it again elsewhere. `vector` is the result of an `Embed` task.
+    submit it again elsewhere. `vector` is the result of an `Embed` task. If the request waits for
+    the encoding of an image, `awaited_image` is its number, from 1.
     """
 
     request: Identifier
@@ -588,6 +602,7 @@ class Output(msgspec.Struct, frozen=True, tag="output", kw_only=True, omit_defau
     failure: Failure | None = None
     cached: Count = 0
     vector: Vector = b""
+    awaited_image: Annotated[int, msgspec.Meta(ge=0, le=MAX_IMAGES)] = 0
 
     def __post_init__(self) -> None:
         if self.logprobs and len(self.logprobs) != len(self.tokens):
@@ -614,7 +629,13 @@ class Filler(msgspec.Struct, frozen=True, tag="filler", kw_only=True):
 MAX_WEIGHTS_BYTES = 1 << 20
 
 
-class Weights(msgspec.Struct, frozen=True, tag="weights", kw_only=True):
+class SizedHeader(msgspec.Struct, frozen=True, kw_only=True):
+    """The header of a body of `size` bytes that is no tensor."""
+
+    size: Count
+
+
+class Weights(SizedHeader, frozen=True, tag="weights", kw_only=True):
     """`size` bytes of a model's files, which the receiver asked for as `number`."""
 
     number: Count
@@ -670,7 +691,7 @@ def decode_header(
         raise WireError(f"bad header: {error}") from error
     tensor = getattr(header, "tensor", None)
     expected = tensor.nbytes if isinstance(tensor, Tensor) else 0
-    if isinstance(header, Weights):
+    if isinstance(header, SizedHeader):
         expected = header.size
     if expected != body_size:
         raise WireError(f"body of {body_size} bytes where the header says {expected}")

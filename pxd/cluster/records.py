@@ -157,6 +157,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The max tokens of a step that its working memory allows; 0 for no limit."""
     step_samples: Count = 0
     """The same for the tokens that a step samples or scores."""
+    takes_images: bool = False
+    """Whether it can run requests with images."""
     fast_paths: Annotated[tuple[FastPath, ...], msgspec.Meta(max_length=32)] = ()
     """Those that apply to its device and model."""
     wire_dtype: Literal["native", "fp8", "int8"] = "native"

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from pxd.engine.requests import Sequence
 from pxd.wire import (
+    MAX_CONTEXT,
     MAX_VECTORS,
     BlockCopy,
     CacheLimits,
@@ -57,6 +58,7 @@ class PlannedStep:
     cache_limits: CacheLimits | None = None
     evicted: tuple[int, ...] = ()
     moves: tuple[tuple[int, int], ...] = ()
+    max_tokens: int = MAX_CONTEXT  # its budget, which a row that cannot be divided may exceed
     new_request_bytes: int = 0
     num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
     num_vectors: int = 0
@@ -85,6 +87,7 @@ class PlannedStep:
                 history,
                 task=request.task,
                 state_blocks=tuple(sequence.restore_from) if sequence.must_load_checkpoint else (),
+                images=sequence.images,
             )
             self.new_requests.append(new_request)
             self.new_request_bytes += _max_bytes(new_request)
@@ -146,4 +149,5 @@ def _max_bytes(new_request: NewRequest) -> int:
         history.prompt,
         history.output,
     )
-    return 5 * sum(map(len, lists)) + 15 * len(sampling.logit_bias) + len(sampling.grammar)
+    structs = 15 * len(sampling.logit_bias) + 56 * len(new_request.images)
+    return 5 * sum(map(len, lists)) + structs + len(sampling.grammar)

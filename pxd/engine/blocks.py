@@ -12,6 +12,10 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
+import msgspec
+
+from pxd.wire import ImageSpan
+
 BlockHash = bytes
 
 
@@ -20,16 +24,19 @@ class BlockHashes:
 
     Each hash covers the hash before it, so it identifies all tokens up to the end of its block.
     SHA-256, because a collision would leak another user's context. Sequences with different
-    `salt` have no hash in common, as with vLLM's `cache_salt`.
+    `salt` have no hash in common, as with vLLM's `cache_salt`. All images of one size have the same
+    tokens, so a block's hash also covers the spans and digests of the `images` that reach into it.
     """
 
-    __slots__ = ("_block_tokens", "_hashes", "_root")
+    __slots__ = ("_block_tokens", "_hashes", "_images", "_root")
 
-    def __init__(self, root: bytes, block_tokens: int, salt: bytes = b"") -> None:
+    def __init__(
+        self, root: bytes, block_tokens: int, salt: bytes = b"", images: Sequence[ImageSpan] = ()
+    ) -> None:
         self._root = hashlib.sha256(b"pxd block root 1" + root).digest()
         if salt:
             self._root = hashlib.sha256(b"pxd block salt 1" + self._root + salt).digest()
-        self._block_tokens = block_tokens
+        self._block_tokens, self._images = block_tokens, images
         self._hashes: list[BlockHash] = []
 
     def of(self, tokens: Sequence[int], count: int) -> list[BlockHash]:
@@ -38,7 +45,10 @@ class BlockHashes:
         while len(self._hashes) < count:
             index = len(self._hashes)
             parent = self._hashes[-1] if self._hashes else self._root
-            part = array("i", tokens[index * size : (index + 1) * size]).tobytes()
+            start, end = index * size, (index + 1) * size
+            part = array("i", tokens[start:end]).tobytes()
+            if images := [span for span in self._images if span.start < end and start < span.end]:
+                part += msgspec.msgpack.encode(images)
             self._hashes.append(hashlib.sha256(parent + part).digest())
         return self._hashes[:count]
 

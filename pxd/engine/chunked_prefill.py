@@ -6,6 +6,7 @@ from collections.abc import Sequence as Items
 from pxd.engine.batch import work_at
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import Sequence
+from pxd.wire import bidirectional_around
 
 
 def prefill_chunks(
@@ -15,6 +16,9 @@ def prefill_chunks(
 
     There is always enough work for one block. The shortest prompts go first, but half of the budget
     is kept for the oldest, so that new ones never starve it.
+
+    No chunk ends among image tokens that attend to each other. To finish them, one chunk may exceed
+    the `work`, and if it is the first, also the `tokens`.
     """
     if not prompts:
         return []
@@ -26,6 +30,10 @@ def prefill_chunks(
         before, per_token = counts.get(sequence, 0), work_at(sequence.num_sent)
         wanted = min(sequence.max_chunk, max_chunk) - before
         count = int(min(wanted, math.ceil(tokens * share), work * share / per_token))
+        start = sequence.num_sent + before
+        if count > 0 and (span := bidirectional_around(sequence.images, start + count)):
+            finishes = span.start <= start and (not counts or span.end - start <= tokens)
+            count = (span.end if finishes else span.start) - start
         if count > 0:
             counts[sequence] = before + count
             work, tokens = work - count * per_token, tokens - count

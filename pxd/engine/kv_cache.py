@@ -15,8 +15,13 @@ from pxd.engine.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, b
 from pxd.engine.kv_offload import LoadPart, OffloadManager
 from pxd.engine.requests import Sequence
 from pxd.engine.scheduler_config import SchedulerConfig
-from pxd.engine.state_checkpoints import checkpoint_hashes, first_message_end, save_positions
-from pxd.wire import MAX_CONTEXT, MAX_EVICTED, MAX_MOVES, Embed, StateCheckpoint
+from pxd.engine.state_checkpoints import (
+    checkpoint_hashes,
+    first_message_end,
+    outside_images,
+    save_positions,
+)
+from pxd.wire import MAX_CONTEXT, MAX_EVICTED, MAX_MOVES, Embed, ImageSpan, StateCheckpoint
 
 MAX_LOADING_BLOCKS = 256
 """The max blocks loaded at a time; a stage may hold each of them in memory twice."""
@@ -69,8 +74,8 @@ class KVCacheManager:
         """Whether a sequence holds blocks beyond the capacity, since the pool has shrunk."""
         return any(map(self.pool.excess.intersection, sequence.held))
 
-    def hashes(self, salt: bytes) -> BlockHashes:
-        return BlockHashes(self._config.root, BLOCK_TOKENS, salt)
+    def hashes(self, salt: bytes, images: tuple[ImageSpan, ...] = ()) -> BlockHashes:
+        return BlockHashes(self._config.root, BLOCK_TOKENS, salt, images)
 
     def longest_prefix(self, sequence: Sequence) -> list[int]:
         """The cached blocks that match the beginning of a sequence."""
@@ -138,9 +143,10 @@ class KVCacheManager:
         hashes, size = self._prefix_hashes(sequence), self._config.state_blocks
         tokens, ends, start = sequence.tokens, sequence.request.message_ends, sequence.restore_at
         if hashes and not isinstance(sequence.request.task, Embed):
-            sequence.save_at = save_positions(
+            positions = save_positions(
                 tokens, ends, start=start, matched=sequence.num_matched, state_blocks=size
             )
+            sequence.save_at = outside_images(positions, sequence.images, start)
         # The next conversation will need this one, so it must outlive those of earlier turns.
         if 0 < (system := first_message_end(tokens, ends)) < start:
             self.pool.touch(self._checkpoint_in(self.pool, hashes[system - 1]))
@@ -162,6 +168,16 @@ class KVCacheManager:
         for block_hash in missing:
             self._computing.setdefault(block_hash, sequence)
         return bool(missing) and self._computing[missing[0]] is not sequence
+
+    def knows_start(self, sequence: Sequence) -> bool:
+        """Whether a sequence will compute all that follows `num_sent`: it loads no blocks, and
+        `awaits_prefix` has found none to wait for."""
+        if sequence.loading or sequence.announced:
+            return not sequence.loading
+        missing = self._prefix_hashes(sequence)[sequence.num_matched :]
+        return bool(sequence.blocks) and (
+            not missing or self._computing.get(missing[0]) is sequence
+        )
 
     def append_slot(self, sequence: Sequence) -> bool:
         """Make sure that a sequence has a slot for its next token; False if no block is free."""

@@ -1,6 +1,7 @@
 """Defines requests and their results, as the scheduler sees them."""
 
 import math
+from collections.abc import Container
 from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
@@ -13,6 +14,7 @@ from pxd.wire import (
     Finish,
     Generate,
     History,
+    ImageSpan,
     Logprobs,
     SamplingParams,
     Score,
@@ -27,7 +29,7 @@ class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
     `tokens` is the prompt. Its last `generated` tokens come from an earlier attempt, and up to
     `max_new` more may follow. A lower `priority` goes first; sources take turns, and so do the
     clients of one `source`. `deadline` is on the clock of `Scheduler.expire`. Only requests with
-    the same `cache_salt` share cached prefixes.
+    the same `cache_salt` share cached prefixes. All `images` end before the last of `tokens`.
     """
 
     number: int
@@ -43,6 +45,7 @@ class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
     client: str = ""
     deadline: float = math.inf
     cache_salt: bytes = b""
+    images: tuple[ImageSpan, ...] = ()
 
 
 class Generated(msgspec.Struct, frozen=True):
@@ -69,6 +72,8 @@ class Sequence:
 
     request: EngineRequest
     hashes: BlockHashes
+    images: tuple[ImageSpan, ...] = ()  # the request's, with the keys of encodings as digests
+    encoded: Container[bytes] = ()  # the keys of the encodings that the first stage has now
     number: int = field(init=False)
     tokens: list[int] = field(init=False)  # the prompt and the output so far
     max_length: int = field(init=False)
@@ -138,9 +143,28 @@ class Sequence:
         return len(self.tokens) + len(self.unscored)
 
     @property
+    def images_left(self) -> Items[ImageSpan]:
+        """The images with tokens that have yet to be sent."""
+        if not self.images or self.images[-1].end <= self.num_sent:
+            return ()
+        return [span for span in self.images if span.end > self.num_sent]
+
+    @property
+    def missing_image(self) -> ImageSpan | None:
+        """The first of those that is not encoded."""
+        for span in self.images_left:
+            if span.digest not in self.encoded:
+                return span
+        return None
+
+    @property
     def prefill_left(self) -> int:
         """How many tokens before the last one a step may run now."""
-        return 0 if self.loading else len(self.tokens) - 1 - self.num_sent
+        if self.loading:
+            return 0
+        if self.images and (missing := self.missing_image):
+            return max(missing.start - self.num_sent, 0)
+        return len(self.tokens) - 1 - self.num_sent
 
     @property
     def prompt_left(self) -> int:
@@ -152,7 +176,8 @@ class Sequence:
     @property
     def max_chunk(self) -> int:
         """How many of those fit into one row, which must end where the state is to be saved."""
-        return self.save_at[0] * BLOCK_TOKENS - self.num_sent if self.save_at else self.prompt_left
+        left = self.prompt_left
+        return min(self.save_at[0] * BLOCK_TOKENS - self.num_sent, left) if self.save_at else left
 
     @property
     def can_decode(self) -> bool:

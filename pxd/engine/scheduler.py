@@ -6,7 +6,8 @@ is always fed as a decode: prefill chunks then need no logits, and a request tha
 computes exactly what `mlx_lm.generate_step` computes.
 
 A request is admitted once its prompt fits in the KV cache. When blocks run out, the lowest-ranked
-request is preempted and recomputed later. The scheduler is a state machine without I/O or a clock.
+request is preempted and recomputed later. A prefill stops before an image until that is encoded.
+The scheduler is a state machine without I/O or a clock.
 """
 
 import math
@@ -21,6 +22,7 @@ from pxd.engine.batch import PlannedStep, work_of
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.engine.chunked_prefill import prefill_chunks
 from pxd.engine.deadlines import Deadlines
+from pxd.engine.image_cache import ImageCache, ImageJob, keyed_spans
 from pxd.engine.kv_cache import KVCacheManager
 from pxd.engine.memory_pressure import MemoryPressure
 from pxd.engine.prompt_lookup import PromptLookup
@@ -50,6 +52,7 @@ class Scheduler:
     ) -> None:
         self.config = config
         self.kv_cache = KVCacheManager(config)
+        self.image_cache = ImageCache(config.image_cache_bytes)
         self.pressure = MemoryPressure(config.step_tokens, config.max_running)
         self._speculator = Speculator(proposer)
         self._credit = fair_share.PromptCredit()
@@ -110,7 +113,8 @@ class Scheduler:
         cache. Raises `QueueFull` and `NeverFits`."""
         if not request.tokens or request.max_new < 1:
             raise ValueError("a request needs at least one token, and must allow one more")
-        sequence = Sequence(request, self.kv_cache.hashes(request.cache_salt))
+        hashes = self.kv_cache.hashes(request.cache_salt, request.images)
+        sequence = Sequence(request, hashes, keyed_spans(request), self.image_cache.sizes)
         known, capacity = sequence.num_known, self.kv_cache.capacity
         if known >= capacity:
             raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
@@ -189,6 +193,7 @@ class Scheduler:
         if self._resized and not self._vacate():
             return None
         step = PlannedStep(self._num_steps, cache_limits=self._cache_limits)
+        step.max_tokens = self.pressure.max_tokens
         self.kv_cache.begin_step(step, self._running.values())
         self._admit()
         for sequence in self.kv_cache.start_loads(step):
@@ -199,6 +204,20 @@ class Scheduler:
         if step.is_empty and not self._releases and not self._force_step:
             return None
         return self._send(step)
+
+    def next_image(self) -> ImageJob | None:
+        """The image to encode now, if any. Ask once the steps of `schedule` are sent, and tell
+        `image_cache` the result."""
+        running = (each for each in self._running.values() if each.images and each.images_left)
+        return self.image_cache.next_job([*filter(self.kv_cache.knows_start, running)])
+
+    def awaited_image(self, number: int) -> int:
+        """Which of its images, counted from 1, a request cannot go on without; 0 if none."""
+        sequence = self._running.get(number)
+        if sequence is None or sequence.loading or sequence.prefill_left:
+            return 0
+        span = sequence.missing_image
+        return sequence.images.index(span) + 1 if span else 0
 
     def _move_blocks(self) -> PlannedStep:
         """A step that only moves blocks. No other follows until it is back: a stage that missed it
@@ -272,7 +291,7 @@ class Scheduler:
             self._lost_releases += step.releases
             lost += [n for n in step.releases if n in self._running and self._running[n].announced]
         sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
-        tokens = len(step.tokens) if step is not None else 0
+        tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
         if number in self._stale_steps or (
             out_of_memory and tokens and self.pressure.shrink(tokens, len(self._running))
         ):

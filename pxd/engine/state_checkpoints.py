@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHash
+from pxd.wire import ImageSpan, bidirectional_around
 
 TAIL_TOKENS = 32
 """The next turn may differ in so many last tokens of a prompt: they open the answer, and templates
@@ -59,3 +60,13 @@ def save_positions(
         if chosen[-1] + MIN_GAP <= position < end:
             chosen.append(position)
     return [*chosen[1:], end]
+
+
+def outside_images(positions: Sequence[int], images: Sequence[ImageSpan], start: int) -> list[int]:
+    """Move ascending positions back to where rows may end. Only those after `start` are left."""
+    moved = []
+    for position in positions:
+        while span := bidirectional_around(images, position * BLOCK_TOKENS):
+            position = span.start // BLOCK_TOKENS
+        moved.append(position)
+    return [position for position in dict.fromkeys(moved) if position > start]

@@ -38,6 +38,7 @@ from pxd.executors.step_checks import (
     check_draft_tokens,
     check_finite,
     check_hidden,
+    check_images,
     check_max_len,
     check_output,
     check_rows,
@@ -74,6 +75,7 @@ class Engine:
         self._requests: dict[int, RequestState] = {}
         self._replays: dict[int, Replay] = {}
         self.encoded_images: dict[bytes, ImageEmbeddings] = {}
+        """By the digests in spans. `ImageThread` adds to them, and evicts as the head says."""
         self._offloader: KVOffloader | None = None
         self._async: AsyncDecoder | None = None
         self._session = _NO_SESSION
@@ -279,6 +281,7 @@ class Engine:
         config, cache = runner.config, runner.kv_cache
         seq_lens = check_rows(step, self._requests)
         check_draft_tokens(step, self._requests, cache.spec)
+        check_images(step, self._requests, config, self.encoded_images)
         check_max_len(seq_lens, config.max_model_len)
         cache.check(step, seq_lens)
         self._checkpoints.check(step, seq_lens)

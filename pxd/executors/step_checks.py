@@ -4,11 +4,12 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
+from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.protocol import StepRejected
 from pxd.executors.request_state import RequestState
-from pxd.executors.runner import CacheSpec
+from pxd.executors.runner import CacheSpec, RunnerConfig
 from pxd.executors.step_errors import NotFinite
-from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, Tensor
+from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, Tensor, bidirectional_around, in_order
 
 FRAME_BYTES = Limits().body
 _INFINITY_BITS = {"bf16": (2, 0x7F80), "f16": (2, 0x7C00), "f32": (4, 0x7F80_0000)}
@@ -89,6 +90,38 @@ def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: 
         if states[row.request].needs_history:
             reason = "penalties and grammars cannot depend on draft tokens"
             raise StepRejected("bad-step", reason, (row.request,))
+
+
+def check_images(
+    step: Step,
+    requests: Mapping[int, RequestState],
+    config: RunnerConfig,
+    encoded: Mapping[bytes, ImageEmbeddings],
+) -> None:
+    """Raises `StepRejected` for images that this stage would compute wrongly, or whose tokens a
+    first stage has not `encoded`. Call it after `check_rows`."""
+
+    def rejection(request: int, reason: str) -> StepRejected:
+        return StepRejected("bad-step", f"request {request} {reason}", (request,))
+
+    opened = {new.request: new.images for new in step.new_requests}
+    for request, spans in opened.items():
+        if spans and not config.takes_images:
+            raise rejection(request, "has images, which this stage cannot take")
+        if not in_order(spans):
+            raise rejection(request, "has images that overlap or are out of order")
+    for row in step.rows:
+        spans = opened[row.request] if row.request in opened else requests[row.request].images
+        end = row.position + row.count
+        if not spans or row.position >= spans[-1].end:
+            continue
+        if bidirectional_around(spans, end):
+            raise rejection(row.request, "has a row that ends inside a bidirectional image")
+        for span in spans if config.first else ():
+            if span.start < end and row.position < span.end:
+                embeddings = encoded.get(span.digest)
+                if embeddings is None or embeddings.shape[1:2] != (span.count,):
+                    raise rejection(row.request, f"has no encoding of the image at {span.start}")
 
 
 def check_max_len(seq_lens: Mapping[int, int], max_model_len: int) -> None:

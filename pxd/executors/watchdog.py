@@ -1,9 +1,17 @@
-"""Decides when a worker that is running a step counts as hung."""
+"""Decides when a worker that is running a step or encoding an image counts as hung."""
 
 FACTOR = 20.0
 MIN_S, MAX_S = 30.0, 300.0
 DECAY = 0.99
 """Every later step of a size multiplies the longest time known for that size by this."""
+
+MIN_IMAGE_S, MAX_IMAGE_S, IMAGE_TOKEN_S = 300.0, 1800.0, 1.0
+
+
+def image_limit(tokens: int) -> float:
+    """The seconds that encoding an image may take. On two idle cores, SmolVLM takes 0.06 s for each
+    of its `tokens`."""
+    return min(MIN_IMAGE_S + IMAGE_TOKEN_S * tokens, MAX_IMAGE_S)
 
 
 class StepWatchdog:
@@ -14,7 +22,7 @@ class StepWatchdog:
     """
 
     def __init__(self, min_s: float = MIN_S, max_s: float = MAX_S, factor: float = FACTOR) -> None:
-        self._min_s, self._max_s, self._factor = min_s, max_s, factor
+        self._min_s, self.max_s, self._factor = min_s, max_s, factor
         self._durations: dict[int, float] = {}
 
     def record(self, positions: int, seconds: float) -> None:
@@ -26,8 +34,8 @@ class StepWatchdog:
         """Return the seconds that a step may take; `max_s` for the first, which may compile."""
         expected = self._expected(max(1, positions).bit_length())
         if expected is None:
-            return self._max_s
-        return min(max(self._factor * expected, self._min_s), self._max_s)
+            return self.max_s
+        return min(max(self._factor * expected, self._min_s), self.max_s)
 
     def _expected(self, size: int) -> float | None:
         """An upper estimate: time grows at most in proportion to the positions."""

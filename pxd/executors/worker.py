@@ -1,8 +1,9 @@
 """Runs an executor inside its own process: `python -m pxd.executors.worker KIND [OTHER] FD`.
 
 The main thread reads commands from the socket FD, runs them on the engine and replies in order.
-Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Another
-thread reports the copies of KV offloading. A refusal advises the kind OTHER if that runs the model.
+Tensor libraries bind arrays and streams to threads, so no other thread touches the engine. Other
+threads report the copies of KV offloading, and encode images. A refusal advises the kind OTHER if
+that runs the model.
 The process lives exactly as long as the daemon holds the other end of the socket.
 """
 
@@ -21,6 +22,7 @@ from pxd.executors.encoder_engine import EncoderEngine
 from pxd.executors.encoder_files import is_encoder
 from pxd.executors.engine import Engine
 from pxd.executors.heartbeat import Heartbeat
+from pxd.executors.image_thread import ImageThread
 from pxd.executors.protocol import (
     ExecutorError,
     GpuUnusable,
@@ -40,7 +42,9 @@ from pxd.executors.worker_messages import (
     Command,
     Describe,
     Described,
+    EncodeImageInputs,
     Failed,
+    ImageEncoded,
     Load,
     Loaded,
     LoadProgress,
@@ -154,6 +158,7 @@ class Worker:
         self._is_confined = False
         self._self_check: SelfCheck | None = None
         self._heartbeat: Heartbeat | None = None
+        self._images: ImageThread | None = None
 
     def run(self) -> None:
         """Serve until the daemon closes the socket. Its bugs may raise `WireError` or
@@ -169,6 +174,9 @@ class Worker:
                 self._frames.send(*self._step(command, body))
                 if command.rows and self._heartbeat is not None:
                     self._heartbeat.extend()
+            elif isinstance(command, EncodeImageInputs):
+                self._encode_image(command, body)
+                del body
             elif isinstance(command, SetWireQuant):
                 if self._engine is not None:
                     self._engine.set_wire_quant(command.quant)
@@ -193,6 +201,12 @@ class Worker:
             )
             return nack, b""
         return run_step(self._engine, step, body)
+
+    def _encode_image(self, command: EncodeImageInputs, body: Buffer) -> None:
+        if self._images is None:
+            self._frames.send(ImageEncoded(failure="its executor has no vision encoder loaded"))
+        else:
+            self._images.submit(command, body)
 
     def _reply_to(self, command: Load | Resize | ReadMemory | Describe | Measure) -> WorkerReply:
         try:
@@ -237,6 +251,8 @@ class Worker:
         self._self_check = SelfCheck(engine, spec.start)
         if engine.runner is not None and engine.runner.config.needs_heartbeat:
             self._heartbeat = Heartbeat(engine.runner.ops)
+        if engine.runner is not None and (encode := engine.runner.config.encode_image):
+            self._images = ImageThread(encode, engine.encoded_images, self._frames.send)
         if spec.working_bytes:
             tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
             info = msgspec.structs.replace(info, step_tokens=tokens, step_samples=samples)

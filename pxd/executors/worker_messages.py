@@ -2,7 +2,8 @@
 
 The daemon sends commands. The worker runs them strictly in order and sends exactly one reply to
 each, except `SetWireQuant` and `SkipTo`, which have none; `LoadProgress` frames may come before the
-reply to `Load`, and `CopyDone` and `OffloadedBlocks` at any time. The first command
+reply to `Load`, and `CopyDone` and `OffloadedBlocks` at any time. `EncodeImageInputs` runs beside
+later commands, so its reply may come at any time, too. The first command
 that names a model confines the worker to that model's files.
 """
 
@@ -17,11 +18,13 @@ from pxd.wire import (
     ActivationQuant,
     CopyDone,
     Count,
+    ImageDigest,
     ModelVariant,
     Nack,
     OffloadedBlocks,
     Reason,
     Sampled,
+    SizedHeader,
     Step,
 )
 
@@ -67,6 +70,20 @@ class Measure(msgspec.Struct, frozen=True, tag="measure"):
     pass
 
 
+class EncodeImageInputs(SizedHeader, frozen=True, tag="encode-image", kw_only=True):
+    """Encode the `ImageInputs` in the body, which is msgpack, and store the result as `key`. First
+    drop all encodings but those to `keep`."""
+
+    key: ImageDigest
+    keep: tuple[ImageDigest, ...]
+
+
+class ImageEncoded(msgspec.Struct, frozen=True, tag="image-encoded"):
+    nbytes: Count = 0
+    reused: bool = False  # the worker still had it
+    failure: Reason = ""
+
+
 class LoadProgress(msgspec.Struct, frozen=True, tag="progress"):
     done: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
@@ -109,7 +126,18 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     no_gpu: bool = False  # as `GpuUnusable` says
 
 
-Command = Load | Step | SetWireQuant | SkipTo | Resize | ReadMemory | Check | Describe | Measure
+Command = (
+    Load
+    | Step
+    | SetWireQuant
+    | SkipTo
+    | Resize
+    | ReadMemory
+    | Check
+    | Describe
+    | Measure
+    | EncodeImageInputs
+)
 WorkerReply = (
     LoadProgress
     | Loaded
@@ -117,6 +145,7 @@ WorkerReply = (
     | Sampled
     | CopyDone
     | OffloadedBlocks
+    | ImageEncoded
     | Nack
     | Resized
     | Memory

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self, TypeVar
 
+import msgspec
 import trio
 
 from pxd.cluster.records import Device
@@ -35,14 +36,16 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
-from pxd.executors.watchdog import StepWatchdog
+from pxd.executors.watchdog import StepWatchdog, image_limit
 from pxd.executors.worker_messages import (
     Check,
     Checked,
     Command,
     Describe,
     Described,
+    EncodeImageInputs,
     Failed,
+    ImageEncoded,
     Load,
     Loaded,
     LoadProgress,
@@ -57,6 +60,7 @@ from pxd.executors.worker_messages import (
     WorkerReply,
     reply_decoder,
 )
+from pxd.models.image_inputs import ImageInputs
 from pxd.process import scratch
 from pxd.process.child_process import EXIT_GRACE_S, ChildProcess
 from pxd.wire import (
@@ -64,6 +68,7 @@ from pxd.wire import (
     ActivationQuant,
     Buffer,
     CopyDone,
+    Limits,
     ModelVariant,
     Nack,
     OffloadedBlocks,
@@ -118,6 +123,16 @@ class _CheckCall(_Call):
         self._callback(
             reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply")
         )
+
+
+class _ImageCall(_Call):
+    """An image of `tokens` tokens that is being encoded."""
+
+    __slots__ = ("limit", "waited")
+
+    def __init__(self, tokens: int) -> None:
+        super().__init__(None)
+        self.limit, self.waited = image_limit(tokens), 0.0
 
 
 class _StepCall:
@@ -175,18 +190,20 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._directory = directory
         self._reply_timeout = reply_timeout
         self._pending: deque[_Call | _StepCall] = deque()
+        self._image: _ImageCall | None = None
+        self.encoding_until = -math.inf
+        """When the vision encoder last ran; infinity while it does. It slows steps down."""
         self._watchdog = watchdog or StepWatchdog()
         # When the worker started on the oldest one, and how long it has been silent since.
         self._started, self._silence = 0.0, 0.0
         self._death: str | None = None
         self._died = trio.Event()
         self._closing = False
-        self.hung = False
-        self._limit = reply_timeout
+        self._hang = ""
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
         )
-        self._send_rest, self._rest = trio.open_memory_channel[Sequence[Buffer]](math.inf)
+        self._send_rest, self._rest = trio.open_memory_channel[list[Buffer]](math.inf)
         self._backlog = 0
         self._nursery_manager = trio.open_nursery()
 
@@ -241,6 +258,31 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def memory(self) -> MemoryReport:
         return (await self._request(ReadMemory(), Memory, positions=1)).report
+
+    async def encode_image(
+        self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
+    ) -> ImageEncoded:
+        """Run `EncodeImageInputs` beside the steps. Raises `ExecutorError` and `ExecutorDied`."""
+        while self._image is not None:
+            await self._image.done.wait()  # Its caller has gone, but the encoder runs on.
+        call, body = _ImageCall(len(inputs.tokens)), msgspec.msgpack.encode(inputs)
+        if len(body) > Limits().body:
+            raise ExecutorError(f"it has {len(body) >> 20} MiB of pixels; send a smaller image")
+        self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
+        self._image, self.encoding_until = call, math.inf
+        del inputs, body
+        await call.done.wait()
+        if not isinstance(call.reply, ImageEncoded):
+            raise ExecutorDied(self._death)
+        if call.reply.failure:
+            raise ExecutorError(call.reply.failure)
+        return call.reply
+
+    def _end_image(self, reply: ImageEncoded | None) -> None:
+        if (call := self._image) is not None:
+            self._image, self.encoding_until, self._silence = None, trio.current_time(), 0.0
+            call.reply = reply
+            call.done.set()
 
     def submit(self, step: Step, body: Buffer, callback: Callable[[StepResult], None]) -> None:
         """Queue a step for the worker, after everything sent before.
@@ -300,7 +342,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         if parts:
             # Unbounded: each body in it is already held by a caller who waits for the reply.
             self._backlog += 1
-            self._send_rest.send_nowait(parts)
+            self._send_rest.send_nowait([*parts])
 
     async def _supervise(self) -> None:
         reason = ""
@@ -326,6 +368,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                     # Unbounded: there is at most one for each requested copy, and for each session.
                     self._send_offload.send_nowait(reply)
                     continue
+                if isinstance(reply, ImageEncoded) and self._image is not None:
+                    self._end_image(reply)
+                    continue
                 if not self._pending:
                     return "it sent an unexpected reply"
                 self._silence = 0.0
@@ -348,8 +393,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     async def _write(self) -> None:
         with suppress(trio.BrokenResourceError):  # the reader notices it too
             async for parts in self._rest:
-                for part in parts:
-                    await self._child.stream.send_all(part)
+                # Leave no reference to a body, which may be as large as an image's pixels.
+                while parts:
+                    await self._child.stream.send_all(parts.pop(0))
                 self._backlog -= 1
 
     async def _watch(self) -> None:
@@ -361,17 +407,28 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         pause = min(POLL_INTERVAL_S, self._reply_timeout / 4)
         while True:
             await trio.sleep(pause)
-            if not self._pending:
-                continue
-            oldest = self._pending[0]
-            self._limit = self._reply_timeout
-            if oldest.positions is not None:
-                self._limit = min(self._limit, self._watchdog.limit(oldest.positions))
-            self._silence += pause
-            if self._silence >= self._limit:
-                self.hung = True
+            if (image := self._image) is not None:
+                image.waited += pause
+                if image.waited >= image.limit:
+                    self._hang = f"its vision encoder took more than {image.limit:.0f} s"
+            if self._pending:
+                self._silence += pause
+                if self._silence >= (limit := self._limit_of(self._pending[0])):
+                    self._hang = f"no reply for {limit:.3g} s"
+            if self._hang:
                 self._child.kill()
                 return
+
+    @property
+    def hung(self) -> bool:
+        return bool(self._hang)
+
+    def _limit_of(self, call: _Call | _StepCall) -> float:
+        if call.positions is None:
+            return self._reply_timeout
+        # Earlier steps do not tell how long one takes beside the vision encoder.
+        limit = self._watchdog.max_s if self._image else self._watchdog.limit(call.positions)
+        return min(self._reply_timeout, limit)
 
     async def _reap(self, reason: str) -> None:
         """Make sure that the process is gone, then fail all pending calls."""
@@ -385,13 +442,14 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             log.error("%s %d died: %s", self._label, self.pid, self._death)
         while self._pending:
             self._pending.popleft().fail(self._death)
+        self._end_image(None)
         self._died.set()
 
     def _explain(self, reason: str) -> str:
         if self._closing:
             return "it was stopped"
         if self.hung:
-            return f"no reply for {self._limit:.3g} s, so it was killed"
+            return f"{self._hang}, so it was killed"
         return self._child.explain(reason)
 
 

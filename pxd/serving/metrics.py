@@ -80,6 +80,9 @@ class Metrics:
         self.recoveries = counter(
             "pxd_recoveries", "How often requests were submitted again after a failure."
         )
+        self.images_encoded = counter(
+            "pxd_images_encoded", "Images that the vision encoder has run on, at this node."
+        )
         self._running = gauge("vllm:num_requests_running", "Requests that take part in steps.")
         self._waiting = gauge("vllm:num_requests_waiting", "Requests that wait to be let in.")
         self._kv = gauge("vllm:kv_cache_usage_perc", "Part of the KV cache in use; 1 is all.")

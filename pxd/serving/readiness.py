@@ -38,6 +38,8 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     step_tokens: int
     """The max tokens of a step that the working memory of all stages allows."""
     step_samples: int
+    takes_images: bool
+    """Whether all stages can run requests with images."""
     wire_settings: tuple[str, ...]
     decode_s: float
     warning: str
@@ -106,6 +108,7 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
         max_requests=min(filter(None, request_limits), default=0),
         step_tokens=min([MAX_STEP_TOKENS, *filter(None, (each.step_tokens for each in reports))]),
         step_samples=min([MAX_SAMPLES, *filter(None, (each.step_samples for each in reports))]),
+        takes_images=ready and all(report.takes_images for report in reports),
         wire_settings=tuple(report.wire_setting for report in reports),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
         warning="; ".join(report.warning for report in reports if report.warning) if ready else "",

@@ -214,6 +214,7 @@ class ArithmeticExecutor:
     def __init__(self, node: "ServingNode") -> None:
         self.pid = self.device = 0
         self.hung, self.kind = False, ""
+        self.encoding_until = -math.inf
         self.node = node
         self.caches: dict[int, list[float]] = {}
         self.num_draft_tokens: dict[int, int] = {}

@@ -16,12 +16,14 @@ import trio
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.cache_sizes import MAX_RUNNING
+from pxd.engine.image_cache import ImageJob
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import NeverFits, Scheduler
 from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline.draft_runner import DraftRunner
+from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
 from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage import HeadReport
@@ -93,6 +95,7 @@ class Head:
         stages: StageHost,
         outbox: Outbox,
         waited: Callable[[float], None],
+        images: ImageRunner,
     ) -> None:
         """`waited` is called with the seconds that each request waited for its first step."""
         self.pipeline = pipeline
@@ -103,6 +106,7 @@ class Head:
         self._state: Readiness | None = None
         self._scheduler: Scheduler | None = None
         self._draft_runner = DraftRunner(pipeline, stages)
+        self._images, self._encoding = images, trio.CancelScope()
         self._session = 0
         self._timings = PipelineTimings()
         self._frames: deque[tuple[str, ToHead]] = deque()
@@ -119,20 +123,46 @@ class Head:
     async def run(self) -> None:
         """Schedule steps, have the stages run them, and deliver the tokens, until cancelled."""
         with self.cancel_scope:
-            while True:
-                self._wake, began = trio.Event(), trio.current_time()
-                generated = self._take_frame()
-                self._check_deadlines()
-                while (step := self._schedule()) is not None:
-                    await self._stages.begin(self.pipeline.stages[0].device, *step)
-                await self._draft_runner.feed(self._timings.speculation)
-                # Submit the next step to the stages before delivering tokens.
-                for result in generated:
-                    self._deliver(result)
-                if not self._frames:
-                    with trio.move_on_at(self._next_deadline(began)):
-                        await self._wake.wait()
+            async with trio.open_nursery() as nursery:
+                await self._run_steps(nursery)
         self.close_session(Failure("session-closed", "the plan no longer has this pipeline"))
+
+    async def _run_steps(self, nursery: trio.Nursery) -> None:
+        while True:
+            self._wake, began = trio.Event(), trio.current_time()
+            generated = self._take_frame()
+            self._check_deadlines()
+            while (step := self._schedule()) is not None:
+                await self._stages.begin(self.pipeline.stages[0].device, *step)
+            await self._draft_runner.feed(self._timings.speculation)
+            # Submit the next step to the stages before delivering tokens.
+            for result in generated:
+                self._deliver(result)
+            if (scheduler := self._scheduler) is not None and (job := scheduler.next_image()):
+                self._encoding, client = trio.CancelScope(), self._clients[job.request.number]
+                nursery.start_soon(self._encode, scheduler, job, client, self._encoding)
+            if not self._frames:
+                with trio.move_on_at(self._next_deadline(began)):
+                    await self._wake.wait()
+
+    async def _encode(
+        self, scheduler: Scheduler, job: ImageJob, client: _Client, session: trio.CancelScope
+    ) -> None:
+        """Encode an image beside the steps. `session` ends when `scheduler` is discarded."""
+        with session:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            timings = self._timings
+            timings.encoding_until = math.inf
+            try:
+                size = await self._images.encode(job, client.ingress, client.request, client.tenant)
+            except ImageFailed as error:
+                scheduler.image_cache.failed()
+                scheduler.cancel(job.request.number)
+                self._fail(job.request.number, error.failure)
+            else:
+                scheduler.image_cache.done(size)
+            timings.encoding_until = trio.current_time()
+            self._wake.set()
 
     def take(self, peer: str, frame: ToHead) -> None:
         """Queue a frame about a step from the stage on `peer`, for `run` to handle."""
@@ -294,6 +324,8 @@ class Head:
         if scheduler is None:
             reason = self._state.reason if self._state else "the pipeline is being set up"
             raise CallFailed("not-ready", reason)
+        if submission.images and not (self._state and self._state.takes_images):
+            raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
         if (ingress, submission.request) in self._numbers:
             raise CallFailed("duplicate", "the head already has a request of this name")
         if submission.suspect and self._suspect in self._clients:
@@ -321,6 +353,7 @@ class Head:
             client=submission.client,
             deadline=now + submission.timeout,
             cache_salt=submission.cache_salt,
+            images=submission.images,
         )
         try:
             scheduler.add(request)
@@ -329,7 +362,7 @@ class Head:
             code = "never-fits" if isinstance(error, NeverFits) else "overloaded"
             raise CallFailed(code, str(error)) from error
         self._next_request += 1
-        alone = not (self._clients or scored_tokens(submission.task))
+        alone = not (self._clients or submission.images or scored_tokens(submission.task))
         self._timings.submitted(number, prompt, now, alone=alone)
         self._clients[number] = client
         self._tenants.started(client.tenant)
@@ -420,6 +453,7 @@ class Head:
         # Queued requests were in no step, so they did not cause the executor's death.
         queued = set(self._scheduler.queued) if self._scheduler else set()
         self._scheduler = None
+        self._encoding.cancel()
         self._timings = PipelineTimings()
         self._oldest_copy = None, 0.0
         if self._clients:
@@ -435,8 +469,10 @@ class Head:
 
     def heartbeat(self) -> None:
         """Report to every ingress that its requests are still running, and how far they are."""
-        for client in list(self._clients.values()):
-            self._outbox.put(client.ingress, Output(request=client.request, index=client.index))
+        for number, client in list(self._clients.items()):
+            image = self._scheduler.awaited_image(number) if self._scheduler else 0
+            output = Output(request=client.request, index=client.index, awaited_image=image)
+            self._outbox.put(client.ingress, output)
 
     def report(self) -> HeadReport:
         """Return the pipeline's load and speed, for this node's record."""

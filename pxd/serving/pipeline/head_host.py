@@ -8,6 +8,7 @@ from pxd.cluster.plans import DRAFT_PREFIX, Plan
 from pxd.p2p.network import CallFailed, Network
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import Head
+from pxd.serving.pipeline.image_runner import ImageRunner
 from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.stage import HeadReport
 from pxd.serving.pipeline.stage_host import StageHost
@@ -68,7 +69,9 @@ class HeadHost:
         for key in wanted.keys() - self._heads.keys():
             pipeline, model_name = wanted[key]
             waited = self._metrics.queue.labels(model_name).observe
-            head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited)
+            encoded = self._metrics.images_encoded.labels(model_name).inc
+            images = ImageRunner(model_name, pipeline, self._stages, encoded)
+            head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited, images)
             self._nursery.start_soon(head.run)
 
     def on_change(self, members: Members) -> None:

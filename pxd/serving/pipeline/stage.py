@@ -181,6 +181,11 @@ class StageRunner:
         self.bind(model, pipeline)
 
     @property
+    def executor(self) -> WorkerExecutor | None:
+        """None unless the layers are loaded."""
+        return self._executor
+
+    @property
     def drafts(self) -> bool:
         return self.pipeline.id.startswith(DRAFT_PREFIX)
 
@@ -364,10 +369,13 @@ class StageRunner:
             if result.code in ("executor-failed", "not-finite"):
                 # The request may be the cause. Only a failed check restarts the executor.
                 self._checks.step_failed()
-        elif not isinstance(result, ExecutorError):
+        elif not isinstance(result, ExecutorError) and not self._has_encoded_since(arrived):
             self.timings.add(step.rows, now - max(arrived, self._idle_since))
         self._idle_since = now
         self._send_result.send_nowait((step, result))
+
+    def _has_encoded_since(self, when: float) -> bool:
+        return self._executor is not None and self._executor.encoding_until > when
 
     async def run(self) -> None:
         """Serve until `cancel_scope` is cancelled."""
@@ -558,6 +566,7 @@ class StageRunner:
             max_requests=info.max_requests,
             step_tokens=info.step_tokens,
             step_samples=info.step_samples,
+            takes_images=info.takes_images,
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,
             kv_kept=0,

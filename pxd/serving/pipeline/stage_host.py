@@ -7,6 +7,7 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.source import ModelSource
@@ -200,6 +201,11 @@ class StageHost(StageContext):
             return False
         runner = self._runners.get((frame.pipeline, frame.device))
         return runner is not None and runner.sender == peer
+
+    def executor(self, pipeline: str, device: int) -> WorkerExecutor | None:
+        """That of a stage of this node, if it is loaded."""
+        runner = self._runners.get((pipeline, device))
+        return runner.executor if runner is not None else None
 
     async def begin(self, device: int, step: Step, body: Buffer) -> None:
         """Take a step from a head of this node, whose first stage is on `device`."""

@@ -12,11 +12,13 @@ from pxd.wire import (
     Count,
     Generate,
     Identifier,
+    ImageSpans,
     Priority,
     SamplingParams,
     Task,
     Timeout,
     TokenId,
+    in_order,
 )
 
 ONE_AT_A_TIME = "one-at-a-time"
@@ -46,6 +48,12 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     suspect: bool = False
     """Whether an executor died during this request before its first token: it may be the cause."""
+    images: ImageSpans = ()
+    """The head fetches the files that it needs from the ingress; see `image_files`."""
+
+    def __post_init__(self) -> None:
+        if self.images and not (in_order(self.images) and self.images[-1].end < len(self.tokens)):
+            raise ValueError("images must be in order, and end before the last token")
 
 
 SUBMIT: Method[Submission, None] = Method("head.submit", Submission, type(None))

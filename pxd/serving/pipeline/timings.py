@@ -165,6 +165,9 @@ class PipelineTimings:
         self._running = 0  # how many requests all decoded when the last step came back
         self._prefill_s = RunningMedian(warm_up=1, needed=3, window=5)
         self._work: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
+        self.encoding_until = -math.inf
+        """When an image was last being encoded; infinity while one is. Steps beside the vision
+        encoder are slower than usual, and are not measured."""
 
     @property
     def in_flight(self) -> int:
@@ -198,6 +201,10 @@ class PipelineTimings:
         tokens = sum(len(result.tokens) for result in results)
         decoding = running if self._sent.keys() == self._decoding.keys() else 0
         context = self._decoding.pop(step, 0)
+        if self._sent[step][0] < self.encoding_until:
+            del self._sent[step]
+            self._returned_at, self._running, self._lone_prompt = now, 0, None
+            return
         if decoding and decoding == self._running:
             self._speed.decoded(running, tokens, now - self._returned_at, context)
         self._running = decoding
@@ -231,7 +238,7 @@ class PipelineTimings:
         if not self._sent:
             return False
         sent, work, _ = min(self._sent.values())
-        return now - max(sent, self._returned_at) > self._watchdog.limit(work)
+        return now - max(sent, self._returned_at, self.encoding_until) > self._watchdog.limit(work)
 
     def work_within(self, seconds: float) -> float | None:
         """How much prefill a stage can do in `seconds`, in the unit of `work_of`; None if not known

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import math
+from collections.abc import Mapping
 
 import trio
 
@@ -56,7 +57,9 @@ class RequestAttempt:
         self.stays = False
         """Whether it stays on its pipeline even if a node there is suspected."""
         self.notice = WaitNotice()
-        self._silence = ""
+        self.files: Mapping[bytes, bytes] = {}
+        """The request's images by digest, for its head to fetch."""
+        self._silence = self._encoding = self._before_encoding = ""
         self._unread, self._holder = unread, holder or name
         self.arrived = self.began
         """When the output that was taken last arrived."""
@@ -67,6 +70,7 @@ class RequestAttempt:
         attempt fails and its queue is dropped."""
         if self.lost:
             return
+        self._report_encoding(output.awaited_image)
         if output.failure is not None or self._unread.acquire(self._holder, size_of(output)):
             self._send.send_nowait((trio.current_time(), output))
         else:
@@ -87,6 +91,15 @@ class RequestAttempt:
         if words or self.notice.text == self._silence:
             self.notice.set(words)
         self._silence = words
+
+    def _report_encoding(self, image: int) -> None:
+        """Tell the client which image the request waits for; 0 restores the earlier notice."""
+        is_shown = self._encoding and self.notice.text == self._encoding
+        if image and not is_shown:
+            self._before_encoding = self.notice.text
+        self._encoding = f"image {image} is being encoded" if image else ""
+        if image or is_shown:
+            self.notice.set(self._encoding or self._before_encoding)
 
     def get_nowait(self) -> Output:
         """Return the next output. Raises `trio.WouldBlock` if there is none yet."""

@@ -2,9 +2,16 @@
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
-from pxd.serving.readiness import Members, Readiness, head_report, is_stalled, readiness
+from pxd.serving.readiness import (
+    Members,
+    Readiness,
+    head_report,
+    is_stalled,
+    readiness,
+    stage_report,
+)
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
-from pxd.serving.requests.generation import NotReady
+from pxd.serving.requests.generation import InvalidRequest, NotReady
 
 
 def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
@@ -18,6 +25,27 @@ def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
     return states
 
 
+def _check_sees(model: ModelPlan, states: list[Readiness], members: Members) -> None:
+    """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
+    there is none."""
+    if any(state.takes_images for state in states):
+        return
+    if reasons := " | ".join(state.reason for state in states if not state.ready):
+        raise NotReady(f"model {model.name} is not ready for images: {reasons}")
+    unable = {
+        f"{report.executor or 'the executor'} on {members[stage.node].record.name}"
+        for pipeline in model.all_pipelines
+        for stage in pipeline.stages
+        if (report := stage_report(members[stage.node].record, pipeline.id, stage.device))
+        if not report.takes_images
+    }
+    raise InvalidRequest(
+        f"model {model.name} cannot see images with {', '.join(sorted(unable))}; leave the images "
+        "out, or start those machines with another `--executor`",
+        param="messages",
+    )
+
+
 def pick_pipeline(
     router: Router,
     model: ModelPlan,
@@ -27,24 +55,34 @@ def pick_pipeline(
     tokens: int,
     now: float,
 ) -> PipelinePlan:
-    """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`.
+    """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`, and
+    `InvalidRequest` for images that no pipeline takes.
 
     `router` belongs to this model, and its `ended` must be called when the request ends.
     """
-    candidates = candidates_of(model, pipeline_states(model, members), members, tokens)
+    states = pipeline_states(model, members)
+    if hints.has_images:
+        _check_sees(model, states, members)
+    candidates = candidates_of(model, states, members, tokens, has_images=hints.has_images)
     chosen = router.choose(candidates, hints, now)
     return next(pipeline for pipeline in model.all_pipelines if pipeline.id == chosen)
 
 
 def candidates_of(
-    model: ModelPlan, states: list[Readiness], members: Members, tokens: int
+    model: ModelPlan,
+    states: list[Readiness],
+    members: Members,
+    tokens: int,
+    *,
+    has_images: bool = False,
 ) -> list[PipelineCandidate]:
     """Describe the model's pipelines from their nodes' records."""
-    any_clean = any(state.ready and not state.warning and _fits(state, tokens) for state in states)
+    usable = [state for state in states if (state.takes_images if has_images else state.ready)]
+    any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
     candidates = []
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
         # Avoid a pipeline with a self-test warning if another that fits has none.
-        ready = state.ready and not (any_clean and state.warning)
+        ready = state in usable and not (any_clean and state.warning)
         head, device = members[pipeline.head].record if ready else None, pipeline.stages[0].device
         load = dict(head.loads).get(device, 0) if head else 0
         first = head_report(pipeline, members) if ready else None

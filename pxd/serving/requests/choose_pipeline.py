@@ -56,6 +56,7 @@ class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
     """What the router knows of a request. `failures` counts its failures on each pipeline."""
 
     session: str = ""
+    has_images: bool = False
     prefix: Prefix = ()
     failures: Mapping[str, int] = MappingProxyType({})
 

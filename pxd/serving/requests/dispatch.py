@@ -5,9 +5,10 @@ import logging
 import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
-from pxd.p2p.network import Network, NetworkError
+from pxd.p2p.network import CallFailed, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
+from pxd.serving.pipeline.image_files import PIECE_BYTES, READ_IMAGE, ImagePiece, ImageRead
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.attempt import RequestAttempt
@@ -47,6 +48,7 @@ class Dispatch:
         self.throttle = Throttle()
         self.lost_answers = LostAnswerLog(cluster)
         self._refusing = 0
+        network.serve(READ_IMAGE, self._read_image)
 
     def apply(self, plan: Plan) -> None:
         """Forget all state about models that the plan no longer has."""
@@ -109,6 +111,12 @@ class Dispatch:
                 return
             self._refusing += 1
             self._nursery.start_soon(self._refuse, peer, frame.request)
+
+    async def _read_image(self, peer: str, read: ImageRead) -> ImagePiece:
+        attempt = self.attempts.get(read.request)
+        if attempt is None or attempt.head != peer or read.digest not in attempt.files:
+            raise CallFailed("unknown-image", "no request that it runs has this image")
+        return ImagePiece(attempt.files[read.digest][read.offset : read.offset + PIECE_BYTES])
 
     async def _refuse(self, head: str, request: str) -> None:
         try:

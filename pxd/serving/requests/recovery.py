@@ -15,7 +15,7 @@ import math
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 import trio
@@ -54,6 +54,7 @@ from pxd.wire import (
     EncoderPass,
     Failure,
     Finish,
+    ImageSpan,
     Logprobs,
     Output,
     SamplingParams,
@@ -90,8 +91,8 @@ class RequestStream:
 
     Generation continues wherever its tokens so far fit. It ends with "length" at `max_tokens`, or
     when it fills the largest context that the cluster has. Iteration raises `GenerationFailed`,
-    `DeadlineExceeded`, `InvalidRequest` for a grammar that fails, and before the first token also
-    `NotReady` and `ContextExceeded`.
+    `DeadlineExceeded`, `InvalidRequest` for a grammar or an image that fails, and before the first
+    token also `NotReady` and `ContextExceeded`.
     """
 
     def __init__(
@@ -106,8 +107,13 @@ class RequestStream:
         eos: tuple[int, ...],
         request: RequestContext,
         text: str | None = None,
+        images: tuple[ImageSpan, ...] = (),
+        files: Mapping[bytes, bytes] = {},
     ) -> None:
-        """`text` is the prompt as its client wrote it, if it is neither a chat nor token ids."""
+        """`text` is the prompt as its client wrote it, if it is neither a chat nor token ids.
+        `files` has those of `images`, by digest. Raises `InvalidRequest`."""
+        if images and (scored_tokens(task) or images[-1].end >= len(prompt)):
+            raise InvalidRequest("a prompt cannot end in an image, or be scored if it has one")
         self.id = secrets.token_hex(12)
         self.model = model.name
         """The served model's full name."""
@@ -131,7 +137,8 @@ class RequestStream:
             self.prompt_logprobs.append(TokenLogprobs(first, ()))
         self._holder, self._held = request.tenant.id or self.id, 0
         salt = request.tenant.cache_salt
-        self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS, salt)
+        self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS, salt, images)
+        self._images, self._files = images, files
         self._fingerprint = model.fingerprint
         # What stands for a model on demand until the request's lease has it loaded again.
         self._unloaded = model.on_demand and msgspec.structs.replace(
@@ -289,7 +296,10 @@ class RequestStream:
         if model.fingerprint != self._fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
         hints = RoutingHints(
-            session=self._request.session, prefix=self._prefix, failures=self._failures
+            session=self._request.session,
+            has_images=bool(self._images),
+            prefix=self._prefix,
+            failures=self._failures,
         )
         known = max(len(self._tokens), self.prompt_tokens)
         cluster = self._dispatch.cluster
@@ -302,7 +312,7 @@ class RequestStream:
         self._attempts += 1
         name = f"{self.id}.{self._attempts}"
         self._attempt, pipeline = self._dispatch.choose(name, model, hints, known + 1, self._holder)
-        self._attempt.notice = self._request.notice
+        self._attempt.notice, self._attempt.files = self._request.notice, self._files
         self._attempt.stays = self._moves >= MAX_MOVES
         self._pipeline = pipeline.id
         return self._attempt
@@ -328,6 +338,7 @@ class RequestStream:
             client=self._request.client,
             cache_salt=self._request.tenant.cache_salt,
             suspect=bool(self._deaths),
+            images=self._images,
         )
         try:
             taken = await self._dispatch.submit(attempt, submission)
@@ -374,7 +385,9 @@ class RequestStream:
         if code == "invalid-grammar":
             self._dispatch.throttle.charge(self._request.tenant.id, FAILED_GRAMMAR_S)
             raise InvalidRequest(reason, code="invalid_grammar")
-        if code in ("too-slow", "constraint"):
+        if code == "invalid-image":
+            raise InvalidRequest(reason, code="invalid_image")
+        if code in ("too-slow", "constraint", "image-failed"):
             raise GenerationFailed(reason)
         self._is_interrupted = True
         if code == "silence" and self._moves < MAX_MOVES:

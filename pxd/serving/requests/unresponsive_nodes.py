@@ -82,7 +82,8 @@ class Failover:
             return False
         states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
         router = self._dispatch.router(model.name)
+        has_images = bool(attempt.files)
         return any(
             each.healthy and each.fits and not each.degraded and not router.is_open(each.id, now)
-            for each in candidates_of(model, states, members, attempt.tokens)
+            for each in candidates_of(model, states, members, attempt.tokens, has_images=has_images)
         )

@@ -52,7 +52,7 @@ class Watched:
         self.flying: deque[Step] = deque()
         self.waits: list[float] = []
         self.settings = Settings(data_dir=Path("/nonexistent"), name="a")
-        self.head = Head(PIPELINE, self, self, self.waits.append)  # type: ignore[arg-type]
+        self.head = Head(PIPELINE, self, self, self.waits.append, None)  # type: ignore[arg-type]
         self.members = {
             stage.node: Member(NodeRecord(id=stage.node, name=stage.node, stages=(READY,)))
             for stage in STAGES

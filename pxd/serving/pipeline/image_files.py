@@ -1,0 +1,49 @@
+"""Carries the file of an image from a request's ingress to its head, in pieces."""
+
+import hashlib
+from typing import Annotated
+
+import msgspec
+import trio
+
+from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
+from pxd.wire import Count, Identifier, ImageDigest
+
+MAX_FILE_BYTES = 64 << 20
+PIECE_BYTES = 256 << 10
+"""Small, since pings share the connection."""
+PIECE_TIMEOUT_S, FILE_TIMEOUT_S = 20.0, 300.0
+
+
+class ImageRead(msgspec.Struct, frozen=True):
+    """Asks for a piece of an image of the submission `request`. Only its head may."""
+
+    request: Identifier
+    digest: ImageDigest
+    offset: Count
+
+
+class ImagePiece(msgspec.Struct, frozen=True):
+    data: Annotated[bytes, msgspec.Meta(max_length=PIECE_BYTES)]
+    """Less than `PIECE_BYTES` only at the end of the file."""
+
+
+READ_IMAGE = Method("ingress.read-image", ImageRead, ImagePiece, limit=1024)
+
+
+async def fetch_image(network: Network, ingress: str, request: str, digest: bytes) -> bytes:
+    """The file with this SHA-256. The ingress may be this node. Raises `NetworkError`."""
+    pieces, found = [], hashlib.sha256()
+    with trio.move_on_after(FILE_TIMEOUT_S) as scope:
+        for offset in range(0, MAX_FILE_BYTES + 1, PIECE_BYTES):
+            read = ImageRead(request, digest, offset)
+            piece = await network.call(ingress, READ_IMAGE, read, timeout=PIECE_TIMEOUT_S)
+            pieces.append(piece.data)
+            found.update(piece.data)
+            if len(piece.data) < PIECE_BYTES:
+                break
+    if scope.cancelled_caught:
+        raise CallTimeout(f"it did not arrive within {FILE_TIMEOUT_S:g} s")
+    if found.digest() != digest:
+        raise CallFailed("bad-response", "it arrived damaged, or is too large")
+    return b"".join(pieces)

@@ -1,0 +1,76 @@
+"""Gets the images that a head's scheduler asks for encoded: from the file to the first stage."""
+
+from collections.abc import Callable
+
+from pxd.chat.tokenizer_process import TokenizerStopped
+from pxd.cluster.plans import PipelinePlan
+from pxd.engine.image_cache import ImageJob
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.models.errors import ModelError
+from pxd.models.image_inputs import ImageInputs
+from pxd.p2p.network import NetworkError
+from pxd.serving.pipeline.image_files import fetch_image
+from pxd.serving.pipeline.stage_host import StageHost
+from pxd.wire import Failure, FailureCode
+
+
+class ImageFailed(Exception):
+    """Ends the request whose image it is."""
+
+    def __init__(self, code: FailureCode, reason: str) -> None:
+        super().__init__(reason)
+        self.failure = Failure.of(code, reason)
+
+
+class ImageRunner:
+    """Serves one pipeline of `model`. Calls `encoded` whenever its vision encoder has run."""
+
+    def __init__(
+        self, model: str, pipeline: PipelinePlan, stages: StageHost, encoded: Callable[[], None]
+    ) -> None:
+        self._model, self._pipeline, self._stages = model, pipeline, stages
+        self._encoded = encoded
+
+    async def encode(self, job: ImageJob, ingress: str, request: str, tenant: str) -> int:
+        """Return the bytes of the encoding. `ingress` knows the job's request as `request`. Raises
+        `ImageFailed`."""
+        name, here = f"image {job.index + 1}", self._stages.settings.name
+        try:
+            executor = self._stages.executor(self._pipeline.id, self._pipeline.stages[0].device)
+            if executor is None:
+                raise ImageFailed("not-ready", f"{here} has no layers loaded")
+            # No variable holds the inputs, which may be large, while the encoder runs.
+            result = await executor.encode_image(
+                job.key, await self._inputs(job, name, ingress, request, tenant), job.keep
+            )
+        except NetworkError as error:
+            raise ImageFailed("unreachable", f"{here} cannot fetch {name}: {error}") from error
+        except TokenizerStopped as error:
+            raise ImageFailed("not-ready", f"{here} cannot read {name}: {error}") from error
+        except ExecutorDied as error:
+            raise ImageFailed("executor-died", f"{here}: {error}") from error
+        except (ExecutorError, ModelError) as error:
+            raise ImageFailed("image-failed", f"{here} cannot encode {name}: {error}") from error
+        if not result.reused:
+            self._encoded()
+        return result.nbytes
+
+    async def _inputs(
+        self, job: ImageJob, name: str, ingress: str, request: str, tenant: str
+    ) -> ImageInputs:
+        span = job.request.images[job.index]
+        chat = await self._stages.models.tokenizer(self._model)
+        file = await fetch_image(self._stages.network, ingress, request, span.digest)
+        try:
+            inputs = await chat.preprocess_image(file, tenant=tenant)
+        except TokenizerStopped:
+            raise
+        except ModelError as error:
+            raise ImageFailed("invalid-image", f"{name}: {error}") from error
+        if inputs.tokens != tuple(job.request.tokens[span.start : span.end]):
+            other = self._stages.cluster.name_of(ingress)
+            raise ModelError(
+                f"its processor makes other tokens of it than that of {other}; install the same "
+                "version of pxd on both"
+            )
+        return inputs
