@@ -152,8 +152,11 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
     context: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTEXT)] = 0
     """The context that the plan must provide; 0 for as much of the model's own as fits."""
     kv_bits: KvBits = 16
+    vision: Literal["auto", "on", "off"] = "auto"
+    """Whether to load the vision encoder; `auto` leaves it out if memory is short."""
 
     def variant(self, own_context: int) -> ModelVariant:
+        """The variant for a text model. For others, the plan decides on `ModelVariant.vision`."""
         scaled = self.context if self.context > own_context else 0
         return ModelVariant(scaled_context=scaled, kv_bits=self.kv_bits)
 

@@ -43,8 +43,8 @@ def claims_of(
         if model.basis is None or sizes is None or not _is_within(sizes, stage):
             continue
         offer = offers.get(stage.offer) or NodeOffer(stage.offer, 0)
-        weights = sizes.weights(stage.start, stage.end, stage.host_layers)
-        claims[stage.offer] += math.ceil(weights * offer.expansion) + offer.overhead
+        weights = sizes.resident(stage.start, stage.end, offer.expansion, stage.host_layers)
+        claims[stage.offer] += weights + offer.overhead
         claims[stage.offer] += model.basis.inputs.settings.working_bytes
         if stage.host_layers and (host := offers.get(offer.host or "")):
             experts = sizes.experts(stage.start, stage.host_layers)

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.planning.model import Chain, EncoderTask, node_and_device, offer_id
+from pxd.planning.model import Chain, EncoderTask, ModelCost, node_and_device, offer_id
 from pxd.planning.result import Basis
 from pxd.wire import (
     DEFAULT_VARIANT,
@@ -28,6 +28,14 @@ DRAFT_PREFIX = "draft-"
 
 MAX_VERDICTS = 64
 MAX_REFUSALS = 32
+
+NOT_EXAMINED = "pxd has not examined it yet"
+TEXT_ONLY = "it has no vision encoder"
+VISION_OFF = "`--no-vision` has switched off its vision encoder, which `--vision` undoes"
+NO_MEMORY_FOR_VISION = (
+    "memory is short, so its vision encoder is left out; `--vision` loads it all the same"
+)
+"""Common values of `ModelPlan.why_no_images`."""
 
 WaitsFor = Literal["", "memory", "unload", "node"]
 """Why a model gets no pipeline: it does not fit into the `memory` there is; it fits after the
@@ -98,6 +106,8 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, order=True):
     software: Annotated[str, msgspec.Meta(max_length=64)]
     refusal: Reason = ""
     """Why they do not, for people; empty if they do."""
+    why_no_images: Reason = ""
+    """Why they run only its text, if they have a reason that other nodes may lack."""
 
 
 class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,6 +153,11 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     on_demand: bool = False
     """Requests have had it loaded, and nobody has pinned it. Once it is stopped, its running
     requests have all the time that they need."""
+    why_no_images: Reason = NOT_EXAMINED
+    """Why it takes no images, as a clause about "it"; empty if it sees. Plans of the last release,
+    and those of models that failed or wait to be examined, have the default."""
+    other_cost: ModelCost | None = None
+    """If it can be loaded with and without a vision encoder, the cost that `basis` lacks."""
 
     @property
     def variant_id(self) -> str:

@@ -144,6 +144,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     separable_experts: bool = True  # False if no routed experts could be put on a GPU's host
     unsupported: Reason = ""  # why the model cannot be served in stages; empty if it can
     refusals: Refusals = ()  # of the node's other executors
+    why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
 
 
 class TokenWithLogprobs(NamedTuple):

@@ -9,7 +9,11 @@ import msgspec
 
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.describe import tensor_names
+from pxd.models.errors import ModelError
 from pxd.planning.cost.tensors import VISION
+from pxd.planning.cost.vision import vision_cost
+from pxd.planning.model import VisionCost
+from pxd.weights.safetensors import read_header
 
 IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG = "preprocessor_config.json", "processor_config.json"
 
@@ -35,6 +39,7 @@ _FAMILIES = {
 }
 """By `model_type`."""
 _DEFAULT_DEEPSTACK = (8, 16, 24)
+_PACKED = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
 
 
 class Vision(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,6 +94,25 @@ def vision_of(config: ModelConfig) -> Vision | None:
         if isinstance(indexes, list | tuple)
         else 0,
     )
+
+
+def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
+    """The memory of an encoder that pxd can run. Needs only config.json. Raises `ModelError`."""
+    config, processor = ModelConfig.read(directory).raw, read_image_processor(directory) or {}
+    try:
+        return vision_cost(config, processor, _plain_bytes(directory), vision.deepstack_layers)
+    except ValueError as error:
+        raise ModelError(f"{directory / 'config.json'}: {error}") from error
+
+
+def _plain_bytes(directory: Path) -> int:
+    """Of the encoder's weights; 0 if some are missing, or quantised, which executors may undo."""
+    files = [path for path in directory.glob("model*.safetensors") if path.is_file()]
+    found = {k: v for file in files for k, v in read_header(file).items() if is_vision_tensor(k)}
+    if not found or {*filter(is_vision_tensor, tensor_names(directory))} - found.keys():
+        return 0
+    is_packed = any(each.dtype in _PACKED and len(each.shape) > 1 for each in found.values())
+    return 0 if is_packed else sum(each.nbytes for each in found.values())
 
 
 def read_image_processor(directory: Path) -> Config | None:

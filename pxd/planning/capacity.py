@@ -1,7 +1,7 @@
 """Works out how many layers of a model fit into a node's memory.
 
 A stage needs its weights, its executor's overhead, the working memory of its largest step, and KV
-for the context.
+for the context. The first one also has the vision encoder.
 """
 
 import math
@@ -66,6 +66,7 @@ def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSett
 def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, lm_head: bool) -> int:
     """Count the layers of mean size that fit into `weights` bytes beside these ends."""
     budget = weights - model.ends_bytes(embedding=embedding, lm_head=lm_head)
+    budget -= embedding * model.vision_bytes
     return max(0, budget * model.layers // max(1, sum(model.layer_bytes)))
 
 
@@ -77,6 +78,7 @@ class StageSizes:
         if not model.is_consistent:
             raise ValueError("a model needs one or more layers and each value for each of them")
         self.model, self.min_kv_tokens = model, min_kv_tokens
+        self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
         nothing = (0,) * model.layers
@@ -99,6 +101,14 @@ class StageSizes:
         layers = self._weights[end] - self._weights[start] - self.experts(start, host_layers)
         last = end == self.model.layers
         return layers + self.model.ends_bytes(embedding=start == 0, lm_head=last)
+
+    def vision(self, start: int) -> int:
+        """Bytes of the vision encoder on a stage that begins at layer `start`."""
+        return 0 if start else self._vision
+
+    def resident(self, start: int, end: int, expansion: float, host_layers: int = 0) -> int:
+        """Bytes that `weights` and `vision` take on a node with that `expansion`."""
+        return math.ceil(self.weights(start, end, host_layers) * expansion) + self.vision(start)
 
     def experts(self, start: int, layers: int) -> int:
         """Bytes of the routed experts of so many layers from `start` on."""
@@ -132,6 +142,7 @@ class StageSizes:
 
     def _fits(self, budget: Budget, start: int, end: int, host_layers: int) -> bool:
         weights = self.weights(start, end, host_layers)
+        weights += math.ceil(self.vision(start) / budget.expansion)
         return weights <= budget.weights and self.min_kv(start, end) <= budget.kv_beside(weights)
 
     def reach(self, budget: Budget, position: int) -> int:

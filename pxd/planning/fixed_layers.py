@@ -214,7 +214,7 @@ class _Router:
         own = [offer for offer in self._inputs.offers if offer.node == node]
         if sum(self._budgets[offer.id].layers for offer in own) < end - start:
             return "its `--max-layers` allows fewer"
-        needs = self._sizes.weights(start, end) * own[0].expansion + self._sizes.min_kv(start, end)
+        needs = self._sizes.resident(start, end, own[0].expansion) + self._sizes.min_kv(start, end)
         has = sum(self._budgets[offer.id].total for offer in own)
         return (
             f"they need {needs / GIB:.3g} GiB with a context of {settings.min_kv_tokens:,} tokens, "

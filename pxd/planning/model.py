@@ -118,6 +118,14 @@ def encoder_of(capabilities: Container[str]) -> EncoderTask:
     )
 
 
+class VisionCost(msgspec.Struct, frozen=True):
+    """What a vision encoder takes on the first stage. No node expands it."""
+
+    weight_bytes: Size
+    working_bytes: Size
+    """To encode the largest image beside a step, and to keep the embeddings of recent ones."""
+
+
 class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """Exact sizes of a model; layers need not be equal.
 
@@ -160,6 +168,13 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the routed experts can run apart from the rest of their layers."""
     refusals: Refusals = ()
     encoder: EncoderTask = ""
+    vision: VisionCost | None = None
+    """None if no vision encoder is loaded."""
+
+    @property
+    def vision_bytes(self) -> int:
+        """All that the vision encoder takes."""
+        return self.vision.weight_bytes + self.vision.working_bytes if self.vision else 0
 
     @property
     def layers(self) -> int:
@@ -180,7 +195,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def total_bytes(self) -> int:
-        """Bytes of all weights, on one node."""
+        """Bytes of all weights of the language model, on one node."""
         return sum(self.layer_bytes) + self.ends_bytes()
 
     def ends_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
@@ -221,7 +236,7 @@ CLASSIC_RATIOS = PlanSettings(weight_share=0.75, kv_share=0.2)
 class StageAllocation(msgspec.Struct, frozen=True):
     """Layers [start, end) on `node`, which take `weight_bytes` there and `kv_bytes` for the
     context, or for KV's share of memory. The routed experts of the first `host_layers` are on the
-    host."""
+    host. `weight_bytes` include all memory of the vision encoder."""
 
     node: str
     start: int

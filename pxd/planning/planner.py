@@ -159,7 +159,7 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
     sizes, budget = problem.sizes, problem.budgets[node]
     on_host = sizes.host_layers(budget, start, end)
     kv = budget.kv if problem.inputs.settings.has_ratios else sizes.min_kv(start, end)
-    return StageAllocation(node, start, end, sizes.weights(start, end, on_host), kv, on_host)
+    return StageAllocation(node, start, end, sizes.resident(start, end, 1, on_host), kv, on_host)
 
 
 def _by_region(problem: Problem, groups: list[list[int]]) -> list[Cut]:

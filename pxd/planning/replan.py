@@ -109,8 +109,8 @@ def _fits_beside(problem: Problem, chain: Chain, cuts: Sequence[Cut]) -> bool:
     }
     new = [stage for cut in cuts for stage in as_chain(problem, cut)]
     for node, start, end in (*chain, *new):
-        weights = problem.sizes.weights(start, end) * problem.budgets[node].expansion
-        left[node] -= math.ceil(weights) + problem.sizes.min_kv(start, end)
+        weights = problem.sizes.resident(start, end, problem.budgets[node].expansion)
+        left[node] -= weights + problem.sizes.min_kv(start, end)
     shared = {node for node, _, _ in chain} & {node for node, _, _ in new}
     return as_cut(problem, chain) in cuts or all(left[node] >= 0 for node in shared)
 

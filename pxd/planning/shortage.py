@@ -7,7 +7,8 @@ from msgspec.structs import replace
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.capacity import StageSizes, fixed_bytes
 from pxd.planning.context import MIN_CONTEXT, max_context
-from pxd.planning.model import PlanSettings, Shortage
+from pxd.planning.fallbacks import holds_model, with_fallbacks
+from pxd.planning.model import ModelCost, PlanSettings, Shortage
 from pxd.planning.result import PlanInputs
 
 _GIB = 1 << 30
@@ -64,6 +65,16 @@ def explain_shortage(inputs: PlanInputs, sizes: StageSizes, reached: int) -> Sho
     return Shortage(missing, layers - reached, reason)
 
 
+def advise_no_vision(inputs: PlanInputs, text: ModelCost) -> str:
+    """What `--no-vision` does for a model that does not fit, and then costs `text`. Empty if it has
+    no vision encoder."""
+    if inputs.model.vision is None:
+        return ""
+    if holds_model(with_fallbacks(replace(inputs, model=text))):
+        return "it would fit with `--no-vision`"
+    return f"`--no-vision` saves {in_gib(inputs.model.vision_bytes)[0]} of that"
+
+
 def _sizes_in_words(needed: int, total: int, free: int, missing: int) -> tuple[str, str, str]:
     """What is needed, offered and missing. The offer is the one that the table of nodes shows."""
     needs, _, lacks = in_gib(needed, free, missing)
@@ -90,6 +101,6 @@ def in_gib(*sizes: int) -> list[str]:
 def _memory_from(sizes: StageSizes, settings: PlanSettings, start: int, expansion: float) -> int:
     """Offered memory that would hold the weights and KV of the layers from `start` on."""
     end = sizes.model.layers
-    weights = sizes.weights(start, end) * expansion / settings.weight_share
+    weights = sizes.resident(start, end, expansion) / settings.weight_share
     kv = sizes.min_kv(start, end) / settings.kv_share
     return math.ceil(max(weights, kv) if settings.has_ratios else weights + kv)

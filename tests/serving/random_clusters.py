@@ -31,7 +31,7 @@ from pxd.executors.worker import run_step
 from pxd.planning.capacity import StageSizes
 from pxd.planning.model import ModelCost
 from pxd.planning.working_memory import working_bytes
-from pxd.serving.models.source import merged_cost
+from pxd.serving.models.source import CostWithVision, merged_cost
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.verdicts import Examiner
 from pxd.serving.requests.generation import ContextExceeded, Generation
@@ -91,6 +91,9 @@ class Models:
             found = Backend(self.kind).describe(self.directory / name, variant)
             self._described[name, variant] = found
         return self._described[name, variant]
+
+    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
+        return CostWithVision()
 
     async def cost(self, name: str, variant: ModelVariant = DEFAULT_VARIANT) -> ModelCost:
         return merged_cost(await self.describe(name, variant), None)

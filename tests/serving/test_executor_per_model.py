@@ -19,7 +19,7 @@ from pxd.executors.protocol import (
     StageInfo,
 )
 from pxd.planning.model import ExecutorRefusal, ModelCost
-from pxd.serving.models.source import merged_cost
+from pxd.serving.models.source import CostWithVision, merged_cost
 from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.status.view import _problems
 from pxd.wire import ModelVariant
@@ -56,6 +56,9 @@ def test_what_only_the_other_executor_gets_right(changes: dict[str, Any], words:
 
 class Float8(Models):
     """6 GiB on SGLang, and 12 GiB on PyTorch."""
+
+    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
+        return CostWithVision()
 
     async def cost(self, name: str, variant: ModelVariant) -> ModelCost:
         cost = await super().cost(name, variant)

@@ -141,6 +141,7 @@ class Problem:
         for row, kind in enumerate(self.kind_list):
             budget = kind.budget
             own = (weights - np.minimum(experts, budget.host)) * budget.expansion
+            own[0] += sizes.vision(0)
             kv = np.minimum(budget.kv, budget.total - own)
             found[row] = np.clip(kv / need, 1, self.workload.max_requests)
         return found

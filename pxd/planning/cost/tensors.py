@@ -47,7 +47,7 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
                 layer_bytes[number] += size
                 expert_bytes[number] += size * bool(_EXPERTS.search(name))
             continue
-        if IGNORED.search(name) and not EMBEDDING.search(name):
+        if VISION.search(name) or (IGNORED.search(name) and not EMBEDDING.search(name)):
             continue
         tied = tied and not (LM_HEAD.search(name) and not IGNORED.search(name))
         if EMBEDDING.search(name):

@@ -106,6 +106,7 @@ def _capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> C
 
     def beside(*, embedding: bool, lm_head: bool) -> int:
         ends = model.ends_bytes(embedding=embedding, lm_head=lm_head)
+        ends += embedding * int(model.vision_bytes / budget.expansion)
         by_weights = (budget.weights - ends) * pieces // whole.weights
         by_total = (budget.total - ends * budget.expansion) * pieces
         by_total //= whole.weights * budget.expansion + whole.kv

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -17,6 +17,7 @@ from pxd.chat.tokenizer import check_tokenizer, has_code
 from pxd.chat.tokenizer_process import TokenizerProcess
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
+from pxd.cluster.plans import TEXT_ONLY
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
@@ -39,6 +40,7 @@ from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import yarn_for
 from pxd.models.template_files import read_templates
+from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
@@ -48,7 +50,7 @@ from pxd.serving.models.name_resolution import known_sources
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.settings import DEFAULT_MODEL
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 log = logging.getLogger("pxd.serving.models")
 
@@ -66,6 +68,14 @@ class PinnedFiles(msgspec.Struct, frozen=True):
     fingerprint: str = ""
     revision: str = ""
     files_digest: str = ""
+
+
+class CostWithVision(NamedTuple):
+    """A model's cost with its vision encoder, or why it has none; see `Examined`."""
+
+    cost: ModelCost | None = None
+    why_no_images: str = TEXT_ONLY
+    text_only: bool = True
 
 
 class ModelSource:
@@ -95,6 +105,7 @@ class ModelSource:
         self._completed: set[Path] = set()
         self._revisions: dict[str, str] = {}
         self._costs: dict[str, ModelCost] = {}
+        self._visions: dict[str, Vision | None] = {}
         self._tokenizers: dict[tuple[str, PinnedFiles], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
@@ -285,7 +296,8 @@ class ModelSource:
     async def _inspect(self, name: str, path: Path, inspection: "_Inspection") -> ModelDescription:
         await _in_thread(check_tokenizer, path)
         inspection("testing whether it runs here")
-        description = await self._describe(path, DEFAULT_VARIANT)
+        self._visions[name] = await _in_thread(read_vision, path)
+        description = await self._describe(path, self._as_text(name, DEFAULT_VARIANT))
         if left_out := (await _in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd leaves out: %s", name, ", ".join(left_out))
         self._revisions[name] = await _in_thread(self._library.revision, name, path)
@@ -303,8 +315,8 @@ class ModelSource:
         return self._pin(name)
 
     async def cost(self, name: str, variant: ModelVariant = DEFAULT_VARIANT) -> ModelCost:
-        """Return a model's cost: sizes as the executor sees them, arithmetic from the files. Raises
-        `ExecutorError` if the executor refuses that variant."""
+        """Return a model's cost without its vision encoder: sizes as the executor sees them,
+        arithmetic from the files. Raises `ExecutorError` if the executor refuses that variant."""
         await self.describe(name)
         path, cost = self._described[name][0], self._costs[name]
         if variant == DEFAULT_VARIANT:
@@ -312,7 +324,31 @@ class ModelSource:
         async with self._describing:
             with self._inspecting(name) as inspection:
                 inspection("testing it with its options")
-                return merged_cost(await self._describe(path, variant), cost)
+                return merged_cost(await self._describe(path, self._as_text(name, variant)), cost)
+
+    def _as_text(self, name: str, variant: ModelVariant) -> ModelVariant:
+        return msgspec.structs.replace(variant, vision=self._visions[name] is None)
+
+    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
+        """Like `cost`, but with the encoder. A refusal is no error: its text can be served."""
+        await self.describe(name)
+        path, vision = self._described[name][0], self._visions[name]
+        if vision is None:
+            return CostWithVision()
+        try:
+            if not (why := vision.refusal):
+                async with self._describing:
+                    with self._inspecting(name) as inspection:
+                        inspection("testing its vision encoder")
+                        description = await self._describe(path, variant)
+                why = description.why_no_images
+            if not why:
+                encoder = await _in_thread(read_vision_cost, path, vision)
+                cost = merged_cost(description, self._costs[name])
+                return CostWithVision(msgspec.structs.replace(cost, vision=encoder), "", False)
+        except (ExecutorError, ModelError) as error:
+            why = f"its vision encoder cannot be loaded: {error}"
+        return CostWithVision(None, why[:MAX_REASON], False)
 
     async def check_context(self, name: str, context: int) -> None:
         """Raises `ModelError` if a described model cannot have that context on any executor."""

@@ -163,6 +163,13 @@ def nodes_by_software(members: Members) -> dict[str, list[NodeRecord]]:
     return found
 
 
+def verdicts_of(model: ModelPlan) -> tuple[Verdict, ...]:
+    """Which nodes run a model as it is planned. If it sees, all of its stages must take images."""
+    if model.why_no_images:
+        return model.verdicts
+    return tuple(Verdict(v.software, v.refusal or v.why_no_images) for v in model.verdicts)
+
+
 def able_members(verdicts: Sequence[Verdict], members: Members) -> Members:
     """The members that are known to run a model."""
     if not verdicts:

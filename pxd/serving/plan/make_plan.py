@@ -9,7 +9,15 @@ import msgspec
 import trio
 
 from pxd.cluster.plan_memory import Claims, all_claims, draft_claims, usable_bytes
-from pxd.cluster.plans import MAX_REFUSALS, Epoch, ModelPlan, Plan
+from pxd.cluster.plans import (
+    MAX_REFUSALS,
+    NO_MEMORY_FOR_VISION,
+    NOT_EXAMINED,
+    VISION_OFF,
+    Epoch,
+    ModelPlan,
+    Plan,
+)
 from pxd.cluster.records import ModelChoice
 from pxd.cluster.residency import Residency, ResidencyDecision
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -22,6 +30,7 @@ from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.replaced_files import are_replaced
 from pxd.serving.models.source import ModelSource
+from pxd.serving.plan.choose_vision import choose_vision
 from pxd.serving.plan.divide_kv import divide_kv
 from pxd.serving.plan.early_describer import EarlyDescriber
 from pxd.serving.plan.inputs import (
@@ -35,6 +44,7 @@ from pxd.serving.plan.inputs import (
     offers_key,
     surviving_stages,
     taking_part,
+    verdicts_of,
     with_fixed_layers,
 )
 from pxd.serving.plan.rollout import Rollout, end_unwanted
@@ -236,6 +246,9 @@ class Planner:
         waiting = sorted(self._describer.done)
         self._last_chains |= {m.name: chains_before(m) for m in on_demand if m.pipelines}
         requests, fixed = await self._requests(_in_order(before, (*pinned, *staying, *waiting)))
+        if any(request.without_vision for request in requests):
+            choose = partial(choose_vision, requests, all_claims(fixed), pinned)
+            requests = await trio.to_thread.run_sync(choose)
         # Examining takes time, in which requests come and go.
         examined = {request.model.name for request in requests}
         examined |= {m.name for m in fixed if m.state == "failed" or m.waits_for == "memory"}
@@ -285,7 +298,7 @@ class Planner:
         planned = _from_plan(current, options) if current else None
         if current is None or planned is None:
             return await self._examine(name, options)
-        if are_replaced(current, self._cluster.members):
+        if current.why_no_images == NOT_EXAMINED or are_replaced(current, self._cluster.members):
             known = await self._examine(name, options)
             if isinstance(known, Examined):
                 return known
@@ -350,14 +363,40 @@ class Planner:
     def _request(
         self, name: str, known: Examined, current: ModelPlan | None, options: ModelOptions
     ) -> PlanRequest:
+        """Ask for the model with its vision encoder if possible, and say if it may go without."""
+        why = known.why_no_images or (VISION_OFF if options.vision == "off" else "")
+        plans = [known.plan(name, options, why)]
+        if not why and options.vision == "auto":
+            plans.append(known.plan(name, options, NO_MEMORY_FOR_VISION))
+        same = next((p for p in plans if current and p.variant_id == current.variant_id), None)
+        due = self._full_replan_due(name, self._inputs(known, same or plans[0]), same and current)
+        if current and current.why_no_images == NOT_EXAMINED and not why:
+            due = True, False  # Its stages were cut without the encoder in mind.
+        first, *others = (
+            self._request_for(plan, known, current if plan is same else None, *due)
+            for plan in plans
+        )
+        return msgspec.structs.replace(first, without_vision=next(iter(others), None))
+
+    def _inputs(self, known: Examined, plan: ModelPlan) -> PlanInputs:
         members = self._cluster.members
-        inputs = inputs_of(name, known.cost, able_members(known.verdicts, members), options.context)
-        if name in self._cluster.choice.names and not known.cost.encoder:
-            inputs = with_fixed_layers(inputs, members)
-        plan = known.plan(name, options)
-        if current is not None and current.variant_id != plan.variant_id:
-            current = None
-        rebalance, second = self._full_replan_due(name, inputs, current)
+        cost = known.with_vision if known.with_vision and not plan.why_no_images else known.cost
+        able = able_members(verdicts_of(plan), members)
+        inputs = inputs_of(plan.name, cost, able, plan.options.context)
+        if plan.name in self._cluster.choice.names and not cost.encoder:
+            return with_fixed_layers(inputs, members)
+        return inputs
+
+    def _request_for(
+        self,
+        plan: ModelPlan,
+        known: Examined,
+        current: ModelPlan | None,
+        rebalance: bool,
+        second: bool,
+    ) -> PlanRequest:
+        """`current` is the same variant in the plan in force."""
+        name, members, inputs = plan.name, self._cluster.members, self._inputs(known, plan)
         last = self._full_replans[name]
         only_losses = offers_key(inputs) < last.key and last.others == self._others(name)
         basis = msgspec.structs.replace(
@@ -459,12 +498,17 @@ def _from_plan(current: ModelPlan, options: ModelOptions) -> Examined | None:
         return None
     if current.options.variant(current.context) != options.variant(current.context):
         return None
+    cost, other = current.basis.inputs.model, current.other_cost
+    text, seeing = (other, cost) if other and cost.vision else (cost, other)
     return Examined(
         fingerprint=current.fingerprint,
         revision=current.revision,
         files_digest=current.files_digest,
         context=current.context,
-        cost=current.basis.inputs.model,
+        cost=text,
+        with_vision=seeing,
+        why_no_images="" if seeing else current.why_no_images,
+        text_only=seeing is None and current.variant.vision,
         verdicts=current.verdicts,
     )
 

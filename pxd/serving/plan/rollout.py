@@ -131,7 +131,9 @@ def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
     """Options for which memory is missing must not stop a model that serves."""
     if model.state != "waiting" or old is None or old.fingerprint != model.fingerprint:
         return model
-    return msgspec.structs.replace(model, variant=old.variant)
+    if old.variant.vision == model.variant.vision:
+        return msgspec.structs.replace(model, variant=old.variant)
+    return msgspec.structs.replace(model, variant=old.variant, why_no_images=old.why_no_images)
 
 
 def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterator[StagePlan]:

@@ -20,6 +20,7 @@ from pxd.planning.fixed_layers import explain_left_out
 from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
+from pxd.planning.shortage import advise_no_vision
 from pxd.serving.plan.inputs import beside
 
 
@@ -36,6 +37,8 @@ class PlanRequest(msgspec.Struct, frozen=True):
     hint: str = ""
     names: Mapping[str, str] = {}
     """Of the nodes, by id."""
+    without_vision: "PlanRequest | None" = None
+    """The same without the vision encoder, while `choose_vision.py` has yet to decide."""
 
 
 def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan]:
@@ -92,7 +95,7 @@ def _min_bytes(request: PlanRequest, tokens: int) -> int:
     model, settings = inputs.model, inputs.settings
     weights = (model.total_bytes * offer.expansion + offer.overhead for offer in inputs.offers)
     kv = StageSizes(model, settings.max_kv_tokens).min_kv(0, model.layers)
-    return math.ceil(min(weights, default=0)) + settings.working_bytes + kv
+    return math.ceil(min(weights, default=0)) + model.vision_bytes + settings.working_bytes + kv
 
 
 def _aiming_at(request: PlanRequest, tokens: int) -> PlanRequest:
@@ -125,7 +128,7 @@ def _secured(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPla
 def _reserve(
     requests: Sequence[PlanRequest], reserved: Claims, *, first_only: bool
 ) -> list[ModelPlan | None]:
-    found = [_kept(request, reserved) for request in requests]
+    found = [kept_pipelines(request, reserved) for request in requests]
     if first_only:
         found = [plan and _with_first(plan) for plan in found]
     for index, request in enumerate(requests):
@@ -144,7 +147,7 @@ def _with_first(plan: ModelPlan) -> ModelPlan:
     return msgspec.structs.replace(plan, pipelines=plan.pipelines[:1], spares=())
 
 
-def _kept(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
+def kept_pipelines(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
     """The model with its existing pipelines that can stay as they are; None without any."""
     lines = request.before.all_pipelines if request.before else ()
     there = [line for line in lines if line.chain in request.basis.previous]
@@ -174,11 +177,18 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
     if made.shortage is not None:
         left_out = explain_left_out(basis.inputs, plan.name).items()
         unplaced = (f"{request.names.get(node, node)} {why}" for node, why in left_out)
-        reason = "; ".join(filter(None, (made.shortage.reason, *unplaced, request.hint)))
+        advice = (_fits_as_text(plan), *unplaced, request.hint)
+        reason = "; ".join(filter(None, (made.shortage.reason, *advice)))
         return msgspec.structs.replace(
             plan, state="waiting", waits_for="memory", reason=reason[:2000]
         )
     return _with_pipelines(plan, made, request.before)
+
+
+def _fits_as_text(plan: ModelPlan) -> str:
+    """What `--no-vision` would do for a model that does not fit."""
+    assert plan.basis is not None, "plans are made from a basis"
+    return advise_no_vision(plan.basis.inputs, plan.other_cost) if plan.other_cost else ""
 
 
 def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:

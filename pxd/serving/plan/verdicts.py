@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 import trio
 
-from pxd.cluster.plans import MAX_VERDICTS, ModelPlan, Verdict
+from pxd.cluster.plans import MAX_VERDICTS, TEXT_ONLY, ModelPlan, Verdict
 from pxd.executors.backends import KINDS
 from pxd.executors.executor_per_model import with_larger_sizes
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -42,11 +42,18 @@ class Examined(msgspec.Struct, frozen=True, kw_only=True):
     files_digest: _Digest
     context: Count
     cost: ModelCost
+    """Without a vision encoder."""
+    with_vision: ModelCost | None = None
+    why_no_images: Reason = TEXT_ONLY
+    """Why there is no cost `with_vision`."""
+    text_only: bool = True
+    """Whether `ModelVariant.vision` makes no difference."""
     hint: Reason = ""
     verdicts: Annotated[tuple[Verdict, ...], msgspec.Meta(max_length=MAX_VERDICTS)] = ()
 
-    def plan(self, name: str, options: ModelOptions) -> ModelPlan:
-        """A plan without pipelines."""
+    def plan(self, name: str, options: ModelOptions, why_no_images: str) -> ModelPlan:
+        """A plan without pipelines, which has the vision encoder unless there is a reason."""
+        vision = self.text_only or not why_no_images
         return ModelPlan(
             name=name,
             fingerprint=self.fingerprint,
@@ -55,9 +62,14 @@ class Examined(msgspec.Struct, frozen=True, kw_only=True):
             layers=self.cost.layers,
             context=self.context,
             options=options,
-            variant=options.variant(self.context),
+            variant=msgspec.structs.replace(options.variant(self.context), vision=vision),
             verdicts=self.verdicts,
+            why_no_images=why_no_images,
+            other_cost=self.with_vision if why_no_images else self.cost,
         )
+
+    def verdict(self, software: str) -> Verdict:
+        return Verdict(software, why_no_images="" if self.text_only else self.why_no_images)
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -122,7 +134,7 @@ class Examiner:
                 if self._files.setdefault(name, answer.files_digest) != answer.files_digest:
                     self._files[name] = answer.files_digest
                     self._heard[name] = {software: heard[software]}
-                return msgspec.structs.replace(answer, verdicts=(Verdict(software),))
+                return msgspec.structs.replace(answer, verdicts=(answer.verdict(software),))
         del self._heard[name]
         verdicts = [Verdict(kind, str(heard[kind].answer)) for kind in (own, *others)]
         if len({each.refusal for each in verdicts}) == 1:
@@ -145,12 +157,13 @@ class Examiner:
     def agreed(self, name: str, known: Examined, current: ModelPlan | None) -> Examined:
         """Add the answers so far to `known`, and keep only the cuts that all who run the model
         allow. `current` is the model in the plan in force, whose cuts stay."""
-        members, cost = self._cluster.members, known.cost
+        members, cost, seeing = self._cluster.members, known.cost, known.with_vision
         kinds = {member.record.software for member in members.values()}
         verdicts = {each.software: each for each in known.verdicts if not each.refusal}
         if verdicts and kinds.isdisjoint(verdicts):
             # All nodes that have answered were updated since.
             cost = msgspec.structs.replace(cost, refusals=())
+            seeing = seeing and msgspec.structs.replace(seeing, refusals=())
         lines = current.pipelines if current and current.fingerprint == known.fingerprint else ()
         stages = [stage for line in lines for stage in line.stages]
         in_use = {cut for stage in stages for cut in (stage.start, stage.end)} - {0, cost.layers}
@@ -167,12 +180,17 @@ class Examiner:
             whole = any(max_copies([each], narrowed, inputs.settings) for each in inputs.offers)
             helps = narrowed.splits or not cost.splits or whole
             if helps and in_use <= {*narrowed.splits}:
-                cost, verdicts[software] = narrowed, Verdict(software)
+                cost, verdicts[software] = narrowed, heard.answer.verdict(software)
+                if own := heard.answer.with_vision:
+                    seeing = _with_common_cuts(seeing, own) if seeing else own
             else:
                 verdicts[software] = Verdict(software, heard.answer.hint or OTHER_CUTS)
         ranked = sorted(verdicts.values(), key=lambda each: (each.software not in kinds, each))
         found = tuple(ranked[:MAX_VERDICTS]) if known.verdicts else ()
-        return msgspec.structs.replace(known, cost=cost, verdicts=found)
+        why = "" if seeing else known.why_no_images
+        return msgspec.structs.replace(
+            known, cost=cost, with_vision=seeing, why_no_images=why, verdicts=found
+        )
 
     def _is_due(self, name: str, software: str) -> bool:
         heard = self._heard.get(name, {}).get(software)
@@ -244,7 +262,9 @@ class Examiner:
     async def _examine(self, name: str, options: ModelOptions) -> Answer:
         try:
             description = await self._models.describe(name)
-            cost = await self._models.cost(name, options.variant(description.context))
+            variant = options.variant(description.context)
+            cost = await self._models.cost(name, variant)
+            seeing = await self._models.cost_with_vision(name, variant)
         except ExecutorError as error:
             return str(error)[:2000] or "its executor refuses the model"
         return Examined(
@@ -253,6 +273,9 @@ class Examiner:
             files_digest=self._models.files_digest(name),
             context=description.context,
             cost=cost,
+            with_vision=seeing.cost,
+            why_no_images=seeing.why_no_images,
+            text_only=seeing.text_only,
             hint=description.unsupported,
         )
 

@@ -16,7 +16,13 @@ from pxd.planning.model import Chain, ModelCost, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.plan.drained_nodes import blocking_drain
-from pxd.serving.plan.inputs import able_members, inputs_of, refusals, with_fixed_layers
+from pxd.serving.plan.inputs import (
+    able_members,
+    inputs_of,
+    refusals,
+    verdicts_of,
+    with_fixed_layers,
+)
 from pxd.serving.readiness import Members, head_report, readiness, stage_report
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
@@ -219,7 +225,7 @@ def model_views(
                 warning=_warning(model, members),
                 draft=_draft(model, members),
                 lacks=[
-                    *refusals(model.verdicts, members),
+                    *refusals(verdicts_of(model), members),
                     *_missing_features(model, members),
                     *_experts_on_hosts(model, members),
                 ],
@@ -343,7 +349,7 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:
         return _machines_alone(members) if plan else None
-    able = able_members(model.verdicts, members)
+    able = able_members(verdicts_of(model), members)
     inputs = inputs_of(model.name, model.basis.inputs.model, able, model.options.context)
     if any(offer.fixed_layers for offer in model.basis.inputs.offers):
         inputs = with_fixed_layers(inputs, members)

@@ -11,7 +11,7 @@ from pxd.cluster.records import Device, ModelChoice, NodeRecord, StageReport
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import merged_cost
+from pxd.serving.models.source import CostWithVision, merged_cost
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.sync import PlanSync
 from pxd.serving.readiness import stage_report
@@ -63,6 +63,9 @@ class Models:
 
     def files_digest(self, name: str) -> str:
         return "m"
+
+    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
+        return CostWithVision()
 
     async def cost(self, name: str, variant: ModelVariant) -> ModelCost:
         found = self.others.get(name, self.answer)()

@@ -1,0 +1,83 @@
+"""Estimates the memory of a vision encoder: its weights, and what it takes to encode an image."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from pxd.planning.cost.fields import ConfigFields
+from pxd.planning.model import MAX_SIZE, VisionCost
+
+MAX_IMAGE_TOKENS = 4096
+"""Larger images are scaled down where the processor has a limit of pixels, as Qwen's has. It is
+also llama.cpp's default. Qwen's own limit is four times as high, and so is the memory for it."""
+ENCODED_IMAGES = 4
+"""Executors keep the embeddings of so many images of the largest size, or of more small ones."""
+
+PIXEL_COPIES = 3
+HIDDEN_COPIES, INNER_COPIES = 12, 3
+"""How many arrays of a patch's pixels, hidden state and MLP exist at the peak."""
+
+_MAX_DIMENSION = 1 << 16
+_FLOAT32 = 4
+
+
+def vision_cost(
+    config: Mapping[str, Any], processor: Mapping[str, Any], stored: int = 0, deepstack: int = 0
+) -> VisionCost:
+    """The cost of the encoder in a config.json, for the largest image that the image `processor`
+    with these settings makes. `stored` are the bytes of its plain tensors, if they are known, and
+    `deepstack` is the number of its DeepStack embeddings. Raises ValueError."""
+    fields, encoder = ConfigFields(config), config["vision_config"]
+    element, text = fields.element_bytes, fields.count("hidden_size")
+    hidden = _number(encoder, "embed_dim", _number(encoder, "hidden_size", 1152))
+    inner = _number(encoder, "intermediate_size", 4 * hidden)
+    patch = _number(encoder, "patch_size", 16)
+    pixels = 3 * patch**2 * _number(encoder, "temporal_patch_size", 1)
+    tiles, patches, tokens = _largest_image(config, processor, patch)
+    merged = hidden * max(1, tiles * patches // tokens)
+
+    family = str(config.get("model_type"))
+    matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
+    layers = _number(encoder, "depth", _number(encoder, "num_hidden_layers", 27))
+    projector = merged * (merged + text) if family.startswith("qwen") else merged * text
+    weights = layers * hidden * (4 * hidden + matrices * inner) + (1 + deepstack) * projector
+
+    inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
+    activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element
+    embeddings = (1 + deepstack) * tokens * text * _FLOAT32
+    return VisionCost(
+        weight_bytes=min(stored or weights * element, MAX_SIZE),
+        working_bytes=min(inputs + activations + (1 + ENCODED_IMAGES) * embeddings, MAX_SIZE),
+    )
+
+
+def _largest_image(
+    config: Mapping[str, Any], processor: Mapping[str, Any], patch: int
+) -> tuple[int, int, int]:
+    """Its tiles, which are encoded one by one; the patches of a tile; and its tokens."""
+    encoder, size = config["vision_config"], processor.get("size")
+    size = size if isinstance(size, dict) else {}
+    side = _number(encoder, "image_size", 896)
+    match config.get("model_type"):
+        case "idefics3" | "smolvlm":
+            patches = max(1, side // patch) ** 2
+            across = -(-_number(size, "longest_edge", 4 * side) // side)
+            tiles = across**2 + 1 if processor.get("do_image_splitting", True) else 1
+            return tiles, patches, -(-tiles * patches // _number(config, "scale_factor", 2) ** 2)
+        case "gemma3":
+            return 1, max(1, side // patch) ** 2, _number(config, "mm_tokens_per_image", 256)
+        case "gemma4":
+            tokens = _number(processor, "max_soft_tokens", 280)
+            return 1, tokens * _number(encoder, "pooling_kernel_size", 3) ** 2, tokens
+        case "mistral3":
+            patches = max(1, _number(size, "longest_edge", side) // patch) ** 2
+            return 1, patches, -(-patches // _number(config, "spatial_merge_size", 2) ** 2)
+    merged = _number(encoder, "spatial_merge_size", 2) ** 2
+    limit = processor.get("max_pixels") or size.get("longest_edge")
+    own = limit // (merged * patch**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS
+    tokens = max(1, min(own, MAX_IMAGE_TOKENS))
+    return 1, tokens * merged, tokens
+
+
+def _number(settings: Mapping[str, Any], name: str, default: int) -> int:
+    value = settings.get(name)
+    return value if isinstance(value, int) and 0 < value <= _MAX_DIMENSION else default
