@@ -377,6 +377,7 @@ class DataFiles:
         self.hardware = root / "hardware.json"
         self.config = root / "config.toml"
         self.chat_history = root / "chat_history"
+        self.agent_settings = root / "agent-settings"
         self.lock = root / "daemon.lock"
         self.daemon = root / "daemon.json"
         self.log = root / "pxd.log"

@@ -1,16 +1,18 @@
 """`pxd launch`: start a coding agent against the cluster, without changing its files."""
 
+import hashlib
 import os
 import shutil
 import signal
 import sys
+from pathlib import Path
 from typing import Annotated, NoReturn
 
 import msgspec
 import typer
 
 from pxd.cli import progress
-from pxd.cli.find_daemon import NoDaemon, find_daemon
+from pxd.cli.find_daemon import NoDaemon, data_dir_of_environment, find_daemon
 from pxd.cli.http_client import Client, ModelEntry
 from pxd.cli.options import (
     CommandError,
@@ -25,6 +27,7 @@ from pxd.cli.options import (
 from pxd.cli.output import screen_width, show
 from pxd.serving.operations.types import SharingStatus
 from pxd.serving.status_types import ModelView
+from pxd.settings import DataFiles, NoHome
 from pxd.views.agents import (
     AGENTS,
     NO_KEY,
@@ -38,7 +41,8 @@ from pxd.views.tables import Column, table
 
 HELP = with_examples(
     f"Start a coding agent against the cluster: {', '.join(AGENTS)}. It gets the address, the "
-    "model, its context and a key by its environment and arguments; its files stay as they are.",
+    "model, its context, whether it sees images, and a key by its environment and arguments; its "
+    "files stay as they are.",
     ("pxd launch claude", "Claude Code, with the model that is loaded"),
     ("pxd launch codex --model qwen3:8b", "with this model"),
     ("pxd launch claude -- --continue", "pass arguments on"),
@@ -90,8 +94,10 @@ def launch(
     chosen = _choose_model(client, model)
     loaded = _loaded(client, chosen) or (_load(client, chosen) if starts else None)
     context = loaded.context if loaded else 0
-    recipe = agent.recipe(AgentTarget(url=found.url, key=key, model=chosen, context=context))
-    recipe = Recipe(recipe.env, [*recipe.command, *(arguments or ())])
+    vision = "vision" in (loaded or client.model(chosen)).capabilities
+    target = AgentTarget(url=found.url, key=key, model=chosen, context=context, vision=vision)
+    recipe = agent.recipe(target)
+    recipe = Recipe(recipe.env, [*recipe.command, *(arguments or ())], recipe.files)
     unknown = f"{chosen} is not loaded, so these settings lack its context. A real launch loads it."
     warnings = [each for each in [context_warning(agent, loaded) if loaded else unknown] if each]
     if found.token and found.url.startswith("https:"):
@@ -108,7 +114,8 @@ def launch(
     # The agent's own screen would hide the warning at once.
     if warnings and not arguments and sys.stdin.isatty() and sys.stderr.isatty():
         typer.confirm("Start anyway?", default=True, abort=True, err=True)
-    _run(program, recipe)
+    paths = {name: str(_write_settings(text, data_dir)) for name, text in recipe.files.items()}
+    _run(program, Recipe(recipe.env | paths, recipe.command))
 
 
 def _list_agents(*, as_json: bool) -> None:
@@ -174,6 +181,20 @@ def _load(client: Client, name: str) -> ModelView:
     if loaded := _loaded(client, name):
         return loaded
     raise CommandError(f"{name} is not loaded; `pxd status` says why")
+
+
+def _write_settings(text: str, data_dir: Path | None) -> Path:
+    """The file is named after its text, as agents for other models may be running. Raises
+    `CommandError`."""
+    name = f"{hashlib.sha256(text.encode()).hexdigest()[:16]}.json"
+    try:
+        path = DataFiles(data_dir or data_dir_of_environment()).agent_settings / name
+        path.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text, encoding="utf-8")
+    except (OSError, NoHome) as error:
+        raise CommandError(f"cannot write the agent's settings: {error}") from error
+    return path.absolute()
 
 
 def _run(program: str, recipe: Recipe) -> NoReturn:

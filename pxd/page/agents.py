@@ -29,7 +29,8 @@ class AgentCard(msgspec.Struct, frozen=True):
 def agent_cards(model: ModelView, url: str, *, needs_key: bool, is_here: bool) -> list[AgentCard]:
     """`is_here` says that `pxd launch` finds the node by itself."""
     key = ANY_KEY if needs_key else NO_KEY
-    target = AgentTarget(url=url, key=key, model=model.name, context=model.context)
+    vision = "vision" in model.capabilities
+    target = AgentTarget(url=url, key=key, model=model.name, context=model.context, vision=vision)
     options = ["--model", model.name, *(() if is_here else ("--node", url))]
     variable = f"PXD_API_KEY={key} " if needs_key and not is_here else ""
     return [

@@ -23,6 +23,8 @@ class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
     model: str
     context: int = 0
     """In tokens; 0 if it is not known."""
+    vision: bool = False
+    """Claude Code and Codex send images to any model. The others drop them unless they are told."""
 
     @property
     def max_output(self) -> int:
@@ -35,10 +37,16 @@ class Recipe(msgspec.Struct, frozen=True):
 
     env: dict[str, str]
     command: list[str]
+    files: dict[str, str] = {}
+    """Settings that the agent reads from files only: each text by the variable for its path."""
 
     def for_shell(self) -> str:
         """One command, with each variable and each option on a line of its own."""
         lines = [f"{name}={shlex.quote(value)}" for name, value in self.env.items()]
+        lines += [
+            f'{name}="$(f=$(mktemp) && printf %s {shlex.quote(text)} >"$f" && echo "$f")"'
+            for name, text in self.files.items()
+        ]
         lines.append(shlex.quote(self.command[0]))
         for argument in self.command[1:]:
             if argument.startswith("-"):
@@ -97,10 +105,16 @@ def _codex(target: AgentTarget) -> Recipe:
 
 def _opencode(target: AgentTarget) -> Recipe:
     limit = {"context": target.context, "output": target.max_output}
+    entry: dict[str, object] = {"limit": limit} if target.context else {}
+    if target.vision:
+        entry |= {
+            "attachment": True,
+            "modalities": {"input": ["text", "image"], "output": ["text"]},
+        }
     provider = {
         "npm": "@ai-sdk/openai-compatible",
         "options": {"baseURL": f"{target.url}/v1", "apiKey": "{env:PXD_API_KEY}"},
-        "models": {target.model: {"limit": limit} if target.context else {}},
+        "models": {target.model: entry},
     }
     model = f"pxd/{target.model}"
     settings = {"model": model, "small_model": model, "provider": {"pxd": provider}}
@@ -110,13 +124,21 @@ def _opencode(target: AgentTarget) -> Recipe:
 
 def _qwen(target: AgentTarget) -> Recipe:
     options = ["--auth-type", "openai", "--openai-base-url", f"{target.url}/v1"]
-    return Recipe({"OPENAI_API_KEY": target.key}, ["qwen", *options, "--model", target.model])
+    settings = {"model": {"generationConfig": {"modalities": {"image": True}}}}
+    files = {"QWEN_CODE_SYSTEM_DEFAULTS_PATH": json.dumps(settings)} if target.vision else {}
+    command = ["qwen", *options, "--model", target.model]
+    return Recipe({"OPENAI_API_KEY": target.key}, command, files)
 
 
 def _aider(target: AgentTarget) -> Recipe:
     options = ["--openai-api-base", f"{target.url}/v1", "--model", f"openai/{target.model}"]
     options += ["--no-show-model-warnings"]
-    return Recipe({"AIDER_OPENAI_API_KEY": target.key}, ["aider", *options])
+    # This replaces the user's own entry for the model, which would have its context.
+    entry = {"supports_vision": True, "litellm_provider": "openai", "mode": "chat"}
+    entry |= {"max_input_tokens": target.context} if target.context else {}
+    metadata = json.dumps({f"openai/{target.model}": entry}, ensure_ascii=False)
+    files = {"AIDER_MODEL_METADATA_FILE": metadata} if target.vision else {}
+    return Recipe({"AIDER_OPENAI_API_KEY": target.key}, ["aider", *options], files)
 
 
 AGENTS = {
@@ -126,7 +148,7 @@ AGENTS = {
     "qwen": Agent("Qwen Code", "npm install -g @qwen-code/qwen-code", 32_768, _qwen),
     "aider": Agent("aider", "uv tool install --python 3.12 aider-chat", 8_192, _aider),
 }
-"""By the name of their command. Qwen Code and aider read a model's context from files only."""
+"""By the name of their command."""
 
 
 def loaded_for_agents(models: Iterable[ModelView], usable: Collection[str]) -> list[ModelView]:

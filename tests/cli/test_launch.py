@@ -50,6 +50,18 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
     assert "not shared" in pxd("share", "--off").stdout
 
 
+def test_an_agent_is_told_that_the_model_sees(node: LiveServer, tmp_path: Path) -> None:
+    assert "image" not in pxd("launch", "opencode", "--print").stdout
+    models = node.daemon.cluster.models
+    models[0] = msgspec.structs.replace(models[0], capabilities=["completion", "vision"])
+    assert '"image"' in pxd("launch", "opencode", "--print").stdout
+    program = tmp_path / "aider"
+    program.write_text('#!/bin/sh\n/bin/cat "$AIDER_MODEL_METADATA_FILE"')
+    program.chmod(0o755)
+    metadata = json.loads(run("launch", "aider", PATH=str(tmp_path)).stdout)
+    assert metadata["openai/demo"]["supports_vision"]
+
+
 def test_what_is_missing_is_named(node: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
     assert "`npm install -g @openai/codex`" in pxd("launch", "codex").stderr

@@ -1,6 +1,7 @@
 """The recipes for coding agents. `scripts/clients` runs them with the real programs."""
 
 import json
+import os
 import subprocess
 import sys
 import tomllib
@@ -16,7 +17,7 @@ from pxd.wire import ModelOptions
 README = Path(__file__).parents[2] / "pxd/api/README.md"
 EXAMPLE = AgentTarget(url="http://127.0.0.1:8470", key="none", model="NAME", context=65_536)
 ODD = AgentTarget(
-    url="https://a/pxd", key="pxd-secret", model="""a'b "c" $(id) \\ é😀""", context=9
+    url="https://a/pxd", key="pxd-secret", model="""a'b "c" $(id) \\ é😀""", context=9, vision=True
 )
 
 
@@ -33,13 +34,17 @@ def test_the_readme_has_the_recipe(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", AGENTS)
-def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str) -> None:
+def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Path) -> None:
     recipe = AGENTS[name].recipe(ODD)
     assert ODD.key in recipe.env.values()
     assert ODD.key not in " ".join(recipe.command), "other users can read arguments"
     echo = "import json, os, sys; print(json.dumps([dict(os.environ), sys.argv[1:]]))"
-    line = Recipe(recipe.env, [sys.executable, "-IS", "-c", echo, *recipe.command]).for_shell()
-    env, command = json.loads(subprocess.check_output(["sh", "-c", line]))
+    line = Recipe(recipe.env, [sys.executable, "-IS", "-c", echo, *recipe.command], recipe.files)
+    shell = ["sh", "-c", line.for_shell()]
+    env, command = json.loads(
+        subprocess.check_output(shell, env=os.environ | {"TMPDIR": str(tmp_path)})
+    )
+    assert {variable: Path(env[variable]).read_text() for variable in recipe.files} == recipe.files
     assert command == recipe.command
     assert recipe.env.items() <= env.items()
 
