@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.chat.command import chat
+from pxd.cli.chat.command import Images, first_message, read_piped, talk
+from pxd.cli.chat.conversation import Conversation
 from pxd.cli.find_daemon import NotRunning, find_daemon
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.join import start_here
@@ -21,6 +22,7 @@ RUN_HELP = with_examples(
     ("pxd run qwen3:8b", "a conversation, until Ctrl-D"),
     ('pxd run qwen3:8b "What is 2 + 3?"', "one reply"),
     ('pxd run qwen3:8b "Sum up:" < notes', "the prompt, then the standard input"),
+    ('pxd run gemma3:4b "Describe ./a.png"', "a path in the prompt attaches an image"),
 )
 PULL_HELP = with_examples(
     "Download a model to this machine, without loading it. The same as `pxd models add`.",
@@ -48,9 +50,11 @@ def run(
     ] = None,
     node: Node = None,
     data_dir: DataDir = None,
+    images: Images = None,
 ) -> None:
     client = Client(node, data_dir)
-    source = resolved_model(name)  # A mistyped path starts no node.
+    # A mistyped path starts no node.
+    source, first = resolved_model(name), first_message(prompt, images, read_piped())
     _start_if_needed(node, data_dir)
     try:
         model = client.model(known_model(name)).id
@@ -58,9 +62,7 @@ def run(
         if error.code != "model_not_found":
             raise
         model = add_remove.fetch(client, {"model": source}, wait=True, quiet=False).name
-    if prompt and not sys.stdin.isatty() and (piped := sys.stdin.read().strip()):
-        prompt = [f"{' '.join(prompt)}\n\n{piped}"]
-    chat(prompt, node, data_dir, model)
+    talk(Conversation(client, {"model": model}), first, data_dir)
 
 
 def _start_if_needed(node: str | None, data_dir: Path | None) -> None:

@@ -16,3 +16,10 @@ def chat_models(status: ClusterStatus) -> dict[str, str]:
         **found,
         **{each.name: "on disk" for each in on_disk if "completion" in each.capabilities},
     }
+
+
+def vision_models(status: ClusterStatus) -> list[str]:
+    """Those of the `chat_models` that see images, in the same order."""
+    capabilities = {each.name: each.capabilities for each in status.stored}
+    capabilities |= {each.name: each.capabilities for each in status.models if each.capabilities}
+    return [name for name in chat_models(status) if "vision" in capabilities.get(name, ())]

@@ -17,6 +17,7 @@ import trio
 from pxd.cli.chat import command as chat_module
 from pxd.cli.chat import conversation as conversation_module
 from pxd.cli.chat.conversation import Conversation
+from pxd.cli.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, StreamFailed
 from pxd.serving.requests.generation import Delta, GenerationFailed, Message, NotReady
 from tests.api.fakes import DEADLINE_S, FakeAnswer, LiveServer
@@ -85,7 +86,7 @@ def test_failures_in_plain_words(server: LiveServer) -> None:
 
 def test_a_server_that_ends_mid_stream(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), trio.Event()])
-    with closing(Conversation(Client(server.url)).ask("hi")) as pieces:
+    with closing(Conversation(Client(server.url)).ask(UserMessage("hi"))) as pieces:
         assert next(pieces) == "so"
         server.set(server.daemon.shutdown)
         with pytest.raises(StreamFailed, match="during the response"):
@@ -102,18 +103,18 @@ def test_reasoning_is_not_part_of_the_completion(server: LiveServer) -> None:
     talk = Conversation(Client(server.url))
     recent_reasoning: list[str] = []
     talk.on_reasoning = recent_reasoning.append
-    assert "".join(talk.ask("well?")) == "Yes"
+    assert "".join(talk.ask(UserMessage("well?"))) == "Yes"
     assert "".join(recent_reasoning) == "So be it."
-    assert list(talk.ask("and?")) == ["and?"]
+    assert list(talk.ask(UserMessage("and?"))) == ["and?"]
     _, messages, _ = server.daemon.ingress.calls[-1]
     assert [message.content for message in messages] == ["well?", "Yes", "and?"]
 
 
 def test_a_conversation_remembers(server: LiveServer) -> None:
     talk = Conversation(Client(server.url), system="Be kind.")
-    assert "".join(talk.ask("one")) == "one"
+    assert "".join(talk.ask(UserMessage("one"))) == "one"
     assert (talk.summary.tokens, talk.summary.finish) == (2, "stop")
-    assert "".join(talk.ask("two")) == "two"
+    assert "".join(talk.ask(UserMessage("two"))) == "two"
     assert server.daemon.ingress.calls[-1][1] == (
         Message("system", "Be kind."),
         Message("user", "one"),
@@ -121,7 +122,7 @@ def test_a_conversation_remembers(server: LiveServer) -> None:
         Message("user", "two"),
     )
     talk.forget()
-    list(talk.ask("three"))
+    list(talk.ask(UserMessage("three")))
     assert server.daemon.ingress.calls[-1][1] == (
         Message("system", "Be kind."),
         Message("user", "three"),
@@ -131,10 +132,10 @@ def test_a_conversation_remembers(server: LiveServer) -> None:
 def test_closing_a_stream_cancels_it_and_remembers_its_beginning(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), trio.Event()])
     talk = Conversation(Client(server.url))
-    with closing(talk.ask("one")) as pieces:
+    with closing(talk.ask(UserMessage("one"))) as pieces:
         assert next(pieces) == "so"
     assert server.daemon.ingress.answers[0].cancelled
-    list(talk.ask("two"))
+    list(talk.ask(UserMessage("two")))
     assert [m.content for m in server.daemon.ingress.calls[-1][1]] == ["one", "so", "two"]
 
 

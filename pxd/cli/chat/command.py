@@ -2,7 +2,9 @@
 
 import math
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -10,21 +12,30 @@ from rich.console import Console
 
 from pxd.cli import progress
 from pxd.cli.chat.conversation import Conversation
+from pxd.cli.chat.user_message import AttachedImage, UserMessage, read_image, with_images
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Node, UsageError, with_examples
 from pxd.views.tables import GREY
 
 HELP = with_examples(
-    "Talk to the model. With a question, print only the reply.",
+    "Talk to the model. With a question, print only the reply. The path of an image in a message "
+    "attaches it, unless it is in backticks or comes from the standard input.",
     ("pxd chat", "a conversation, until Ctrl-D; /help lists the commands"),
     ('pxd chat "What is 2 + 3?"', "one reply"),
     ("pxd chat < question.txt", "the same, from a file"),
+    ('pxd chat "What is this? ./cat.jpg"', "ask about an image"),
+    ("pxd chat --image a.png < task.txt", "attach one to the first message"),
     ("pxd chat --node http://ben:8470", "ask another node"),
 )
 
 # How long a program waits for a cluster that is not ready. A person can press Ctrl-C.
 NOT_READY_TIMEOUT_S = 60.0
 REASONING_CHARS = 60
+
+Images = Annotated[
+    list[str] | None,
+    typer.Option("--image", metavar="PATH", help="Attach a PNG, JPEG, WebP or GIF; repeatable."),
+]
 
 
 def chat(
@@ -47,29 +58,63 @@ def chat(
         float | None, typer.Option(metavar="T", min=0, max=2, help="0 is greedy decoding.")
     ] = None,
     seed: Annotated[int | None, typer.Option(metavar="N", help="The seed for sampling.")] = None,
+    images: Images = None,
 ) -> None:
     options = {"model": model, "max_tokens": max_tokens, "temperature": temperature, "seed": seed}
     conversation = Conversation(Client(node, data_dir), options, system)
-    words = " ".join(question or ())
-    if not words and not sys.stdin.isatty():
-        words = sys.stdin.read().strip()
-        if not words:
+    piped = "" if any(question or ()) else read_piped()
+    talk(conversation, first_message(question, images, piped), data_dir)
+
+
+def read_piped() -> str:
+    """The standard input, unless it is a terminal. Raises `UsageError`."""
+    try:
+        return "" if sys.stdin.isatty() else sys.stdin.read().strip().encode().decode()
+    except UnicodeError as error:
+        raise UsageError("the standard input is not text; --image attaches an image") from error
+
+
+def first_message(
+    words: Sequence[str] | None, images: Sequence[str] | None, piped: str
+) -> UserMessage | list[AttachedImage]:
+    """The question of a command line or, if it has none, the images with which a conversation
+    begins. `piped` may be anybody's text, so no path in it is read. Raises `UsageError`."""
+    attached = [read_image(each) for each in images or ()]
+    for image in attached:
+        _note(f"Attached {image}")
+    typed = " ".join(words or ())
+    if not typed and not piped:
+        if sys.stdin.isatty():
+            return attached
+        if not attached:
             raise UsageError("there is no question on the standard input")
-    if not words:
+    message = with_images(typed, attached, _note)
+    return message._replace(text="\n\n".join(filter(None, (message.text, piped))))
+
+
+def _note(words: str) -> None:
+    Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(words, style=GREY)
+
+
+def talk(
+    conversation: Conversation, first: UserMessage | list[AttachedImage], data_dir: Path | None
+) -> None:
+    """Print the reply to a `first_message`, or hold a conversation."""
+    if not isinstance(first, UserMessage):
         # Other commands and single questions start faster without what a conversation needs.
         from pxd.cli.chat.session import ChatSession
 
-        ChatSession(conversation, data_dir).run()
+        ChatSession(conversation, data_dir, first).run()
         return
     try:
-        _say(conversation, words, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
+        _say(conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
     if sys.stdout.isatty():
         Console(highlight=False).print(str(conversation.summary), style=GREY)
 
 
-def _say(conversation: Conversation, question: str, timeout: float) -> None:
+def _say(conversation: Conversation, question: UserMessage, timeout: float) -> None:
     """Stream the completion, and show progress until its first token.
 
     Raises what `Client.chat` raises, and KeyboardInterrupt.

@@ -7,12 +7,14 @@ from typing import Any
 
 import msgspec
 
+from pxd.cli.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, DaemonError
 from pxd.views.formats import clean, clean_output, plural, rate, short_time
 
 DEFAULT_RETRY_S = 2.0
 DEFAULT_TEMPERATURE = 0.7
 """At temperature 1, small models ramble. Models whose files name a temperature keep it."""
+READS_IMAGES = "the model reads the {}; on a CPU that can take minutes"
 
 
 class CompletionStats(msgspec.Struct):
@@ -50,7 +52,8 @@ class Conversation:
         self.client = client
         self.options = dict(options or {})
         self.system = system
-        self._history: list[dict[str, str]] = []
+        self._history: list[tuple[UserMessage, str]] = []
+        """Each message with its reply."""
         self.summary = CompletionStats()
         self.on_reasoning: Callable[[str], None] = lambda _: None
         self.on_wait: Callable[[str], None] = lambda _: None
@@ -61,41 +64,49 @@ class Conversation:
 
     def transcript(self) -> str:
         """What was said, as Markdown."""
-        return "\n".join(f"## {each['role']}\n\n{each['content']}\n" for each in self._messages())
+        said = self._messages(UserMessage.markdown)
+        return "\n".join(f"## {each['role']}\n\n{each['content']}\n" for each in said)
 
-    def _messages(self) -> list[dict[str, str]]:
-        system = [{"role": "system", "content": self.system}] if self.system else []
-        return [*system, *self._history]
+    def _messages(self, content: Callable[[UserMessage], object]) -> list[dict[str, object]]:
+        said: list[tuple[str, object]] = [("system", self.system)] if self.system else []
+        for question, reply in self._history:
+            said += [("user", content(question)), ("assistant", reply)]
+        return [{"role": role, "content": each} for role, each in said]
 
-    def ask(self, question: str) -> Generator[str, None, None]:
+    def ask(self, question: UserMessage) -> Generator[str, None, None]:
         """Stream the completion. What arrives is added to the history even if the rest fails.
 
         Raises what `Client.chat` raises. Closing the iterator cancels the request on all nodes.
         """
         self.summary = CompletionStats()
-        message = {"role": "user", "content": question}
+        message = {"role": "user", "content": question.content()}
         pieces: list[str] = []
         began = time.monotonic()
         request: dict[str, Any] = {
             "default_temperature": DEFAULT_TEMPERATURE,
             **self.options,
-            "messages": [*self._messages(), message],
+            "messages": [*self._messages(UserMessage.content), message],
             "stream_options": {"include_usage": True},
         }
+        count = len(question.images)
+        reading = READS_IMAGES.format("image" if count == 1 else "images") if count else ""
         try:
+            if reading:
+                self.on_wait(reading)
             with closing(self.client.chat(request)) as chunks:
                 for chunk in chunks:
+                    if "waiting" in chunk:
+                        reason = clean(str(chunk["waiting"]))
+                        self.on_wait(reason or ("" if self.summary.ttft else reading))
                     text = self._read(chunk, began)
                     if text:
                         pieces.append(text)
                         yield text
         finally:
             if pieces:
-                self._history += [message, {"role": "assistant", "content": "".join(pieces)}]
+                self._history.append((question, "".join(pieces)))
 
     def _read(self, chunk: dict[str, Any], began: float) -> str:
-        if "waiting" in chunk:
-            self.on_wait(clean(str(chunk["waiting"])))
         summary = self.summary
         summary.total = time.monotonic() - began
         if usage := chunk.get("usage"):
@@ -111,7 +122,7 @@ class Conversation:
             self.on_reasoning(clean_output(reasoning))
         return clean_output(text)
 
-    def ask_when_ready(self, question: str, timeout: float) -> Generator[str, None, None]:
+    def ask_when_ready(self, question: UserMessage, timeout: float) -> Generator[str, None, None]:
         """Like `ask`, but while the cluster is not ready, report why and ask again.
 
         Raises `DaemonError` after `timeout` seconds of waiting.

@@ -18,16 +18,20 @@ from rich.text import Text
 
 from pxd.cli.chat.completion_view import CompletionView
 from pxd.cli.chat.conversation import Conversation
+from pxd.cli.chat.image_paths import find_file, find_images
+from pxd.cli.chat.user_message import AS_TEXT, AttachedImage, UserMessage, read_image, with_images
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import CommandError
+from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_MODEL, DataFiles, NoHome
-from pxd.views.chat_models import chat_models
-from pxd.views.formats import clean
+from pxd.views.chat_models import chat_models, vision_models
+from pxd.views.formats import clean, plural
 from pxd.views.tables import BLUE, GREY, RED
 
 COMMANDS = {
     "/help": "list these commands",
     "/model [NAME]": "list the models, or switch to one",
+    "/image [PATH]": "attach an image to the next message; without PATH, remove them",
     "/system [TEXT]": "set the system prompt; without TEXT, clear it",
     "/clear": "start a new conversation",
     "/save [FILE]": "write the conversation to a new file",
@@ -72,9 +76,13 @@ def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
 
 
 class ChatSession:
-    def __init__(self, conversation: Conversation, data_dir: Path | None) -> None:
+    def __init__(
+        self, conversation: Conversation, data_dir: Path | None, images: list[AttachedImage]
+    ) -> None:
         self._conversation = conversation
         self._data_dir = data_dir
+        self._images = images
+        """For the next message."""
 
     def run(self) -> None:
         """Chat until the end of the input."""
@@ -118,16 +126,57 @@ class ChatSession:
         if [*models] == [DEFAULT_MODEL]:
             _note("demo is a toy that can do sums. `pxd models` recommends real ones.")
         _note("Ctrl-C stops a reply, Alt-Enter starts a new line, /help lists the commands.")
+        if status.aliases.get(asked, asked) in vision_models(status):
+            _note("This model sees images: drop one here, or write its path.")
 
-    def _ask(self, message: str) -> None:
+    def _ask(self, typed: str) -> None:
         conversation = self._conversation
+        message = with_images(typed, self._images, _note)
+        if message.images:
+            self._check_vision()
         print()
         with CompletionView() as view:
             conversation.on_reasoning, conversation.on_wait = view.add_reasoning, view.wait
             with closing(conversation.ask_when_ready(message, math.inf)) as pieces:
                 for piece in pieces:
+                    self._images = []  # They are in the history now.
                     view.add(piece)
+        self._images = []
         _note(f"\n{conversation.summary}")
+
+    def _check_vision(self) -> None:
+        """Raise `CommandError` if the model is known not to see, before anything is loaded."""
+        status = self._conversation.client.status()
+        asked, seeing = self._model(status), vision_models(status)
+        if asked in chat_models(status) and asked not in seeing:
+            remedy = (
+                f"`/model {seeing[0]}` switches to one that can"
+                if seeing
+                else "`pxd models` recommends some that can"
+            )
+            undo = "`/image` removes the attached ones" if self._images else AS_TEXT
+            raise CommandError(f"{asked} cannot see images; {remedy}. {undo}.")
+
+    def _model(self, status: ClusterStatus) -> str:
+        asked = str(self._conversation.options.get("model") or next(iter(chat_models(status)), ""))
+        return status.aliases.get(asked, asked)
+
+    def _attach(self, text: str) -> None:
+        if not text:
+            _note(f"{plural(len(self._images), 'image')} removed; /image PATH attaches one.")
+            self._images = []
+            return
+        found = find_images(text)
+        if find_file(text) or not found.paths:
+            message = UserMessage("", [read_image(text)])
+            _note(f"Attached {message.images[0]}")
+        elif found.text():
+            self._ask(text)
+            return
+        else:
+            message = with_images(text, (), _note)
+        self._images += message.images
+        self._check_vision()
 
     def _run_command(self, command: str, text: str) -> None:
         conversation = self._conversation
@@ -139,6 +188,8 @@ class ChatSession:
                 Console(highlight=False, markup=False).print(grid)
             case "/model":
                 self._choose_model(text)
+            case "/image":
+                self._attach(text)
             case "/system":
                 conversation.system = text
                 _note(
@@ -148,6 +199,7 @@ class ChatSession:
                 )
             case "/clear":
                 conversation.forget()
+                self._images = []
                 _note("A new conversation.")
             case "/save":
                 path = Path(text or time.strftime("chat-%Y-%m-%d-%H%M%S.md")).expanduser()
@@ -165,8 +217,7 @@ class ChatSession:
         if name:
             options["model"] = client.model(name).id
         status = client.status()
-        models = chat_models(status)
-        asked = str(options.get("model") or next(iter(models), ""))
-        asked = status.aliases.get(asked, asked)
-        for each, state in models.items():
-            _note(f"{'●' if each == asked else ' '} {clean(each)} ({state})")
+        asked, seeing = self._model(status), vision_models(status)
+        for each, state in chat_models(status).items():
+            vision = ", vision" if each in seeing else ""
+            _note(f"{'●' if each == asked else ' '} {clean(each)} ({state}{vision})")

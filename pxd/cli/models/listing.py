@@ -19,6 +19,7 @@ from pxd.cli.options import (
 from pxd.cli.output import screen_width, show
 from pxd.old_names import with_old_fields
 from pxd.serving.status_types import ClusterStatus, ModelView
+from pxd.views.chat_models import vision_models
 from pxd.views.formats import clean, gib, listed
 from pxd.views.stored import (
     ListedModel,
@@ -97,6 +98,9 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
         Column("size", [disk_size(each.size) if each.size else "-" for each in models], right=True),
         Column("stored on", copies, min_width=20),
     ]
+    if seeing := vision_models(status):
+        sees = ["images" if each.name in seeing else "-" for each in models]
+        columns.insert(2, Column("sees", sees))
     show(_with_names([each.name for each in models], columns, width))
 
 
@@ -118,8 +122,8 @@ def _with_names(names: list[str], columns: list[Column], width: int) -> Renderab
 def _fact(column: Column, row: int) -> str:
     """A cell that is understood without its table's header."""
     cell = str(column.cells[row]).replace("\n", ", ")
-    words = {"context": "{} context", "on": "on {}", "stored on": "on {}"}.get(column.header, "{}")
-    return cell if cell == "-" else words.format(cell)
+    words = {"context": "{} context", "on": "on {}", "stored on": "on {}", "sees": "sees {}"}
+    return cell if cell == "-" else words.get(column.header, "{}").format(cell)
 
 
 def _show_machines(status: ClusterStatus) -> None:

@@ -1,0 +1,99 @@
+"""Makes a user's message, with the images that it names."""
+
+import base64
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pxd.cli.chat.image_paths import find_file, find_images
+from pxd.cli.options import UsageError
+from pxd.views import formats
+from pxd.views.formats import clean
+
+MAX_FILE = 32 << 20
+"""Bytes; a node takes no more."""
+AS_TEXT = "To send a name as text, put it in backticks"
+
+_SIGNATURE = re.compile(
+    rb"(?P<png>\x89PNG)|(?P<jpeg>\xff\xd8\xff)|(?P<gif>GIF8[79]a)|(?P<webp>RIFF....WEBP)", re.DOTALL
+)
+
+
+class AttachedImage(NamedTuple):
+    path: Path
+    media_type: str
+    data: bytes
+
+    def __str__(self) -> str:
+        size = len(self.data)
+        words = f"{size / (1 << 20):.1f} MiB" if size >> 20 else f"{max(1, size >> 10)} KiB"
+        return f"{_shown(self.path)} ({words})"
+
+    def part(self) -> dict[str, Any]:
+        url = f"data:{self.media_type};base64,{base64.b64encode(self.data).decode()}"
+        return {"type": "image_url", "image_url": {"url": url}}
+
+
+class UserMessage(NamedTuple):
+    text: str
+    images: Sequence[AttachedImage] = ()
+
+    def content(self) -> str | list[dict[str, Any]]:
+        """For Chat Completions. Images come first, as in the examples that models learn from."""
+        if not self.images:
+            return self.text
+        text = [{"type": "text", "text": self.text}] if self.text else []
+        return [*(image.part() for image in self.images), *text]
+
+    def markdown(self) -> str:
+        images = [f"![image]({image.path.absolute().as_uri()})" for image in self.images]
+        return "\n\n".join(filter(None, (*images, self.text)))
+
+
+def _shown(path: Path) -> str:
+    return clean(formats.path(path).replace("\u202f", " "))
+
+
+def read_image(written: str) -> AttachedImage:
+    """Read the image at a path, whatever its suffix. Raises `UsageError`."""
+    path = find_file(written)
+    if path is None:
+        raise UsageError(f"there is no file {clean(written)}")
+    return _read(path)
+
+
+def _read(path: Path) -> AttachedImage:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE + 1)
+    except OSError as error:
+        raise UsageError(f"cannot read {_shown(path)}: {error.strerror or error}") from error
+    signature = _SIGNATURE.match(data)
+    if signature is None:
+        raise UsageError(
+            f"{_shown(path)} is not a PNG, JPEG, WebP or GIF image; convert it to one of these"
+        )
+    if len(data) > MAX_FILE:
+        raise UsageError(f"{_shown(path)} is larger than {MAX_FILE >> 20} MiB; scale it down")
+    return AttachedImage(path, f"image/{signature.lastgroup}", data)
+
+
+def with_images(
+    typed: str, attached: Sequence[AttachedImage], note: Callable[[str], None]
+) -> UserMessage:
+    """The message that the user `typed`, with the `attached` images and those that it names. `note`
+    hears what became of each name. Never pass other people's text: it could name any file.
+
+    Raises `UsageError`.
+    """
+    found = find_images(typed)
+    if found.missing:
+        raise UsageError(f"there is no file {clean(found.missing[0])}. {AS_TEXT}")
+    images = [_read(path) for path in found.paths]
+    for image in images:
+        note(f"Attached {image}")
+    if found.unknown:
+        names = formats.listed(map(clean, dict.fromkeys(found.unknown)))
+        note(f"Not attached, as there is no such file here: {names}")
+    return UserMessage(found.text(len(attached)) if images else typed, [*attached, *images])
