@@ -12,6 +12,7 @@ from pxd.models.config import CONTEXT_NAMES, ModelConfig
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.rope_scaling import yarn_for
+from pxd.models.vision import Vision, read_vision
 from pxd.units import layer_range
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
@@ -44,6 +45,18 @@ def open_checkpoint(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> Chec
     if scaled and (yarn := yarn_for(ModelConfig.read(path), scaled)):
         return msgspec.structs.replace(checkpoint, context=scaled, yarn=yarn)
     return checkpoint
+
+
+@as_executor_error()
+def vision_to_run(path: Path, variant: ModelVariant) -> Vision | None:
+    """None if that variant of the model is to get no images. Raises `ExecutorError`."""
+    vision = read_vision(path) if variant.vision else None
+    return None if vision is None or vision.refusal else vision
+
+
+def splits_with_images(splits: tuple[int, ...], vision: Vision | None) -> tuple[int, ...]:
+    """Only the first stage has DeepStack embeddings, so it needs the layers that get them."""
+    return tuple(cut for cut in splits if vision is None or cut >= vision.deepstack_layers)
 
 
 def refuse_kv_bits(reason: str) -> ExecutorError:

@@ -56,6 +56,10 @@ class Vision(msgspec.Struct, frozen=True, kw_only=True):
     deepstack_layers: int = 0
     """To the outputs of how many first layers the encoder's DeepStack embeddings are added."""
 
+    def is_bidirectional(self, *, sliding: bool) -> bool:
+        """Whether an image's tokens attend to each other in a layer with or without a window."""
+        return self.bidirectional and (sliding or self.architecture != "gemma4")
+
 
 def is_vision_tensor(name: str) -> bool:
     """Whether a checkpoint's tensor belongs to the vision encoder or its projector."""

@@ -33,7 +33,8 @@ Expand = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor
 class AttentionParams(NamedTuple):
     """How a layer attends. `window` is the number of positions it sees, including its own; None is
     all. `expand` makes keys and values from a smaller form that is stored (MLA). `chosen` has
-    the only positions that each token attends to, int32 ``(1, tokens, k)`` (sparse attention)."""
+    the only positions that each token attends to, int32 ``(1, tokens, k)`` (sparse attention).
+    `ahead` is how many later positions each token sees too, int64 ``(tokens,)`` (in an image)."""
 
     scale: float | None = None
     window: int | None = None
@@ -41,10 +42,11 @@ class AttentionParams(NamedTuple):
     sinks: torch.Tensor | None = None
     expand: Expand | None = None
     chosen: torch.Tensor | None = None
+    ahead: torch.Tensor | None = None
 
     def is_causal(self, seq_len: int) -> bool:
         """Whether so long a sequence needs only PyTorch's causal kernel, which keeps no scores."""
-        plain = self.softcap is None and self.sinks is None and self.chosen is None
+        plain = all(part is None for part in (self.softcap, self.sinks, self.chosen, self.ahead))
         return plain and (self.window is None or self.window >= seq_len)
 
     def expanded(
@@ -178,7 +180,8 @@ def visible(positions: torch.Tensor, begin: int, end: int, params: AttentionPara
     """Which keys in [begin, end) the queries at int64 `positions` ``(rows, n)`` attend to, as bool
     ``(rows, n, end - begin)``."""
     key_positions = torch.arange(begin, end, device=positions.device)
-    mask = key_positions <= positions[..., None]
+    last = positions if params.ahead is None else positions + params.ahead
+    mask = key_positions <= last[..., None]
     if params.window is not None:
         mask &= key_positions > positions[..., None] - params.window
     if params.chosen is not None:

@@ -5,7 +5,13 @@ from pathlib import Path
 import msgspec
 import torch
 
-from pxd.executors.checkpoints import context_of, describe_with, open_checkpoint
+from pxd.executors.checkpoints import (
+    context_of,
+    describe_with,
+    open_checkpoint,
+    splits_with_images,
+    vision_to_run,
+)
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.torch.host_experts import routed_experts
 from pxd.executors.torch.kv_cache import elements_per_token
@@ -14,7 +20,8 @@ from pxd.executors.torch.recurrent import state_bytes
 from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from pxd.executors.torch.vision_encoder import why_no_vision_encoder
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -23,13 +30,15 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     Raises `ExecutorError` if transformers cannot load it or this executor cannot run it.
     """
     checkpoint = open_checkpoint(path, variant)
-    config = read_config(path, checkpoint.yarn)
+    config = read_config(path, checkpoint.yarn, tied=checkpoint.tied)
     quantization_of(config)  # refuses what could not be loaded
     skeleton = make_skeleton(config)
     plan = plan_stages(skeleton, checkpoint)
     dtype, layers = getattr(torch, checkpoint.dtype), range(checkpoint.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
+    vision = vision_to_run(path, variant)
+    why_no_images = why_no_vision_encoder(path, checkpoint) if vision else ""
     description = describe_with(
         checkpoint,
         hidden_size=plan.hidden_size,
@@ -41,7 +50,9 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         state_bytes=tuple(
             state_bytes(plan.state_layout(layer, layer + 1, dtype)) for layer in layers
         ),
-        splits=plan.splits,
+        splits=splits_with_images(plan.splits, None if why_no_images else vision),
     )
     separable = bool(routed_experts(skeleton, checkpoint.layers, layers))
-    return msgspec.structs.replace(description, separable_experts=separable)
+    return msgspec.structs.replace(
+        description, separable_experts=separable, why_no_images=why_no_images[:MAX_REASON]
+    )

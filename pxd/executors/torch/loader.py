@@ -15,8 +15,16 @@ import torch
 from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.checkpoints import check_cuts, check_tensors, explained, read_checkpoint
-from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, Progress
+from pxd.executors.checkpoints import (
+    check_cuts,
+    check_tensors,
+    explained,
+    read_checkpoint,
+    splits_with_images,
+    vision_to_run,
+)
+from pxd.executors.fast_paths import record_fast_path
+from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.attention_trial import try_attention
@@ -44,8 +52,10 @@ from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import TorchStage, stage_class
 from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
+from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.executors.torch.vlm_layout import from_vlm
 from pxd.models.describe import Checkpoint
+from pxd.models.vision import Vision
 
 log = logging.getLogger("pxd.executors.torch")
 
@@ -58,12 +68,22 @@ def load_runner(
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
     with explained(spec):
+        directory, encoder = Path(spec.path), None
+        vision = vision_to_run(directory, spec.variant)
+        if vision is not None and spec.start == 0:
+            try:
+                encoder = TorchVisionEncoder(directory, checkpoint, device)
+            except ModelRefused as refusal:
+                record_fast_path("the vision encoder", str(refusal))
+                vision = None
+        elif vision is not None and vision.deepstack_layers > spec.start:
+            vision = None  # Only a plan without images cuts there.
         stage = load_stage(
-            Path(spec.path), checkpoint, spec.start, spec.end, device, progress,
-            spec.host_layers, spec.scratch_bytes,
+            directory, checkpoint, spec.start, spec.end, device, progress,
+            spec.host_layers, spec.scratch_bytes, vision,
         )  # fmt: skip
         kv_cache = _allocate_cache(stage, spec, checkpoint.context)
-        return TorchRunner(stage, kv_cache, spec.scratch_bytes)
+        return TorchRunner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
 
 
 def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> TorchKVCache:
@@ -104,15 +124,16 @@ def load_stage(
     progress: Progress,
     host_layers: int = 0,
     scratch_bytes: int = DEFAULT_SCRATCH,
+    vision: Vision | None = None,
 ) -> TorchStage:
     """Load layers [start, end), the first `host_layers` with their routed experts on the host.
     Raises `ExecutorError`, also for a range that is not allowed."""
-    config = read_config(directory, checkpoint.yarn)
+    config = read_config(directory, checkpoint.yarn, tied=checkpoint.tied)
     quantization = quantization_of(config)
     skeleton = make_skeleton(config)
     known = skeleton.state_dict().keys()
     plan = plan_stages(skeleton, checkpoint)
-    check_cuts(checkpoint, plan.splits, start, end)
+    check_cuts(checkpoint, splits_with_images(plan.splits, vision), start, end)
     tensors = StageTensors(directory, checkpoint, start, end, quantization, progress)
     tensors.named = from_vlm(language_model_names(tensors.named, known), skeleton)
     tensors.named = from_mlx(tensors.named, skeleton, checkpoint.shards)

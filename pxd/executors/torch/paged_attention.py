@@ -22,6 +22,7 @@ from pxd.executors.torch.sparse import Indexer, extra_key
 from pxd.executors.torch.split_attention import ReadKV, max_keys, split_attention
 from pxd.executors.torch.tensors import as_bytes, upload
 from pxd.executors.torch.windows import RING, WindowBatch, slide, window_key
+from pxd.models.vision import Vision
 
 INDEX_BYTES = 512
 """What a pair of a token and a position takes in an indexer of 64 heads."""
@@ -94,7 +95,8 @@ class PagedAttention(TransformersCacheShim):
 
     Decodes, the rows of one token, attend together as far as that allows, padded to the longest
     sequence. Other rows attend one by one, and to a long context in pieces. In layers that have one
-    of the `kernels`, short rows attend to their KV where it lies.
+    of the `kernels`, short rows attend to their KV where it lies. No kernel lets an image's tokens
+    see each other, so a batch does without in the layers where the model's `vision` asks for that.
 
     It brings all that a pass needs to the device at once, also the batch's `body` and
     `logits_indices`.
@@ -106,8 +108,17 @@ class PagedAttention(TransformersCacheShim):
         batch: ForwardBatch,
         scratch_bytes: int = DEFAULT_SCRATCH,
         kernels: Mapping[int, LayerKernel] | None = None,
+        vision: Vision | None = None,
     ) -> None:
         self.kv_cache, self.batch, self._kernels = kv_cache, batch, kernels or {}
+        self._vision, self._ahead = vision, None
+        if batch.images is not None and (ends := batch.images.attention_ends) is not None:
+            self._ahead = ends - batch.positions
+            self._kernels = {
+                layer: own
+                for layer, own in self._kernels.items()
+                if not self._is_bidirectional(own.window)
+            }
         self._scratch_bytes = scratch_bytes
         query_lens, seq_lens = np.diff(batch.query_start_loc), batch.seq_lens
         self.max_query_len, self.max_seq_len = int(query_lens.max()), int(seq_lens.max())
@@ -139,6 +150,18 @@ class PagedAttention(TransformersCacheShim):
             if pays and own.window not in self._segments and not self.is_window(layer):
                 planned = plan_segments(self.batch, tokens, own.window, self._scratch_bytes)
                 self._segments[own.window] = list(planned)
+
+    def _is_bidirectional(self, window: int | None) -> bool:
+        return self._vision is not None and self._vision.is_bidirectional(sliding=bool(window))
+
+    def _params_of(self, tokens: slice, params: AttentionParams) -> AttentionParams:
+        """How the `tokens` of one row attend."""
+        if self._ahead is None or not self._is_bidirectional(params.window):
+            return params
+        ahead = self._ahead[tokens]
+        if not ahead.any():
+            return params
+        return params._replace(ahead=upload([ahead], self.kv_cache.device)[0])
 
     def _tokens_of(self, row: int) -> slice:
         return slice(*self.batch.query_start_loc[row : row + 2].tolist())
@@ -217,7 +240,10 @@ class PagedAttention(TransformersCacheShim):
                     yield decodes.attend(queries, *self._gather(layer, slots, params), params)
         for row in alone:
             tokens = self._tokens_of(row)
-            yield tokens, self._attend_alone(layer, queries[tokens], row, params)
+            yield (
+                tokens,
+                self._attend_alone(layer, queries[tokens], row, self._params_of(tokens, params)),
+            )
 
     def _decode_groups(self, limit: int) -> list[tuple[Indices, _Decodes, Slots]]:
         """Divide the decodes by length into groups of one row, or of at most `limit` slots."""
@@ -296,7 +322,8 @@ class PagedAttention(TransformersCacheShim):
             tokens = slice(first, first + row.count)
             sizes = both.shape[1] * dim, both.shape[1] * (both.shape[3] - dim)
             read = partial(_read_window, both, dim, params)
-            yield tokens, self._prefill(layer, queries[tokens], read, both.shape[2], sizes, params)
+            of_row = self._params_of(tokens, params)
+            yield tokens, self._prefill(layer, queries[tokens], read, both.shape[2], sizes, of_row)
 
     def is_window(self, layer: int) -> bool:
         """Whether a layer's KV is state, and in no block."""

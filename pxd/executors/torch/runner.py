@@ -12,14 +12,24 @@ from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire, to_wire
+from pxd.executors.torch.vision_encoder import TorchVisionEncoder
+from pxd.models.vision import Vision
 from pxd.wire import ActivationQuant, Buffer, DType, Tensor
 
 
 class TorchRunner:
     """Implements `pxd.executors.runner.ModelRunner`."""
 
-    def __init__(self, stage: TorchStage, kv_cache: TorchKVCache, scratch_bytes: int) -> None:
-        self._scratch_bytes = scratch_bytes
+    def __init__(
+        self,
+        stage: TorchStage,
+        kv_cache: TorchKVCache,
+        scratch_bytes: int,
+        vision: Vision | None = None,
+        vision_encoder: TorchVisionEncoder | None = None,
+    ) -> None:
+        """It takes images if it has a `vision`; a first stage then needs the `vision_encoder`."""
+        self._scratch_bytes, self._vision = scratch_bytes, vision
         self.stage, self.kv_cache, self.ops = stage, kv_cache, TorchOps(stage.device)
         # No `max_model_len`: transformers also computes positions beyond the trained context.
         self.config = RunnerConfig(
@@ -27,8 +37,12 @@ class TorchRunner:
             last=stage.last,
             vocab_size=stage.vocab_size,
             hidden_bytes=stage.output_width * stage.dtype.itemsize,
+            takes_images=vision is not None,
+            encode_image=vision_encoder.encode if vision_encoder else None,
         )
         self._weights = weights_of(stage.model)
+        if vision_encoder is not None:
+            self._weights |= weights_of(vision_encoder.model)
 
     def input_width(self, _dtype: DType) -> int:
         return self.stage.input_width
@@ -37,9 +51,11 @@ class TorchRunner:
         """Return hidden states ``(tokens, hidden)`` in the model's dtype, or float logits
         ``(samples, vocab)``."""
         stage = self.stage
-        paged = PagedAttention(self.kv_cache, batch, self._scratch_bytes, stage.attention_kernels)
+        paged = PagedAttention(
+            self.kv_cache, batch, self._scratch_bytes, stage.attention_kernels, self._vision
+        )
         inputs = from_wire(batch.inputs, paged.body, stage.device)
-        output = stage.forward(inputs, paged.positions, paged, paged.logits_indices)
+        output = stage.forward(inputs, paged.positions, paged, paged.logits_indices, batch.images)
         if not batch.pooled or stage.normed is None:
             return ForwardOutput(output)
         by_row = stage.normed.split([row.count for row in batch.rows])

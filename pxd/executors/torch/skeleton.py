@@ -24,12 +24,26 @@ transformers_logging.set_verbosity_error()
 
 _RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
 _KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention", *FEED_FORWARD})
-_PLAIN_WRAPPERS = ("gemma4", "kimi_k25", "mistral3")
+_PLAIN_WRAPPERS = ("gemma4", "idefics3", "kimi_k25", "mistral3", "smolvlm")
 """Multimodal models that pass text to their language model as it is, though transformers does not
 list that as their class for text."""
+_NO_TEXT_CLASS = ("glm5_next", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
+"""Multimodal models that run as a whole, without their vision encoder."""
 
 
-def read_config(path: Path, yarn: Yarn | None = None) -> Any:
+def read_config(path: Path, yarn: Yarn | None = None, *, tied: bool = False) -> Any:
+    """transformers' configuration of what runs the text of the model in `path`, whose files have no
+    `lm_head` if it is `tied`. Raises `ExecutorError`."""
+    config = read_whole_config(path, yarn)
+    text = config.get_text_config()
+    if text is not config:
+        # Multimodal models say it in either place.
+        own, outer = (getattr(part, "tie_word_embeddings", False) for part in (text, config))
+        config.tie_word_embeddings = text.tie_word_embeddings = own or (tied and outer)
+    return _language_model(config)
+
+
+def read_whole_config(path: Path, yarn: Yarn | None = None) -> Any:
     """transformers' configuration of the model in `path`. Raises `ExecutorError`."""
     try:
         raw = read_json(path / "config.json")
@@ -49,7 +63,7 @@ def read_config(path: Path, yarn: Yarn | None = None) -> Any:
     except UNREADABLE as error:
         kind = raw.get("model_type")
         raise ExecutorError(f"transformers cannot run {kind} models: {_short(error)}") from error
-    return _language_model(config)
+    return config
 
 
 def _language_model(config: Any) -> Any:
@@ -95,7 +109,7 @@ def model_class(config: Any) -> type[nn.Module]:
     if text.model_type == "jamba":  # The trial at load would find it, but only after planning.
         raise ExecutorError("transformers' jamba does not continue a prompt from its state")
     mapping = AutoModelForCausalLM._model_mapping
-    if config.model_type == "glm5_next":  # It has no class for text alone.
+    if config.model_type in _NO_TEXT_CLASS:
         mapping = AutoModelForImageTextToText._model_mapping
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")

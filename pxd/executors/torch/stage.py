@@ -6,7 +6,7 @@ the incoming hidden state; the last own layer's output is captured.
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import accumulate
 from typing import Any
 
@@ -14,6 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.checkpoints import check_skip
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.cpu.threads import ThreadCount, adapted
@@ -22,6 +23,8 @@ from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
 from pxd.executors.torch.recurrent import mixers_of
 from pxd.executors.torch.split import TorchSplitPlan, find_layers, route
+from pxd.executors.torch.stage_images import images_applied
+from pxd.models.vision import is_vision_tensor
 
 
 class _Boundary:
@@ -98,7 +101,8 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
             brings_in = boundary if number == start - 1 else None
             layers[number] = _OtherStageLayer(layers[number], brings_in, plan.tuples)
     tied = model.config.get_text_config().tie_word_embeddings
-    removed = list(plan.idle)
+    # A vision encoder goes as a whole, as transformers would initialise what is left of it.
+    removed = [_outermost(n, prefix) if is_vision_tensor(f"{n}.") else n for n in plan.idle]
     if start > 0:
         embedding = model.get_input_embeddings()
         removed += [
@@ -192,6 +196,7 @@ class TorchStage:
         positions: torch.Tensor,
         backend: AttentionBackend | None,
         logits_indices: torch.Tensor,
+        images: BatchImages | None = None,
     ) -> torch.Tensor:
         """Run integer token ids ``(n,)`` or float hidden states ``(n, input_width)`` at
         `positions`, int64 ``(n,)``.
@@ -216,7 +221,10 @@ class TorchStage:
         if not self.last:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None
-        with torch.inference_mode(), attention_backend(backend), adapted(self._threads):
+        applied = (
+            images_applied(images, self.model, self.own_layers, kwargs) if images else nullcontext()
+        )
+        with torch.inference_mode(), attention_backend(backend), adapted(self._threads), applied:
             logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits
         outgoing, per_layer_inputs = self._boundary.outgoing, self._boundary.per_layer_inputs
         self._boundary.incoming = self._boundary.outgoing = self._boundary.per_layer_inputs = None

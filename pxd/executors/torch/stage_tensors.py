@@ -20,11 +20,16 @@ from pxd.executors.torch.repack import (
 )
 from pxd.models.chunks import journal_path
 from pxd.models.describe import Checkpoint
+from pxd.models.vision import is_vision_tensor
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.safetensors import data_offset, read_header
 
 MAX_READ = 1 << 30
 """Systems read less than 2 GiB in one call."""
+
+_LANGUAGE_MODEL = r"(model\.)?(language_model|text_model)\.(model\.)?"
+_OF_TEXT, _OF_WHOLE = re.compile(_LANGUAGE_MODEL), re.compile(rf"{_LANGUAGE_MODEL}|model\.")
+"""What precedes the language model's own names. In Qwen2-VL's files, that is only `model.`."""
 
 _STORED_DTYPES = DTYPES | {
     "F64": torch.float64, "BOOL": torch.bool, "F8_E8M0": torch.float8_e8m0fnu,
@@ -48,8 +53,11 @@ class StageTensors:
         end: int,
         quantization: QuantConfig | None,
         progress: Progress,
+        *,
+        vision: bool = False,
     ) -> None:
-        """Raises `ExecutorError` if quantised weights do not match the configuration."""
+        """With `vision`, they include those of the vision encoder. Raises `ExecutorError` if
+        quantised weights do not match the configuration."""
         self._progress = progress
         self._done, self._total = 0, sum(checkpoint.layer_bytes[start:end]) or 1
         stored: dict[str, LazyTensor] = {}
@@ -57,6 +65,8 @@ class StageTensors:
         for name in sorted({*checkpoint.shards.values()} - {*checkpoint.missing}):
             file = _File(directory / name)
             for tensor in sorted(file.header):
+                if is_vision_tensor(tensor) and not vision:
+                    continue
                 layer = checkpoint.layer_of(tensor)
                 if layer is None or start <= layer < end:
                     stored[tensor] = lazy = _FileTensor(file, tensor, self._read)
@@ -77,13 +87,21 @@ class StageTensors:
 
 
 def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[str, LazyTensor]:
-    """Name the tensors of a multimodal checkpoint as its language model does, if the model with
-    the `known` names is only that. transformers calls Nemotron's `backbone` its `model`."""
+    """Name the tensors of a multimodal checkpoint, from its makers or from mlx-vlm, as the model
+    with the `known` names does. That may be the language model alone. transformers calls Nemotron's
+    `backbone` its `model`."""
     if not any(name.startswith("backbone.") for name in known):
         tensors = {re.sub(r"^backbone\.", "model.", name): one for name, one in tensors.items()}
-    if any("language_model." in name for name in known):
-        return dict(tensors)
-    return {name.replace("language_model.", "", 1): tensor for name, tensor in tensors.items()}
+    whole = any("language_model." in name for name in known)
+    body = "model.language_model." if whole else "model."
+
+    def renamed(name: str) -> str:
+        if not (prefix := (_OF_WHOLE if whole else _OF_TEXT).match(name)):
+            return name
+        rest = name[prefix.end() :]
+        return rest if rest.startswith("lm_head.") else body + rest
+
+    return {renamed(name): tensor for name, tensor in tensors.items()}
 
 
 class _File:

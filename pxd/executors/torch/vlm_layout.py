@@ -47,9 +47,6 @@ def from_vlm(tensors: LazyTensors, model: Any) -> dict[str, LazyTensor]:
             name, _ = renaming.rename_source_key(name)
         for old, new in _RENAMED.items():
             name = name.replace(old, new)
-        if name.startswith("visual."):
-            made[stored] = tensor
-            continue
         name = name if name.startswith("lm_head.") else body + name
         if name.endswith(".o_a_proj.weight"):
             # mlx-vlm has an axis for its groups. It cannot stay packed: the model slices it.

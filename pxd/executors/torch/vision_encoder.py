@@ -1,0 +1,229 @@
+"""Turns a preprocessed image into embeddings, with transformers' code for the whole model.
+
+The model has its vision encoder and projector, but no decoder layers. Its `forward` runs until it
+calls the language model, whose arguments are the result. It shares nothing with a stage, so it can
+run in another thread.
+"""
+
+import re
+from collections.abc import Collection
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.overrides import TorchFunctionMode
+from transformers import AutoModelForImageTextToText
+from transformers.initialization import no_init_weights
+
+from pxd.executors.batch_images import ImageEmbeddings
+from pxd.executors.checkpoints import UNREADABLE, check_tensors, listed
+from pxd.executors.protocol import ModelRefused
+from pxd.executors.stage_memory import ADVICE, check_fits
+from pxd.executors.torch.cpu.linear import is_slow, linear
+from pxd.executors.torch.cpu.threads import ThreadCount, adapted
+from pxd.executors.torch.device import free_memory
+from pxd.executors.torch.mlx_layout import Derived
+from pxd.executors.torch.packed import weight_bytes
+from pxd.executors.torch.repack import LazyTensor, QuantizedTensor, quantization_of
+from pxd.executors.torch.skeleton import read_whole_config
+from pxd.executors.torch.stage_tensors import StageTensors
+from pxd.models.describe import Checkpoint
+from pxd.models.image_inputs import ImageInputs
+from pxd.models.vision import is_vision_tensor
+
+_TOWER = re.compile(r"^(model\.)?(visual|vision_tower|vision_model)\.(vision_model\.)?")
+
+
+class _ReachedDecoder(Exception):
+    """Ends a forward pass; its argument is what the language model was called with."""
+
+
+class TorchVisionEncoder:
+    """The vision encoder of the model in `directory`. `encode` is an `EncodeImage`."""
+
+    def __init__(self, directory: Path, checkpoint: Checkpoint, device: torch.device) -> None:
+        """Load it in the dtype of the model's layers, dequantised. Raises `ModelRefused` if the
+        files do not match transformers' model, else `ExecutorError`."""
+        config = _config(directory)
+        tensors = StageTensors(
+            directory, checkpoint, 0, 1, quantization_of(config), lambda _: None, vision=True
+        )
+        self._device, self._dtype = device, tensors.dtype
+        skeleton = _skeleton(config, tensors.dtype)
+        shapes = {name: [*tensor.shape] for name, tensor in skeleton.state_dict().items()}
+        weights = {
+            (own := _own_name(name, shapes)): _channels_first(tensor, shapes.get(own))
+            for name, tensor in tensors.named.items()
+            if is_vision_tensor(name)
+        }
+        if absent := [*filter(is_vision_tensor, checkpoint.absent)]:
+            raise ModelRefused(f"this node has not fetched {listed(absent)}")
+        check_fits(weight_bytes(skeleton), free_memory(device), ADVICE)
+        self.model, found = type(skeleton).from_pretrained(
+            None,
+            config=config,
+            state_dict=weights,
+            dtype=tensors.dtype,
+            attn_implementation="sdpa",
+            ignore_mismatched_sizes=True,
+            output_loading_info=True,
+        )
+        misshapen = [name for name, *_ in found["mismatched_keys"]]
+        lacking = found["missing_keys"]
+        check_tensors("transformers", checkpoint, misshapen=misshapen, lacking=lacking, unused=())
+        # `check_tensors` would take them for tensors that the language model leaves out.
+        if unused := [name for name in found["unexpected_keys"] if "inv_freq" not in name]:
+            raise ModelRefused(f"transformers' vision encoder has no use for {listed(unused)}")
+        self.model.requires_grad_(False).eval().to(device)
+
+        [self._token_embedding] = (
+            tensor
+            for name, tensor in tensors.named.items()
+            if name.endswith("embed_tokens.weight") and not checkpoint.is_left_out(name)
+        )
+        decoder = self.model.get_decoder()
+        decoder.embed_tokens.register_forward_pre_hook(self._read_rows)
+        decoder.register_forward_pre_hook(_stop, with_kwargs=True)
+        if (tower := getattr(self.model.base_model, "vision_model", None)) is not None:
+            tower.forward = partial(_tile_by_tile, tower.forward)
+        self._threads = ThreadCount(torch.get_num_threads())
+        self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
+        if self._stream is not None:
+            torch.cuda.synchronize(device)  # The weights came on another stream.
+
+    def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
+        """Encode one image at a time. Raises what the model raises for inputs that do not fit."""
+        given: dict[str, Any] = {}
+        with torch.inference_mode(), self._beside_steps():
+            arrays = {name: self._upload(array.numpy()) for name, array in inputs.arrays.items()}
+            tokens = torch.tensor([inputs.tokens], device=self._device)
+            positions = torch.arange(len(inputs.tokens), device=self._device)[None]
+            try:
+                self.model(input_ids=tokens, position_ids=positions, use_cache=False, **arrays)
+            except _ReachedDecoder as reached:
+                [given] = reached.args
+            embedded = given["inputs_embeds"][0].float().cpu()
+            deepstack = given.get("deepstack_visual_embeds") or ()
+            result = torch.cat([embedded[None], torch.zeros(len(deepstack), *embedded.shape)])
+            for added, rows in zip(result[1:], deepstack, strict=True):
+                added[given["visual_pos_masks"][0].cpu()] = rows.float().cpu()
+        return result.numpy()
+
+    def _upload(self, array: Any) -> torch.Tensor:
+        # Models cast pixels themselves, some only after they have scaled them.
+        return torch.from_numpy(array.copy()).to(self._device)
+
+    def _beside_steps(self) -> AbstractContextManager[Any]:
+        return _OnCpu(self._threads) if self._stream is None else torch.cuda.stream(self._stream)
+
+    def _read_rows(self, embedding: Any, args: tuple[torch.Tensor]) -> torch.Tensor:
+        """Give the token embedding just the rows that it is asked for, from the file."""
+        tokens, rows = args[0].cpu().unique(return_inverse=True)
+        stored = self._token_embedding
+        by_rows = not isinstance(stored, QuantizedTensor) or stored.by_rows
+        weight = stored[tokens] if by_rows else stored[...][tokens]
+        embedding.weight = weight.to(self._device, self._dtype)
+        return rows.to(self._device)
+
+
+def why_no_vision_encoder(directory: Path, checkpoint: Checkpoint) -> str:
+    """Why it could not be loaded, as far as the configuration and the tensors' names tell; else
+    empty."""
+    try:
+        known = _skeleton(_config(directory), torch.bfloat16).state_dict()
+    except ModelRefused as refusal:
+        return str(refusal)
+    # By their modules, since the parts of quantised weights have other names.
+    stored = {_own_name(name, known) for name in checkpoint.shards if is_vision_tensor(name)}
+    modules = {name.rpartition(".")[0] for name in stored}
+    lacking = [name for name in known if name.rpartition(".")[0] not in modules]
+    return f"this copy of it lacks {lacking[0]}" if lacking else ""
+
+
+def _config(directory: Path) -> Any:
+    config = read_whole_config(directory)
+    text = config.get_text_config()
+    config.tie_word_embeddings = text.tie_word_embeddings = False
+    if config.model_type == "gemma4":  # The stage makes per-layer inputs.
+        config.audio_config, text.hidden_size_per_layer_input = None, 0
+    return config
+
+
+def _skeleton(config: Any, dtype: torch.dtype) -> Any:
+    """The model without memory for its weights, and with only those that images need."""
+    base = AutoModelForImageTextToText._model_mapping[type(config)]
+
+    def make(self: Any, config: Any) -> None:
+        base.__init__(self, config)
+        decoder = self.get_decoder()
+        for name in dict(decoder.named_children()).keys() - {"embed_tokens"}:
+            delattr(decoder, name)
+        del self.lm_head, decoder.embed_tokens.weight
+        decoder.embed_tokens.weight, decoder.embed_tokens.padding_idx = torch.zeros(1, 1), None
+
+    made: Any = type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
+    try:
+        with torch.device("meta"), no_init_weights():
+            return made._from_config(config, attn_implementation="sdpa", dtype=dtype)
+    except (*UNREADABLE, ImportError, RuntimeError) as error:
+        raise ModelRefused(f"transformers cannot build its vision encoder: {error}") from error
+
+
+def _own_name(stored: str, known: Collection[str]) -> str:
+    """The name in transformers' model of a tensor from its makers' or mlx-vlm's files."""
+    tower = next(found[0] for name in known if (found := _TOWER.match(name)))
+    return "model." + _TOWER.sub(tower, stored).removeprefix("model.")
+
+
+def _channels_first(tensor: LazyTensor, shape: list[int] | None) -> LazyTensor:
+    """Undo MLX's layout of a convolution's weight, ``(out, ..., in)``, if that gives `shape`."""
+    stored = tensor.get_shape()
+    if len(stored) > 3 and stored != shape == [stored[0], stored[-1], *stored[1:-1]]:
+        return Derived([tensor], shape, lambda weight: weight.movedim(-1, 1))
+    return tensor
+
+
+def _stop(_decoder: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+    raise _ReachedDecoder(kwargs)
+
+
+def _tile_by_tile(
+    forward: Any, pixel_values: torch.Tensor, patch_attention_mask: torch.Tensor, **kwargs: Any
+) -> Any:
+    """Run SmolVLM's encoder on float ``(tiles, 3, height, width)`` with one tile's memory."""
+    outputs = [
+        forward(pixel_values=tile, patch_attention_mask=mask, **kwargs)
+        for tile, mask in zip(pixel_values.split(1), patch_attention_mask.split(1), strict=True)
+    ]
+    outputs[0].last_hidden_state = torch.cat([output.last_hidden_state for output in outputs])
+    return outputs[0]
+
+
+class _OnCpu(TorchFunctionMode):
+    """In the calling thread, multiplies in float32 where 16 bits are slow, and with as many
+    threads as the steps leave room for."""
+
+    def __init__(self, threads: ThreadCount) -> None:
+        super().__init__()
+        self._threads = threads
+
+    def __torch_function__(
+        self, function: Any, _types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if function is F.linear:
+            with adapted(self._threads):
+                return linear(*args, **kwargs)
+        products = F.scaled_dot_product_attention, F.conv2d, F.conv3d
+        if function in products and is_slow(args[0], args[0].numel()):
+            wide = {name: _widened(value) for name, value in kwargs.items()}
+            return function(*map(_widened, args), **wide).to(args[0].dtype)
+        return function(*args, **kwargs)
+
+
+def _widened(value: Any) -> Any:
+    return value.float() if isinstance(value, torch.Tensor) and value.is_floating_point() else value
