@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from pxd.engine.batch import PlannedStep
+from pxd.engine.image_cache import ImageJob
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
@@ -20,7 +21,8 @@ from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.executors.step_checks import sample_positions
-from pxd.wire import CopyDone, SampledToken, SamplingParams
+from pxd.models.image_inputs import ImageInputs
+from pxd.wire import CopyDone, ImageSpan, SampledToken, SamplingParams
 
 TIMEOUT_S = 60
 
@@ -112,12 +114,16 @@ class ScheduledPipeline:
         *,
         drafts: int = 0,
         after_step: Callable[[], object] = lambda: None,
+        images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
         **request: Any,
     ) -> list[Output]:
-        """Generate greedily for all prompts at once, until the scheduler has nothing to do."""
+        """Generate greedily for all prompts at once, until the scheduler has nothing to do.
+        `images` has those of the first prompts."""
         outputs = {next(self._numbers): Output() for _ in prompts}
         sampling = SamplingParams(temperature=0, logprobs=20)
+        own_images = dict(zip(outputs, images, strict=False))
         for number, tokens in zip(outputs, prompts, strict=True):
+            request["images"] = tuple(span for span, _ in own_images.get(number, ()))
             self.scheduler.add(
                 EngineRequest(
                     number=number, tokens=tokens, max_new=count, sampling=sampling, **request
@@ -127,6 +133,8 @@ class ScheduledPipeline:
         while True:
             if (step := self.scheduler.schedule(StepLimits(max_lookup_tokens=drafts))) is not None:
                 in_flight.append(step)
+            elif not in_flight and (job := self.scheduler.next_image()):
+                self._encode(job, own_images[job.request.number][job.index][1])
             elif in_flight:
                 step = in_flight.popleft()
                 for result in self.scheduler.step_done(step.number, self._execute(step)):
@@ -153,6 +161,11 @@ class ScheduledPipeline:
         outputs: Any = self.engines[-1].step(step, body)
         samples = zip(sample_positions(step.rows), outputs, strict=True)
         return [SampledToken(*where, *output) for where, output in samples]
+
+    def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:
+        first: Any = self.engines[0]
+        first.encoded_images[job.key] = embeddings = first.runner.config.encode_image(inputs)
+        self.scheduler.image_cache.done(embeddings.nbytes)
 
     def _take_report(self) -> None:
         stage, report = self.reports.get(timeout=TIMEOUT_S)
