@@ -333,8 +333,20 @@ def make_vision_model(
         saved["rope_theta"] = rope.pop("rope_theta")
         kind = rope.pop("rope_type")
         saved["rope_scaling"] = rope | {"type": "mrope" if kind == "default" else kind}
+    return _save_settings(files, saved, directory)
+
+
+def make_processor_files(family: str, directory: Path) -> Path:
+    """Like `make_vision_model`, but much faster, since there are no weights."""
+    files = FAMILIES[family]
+    directory.mkdir(parents=True, exist_ok=True)
+    config = _with_ids(files.config, _save_tokenizer(files, directory))
+    return _save_settings(files, config, directory)
+
+
+def _save_settings(files: VisionFamily, config: Config, directory: Path) -> Path:
     named = {"processor_class": files.image_processor["processor_class"]}
-    written = {"config": saved, "preprocessor_config": files.image_processor}
+    written = {"config": config, "preprocessor_config": files.image_processor}
     written |= {"processor_config": files.processor | named} if files.processor else {}
     for name, content in written.items():
         (directory / f"{name}.json").write_text(json.dumps(content, indent=1))

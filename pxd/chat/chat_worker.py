@@ -11,7 +11,7 @@ import sys
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 from llguidance import LLTokenizer
@@ -20,23 +20,31 @@ from pxd.chat.conversation import Constraint, Message, TextPair, Tool
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.embedding_inputs import InputTokens
 from pxd.chat.grammars import ToolConstraint, trial_table, try_grammar, write_grammar
+from pxd.chat.image_tokens import ImageLayout, PromptImages
 from pxd.chat.probes import ProbePrompts
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.lean_imports import index_transformers, without_torch
+from pxd.models.config import ModelConfig
 from pxd.models.containment import model_paths
 from pxd.models.errors import ModelError
+from pxd.models.image_inputs import MAX_INPUT_BYTES, ImageInputs
 from pxd.process import memory
 from pxd.process.fork_server import kill_after, serve_forks
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
-from pxd.wire import Limits
+from pxd.wire import ImageSpans, Limits
+
+if TYPE_CHECKING:
+    from pxd.chat.image_processor import ModelImageProcessor
 
 log = logging.getLogger("pxd.chat.chat_worker")
 
 LIMITS = Limits(header=128 << 20, body=0)
 """A request of 16 MiB can grow to a few times that size here, and large vocabularies take several
 MiB."""
+IMAGE_LIMITS = Limits(header=MAX_INPUT_BYTES + LIMITS.header, body=0)
+"""For a preprocessed image."""
 
 REASON_CHARACTERS = 2000
 
@@ -53,13 +61,21 @@ class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
 
 class Encode(msgspec.Struct, frozen=True, tag="encode"):
     """See `ChatTokenizer.encode_chat`, and `encode_text` for a text. With `count`, the reply is
-    only the number of tokens."""
+    only the number of tokens. The messages' images come without their files."""
 
     prompt: tuple[Message, ...] | str
     options: dict[str, Any]
     max_tokens: int
     tools: tuple[Tool, ...] = ()
     count: bool = False
+    images: PromptImages = ()
+
+
+class ReadImage(msgspec.Struct, frozen=True, tag="read-image"):
+    """See the method of `ModelImageProcessor` that `task` names."""
+
+    task: Literal["estimate", "lay_out", "preprocess"]
+    file: bytes
 
 
 class EncodeInput(msgspec.Struct, frozen=True, tag="encode-input"):
@@ -104,6 +120,15 @@ class TokenizerLoaded(msgspec.Struct, frozen=True, tag="loaded"):
 
 class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
     tokens: list[int]
+    images: ImageSpans = ()
+
+
+class LaidOut(msgspec.Struct, frozen=True, tag="laid-out"):
+    layout: ImageLayout
+
+
+class Preprocessed(msgspec.Struct, frozen=True, tag="preprocessed"):
+    inputs: ImageInputs
 
 
 class CompiledGrammar(msgspec.Struct, frozen=True, tag="written"):
@@ -133,12 +158,14 @@ class JobRefused(msgspec.Struct, frozen=True, tag="refused"):
     options: bool = False
 
 
-Command = Encode | EncodeInput | EncodeInfill | WriteGrammar | Validate | ReadProbes
+Command = Encode | EncodeInput | EncodeInfill | WriteGrammar | Validate | ReadProbes | ReadImage
 JobResult = (
     TokenizerLoaded
     | Encoded
     | InputTokens
     | Counted
+    | LaidOut
+    | Preprocessed
     | CompiledGrammar
     | Valid
     | Probed
@@ -159,10 +186,11 @@ reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobR
 def _refusal(error: Exception) -> JobResult:
     if isinstance(error, PromptTooLong):
         return TooLong(error.tokens)
+    reason = str(error)[:REASON_CHARACTERS].encode(errors="replace").decode()
     if isinstance(error, ModelError):
-        return JobRefused(str(error)[:REASON_CHARACTERS], isinstance(error, OptionRefused))
+        return JobRefused(reason, isinstance(error, OptionRefused))
     log.error("a job failed", exc_info=error)
-    return JobRefused(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
+    return JobRefused(f"{type(error).__name__}: {reason}")
 
 
 class TokenizerWorker:
@@ -171,13 +199,18 @@ class TokenizerWorker:
         if not load.run_code:
             confine(model_paths(Path(load.path)))
         self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
+        self._path = Path(load.path)
+        if "vision_config" in ModelConfig.read(self._path).raw:
+            # Import the processor once for all workers. Each image will get its own refusal.
+            with suppress(Exception):
+                _ = self._images
         # Compile the template once for all workers. Each chat will get its own refusal.
         limit_time(CHAT_S)
         with suppress(ModelError):
             self.tokenizer.encode_chat([Message("user", "Hello")])
 
     def work(self, connection: socket.socket) -> None:
-        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), IMAGE_LIMITS)
         while True:
             job, _ = frames.receive()
             kill_after(job.seconds + 2)
@@ -188,10 +221,23 @@ class TokenizerWorker:
             frames.send(reply)
 
     @cached_property
+    def _images(self) -> "ModelImageProcessor":
+        return self.tokenizer.image_processor(self._path)
+
+    def _read_image(self, command: ReadImage) -> JobResult:
+        if command.task == "estimate":
+            return Counted(self._images.estimate(command.file))
+        if command.task == "lay_out":
+            return LaidOut(self._images.lay_out(command.file))
+        return Preprocessed(self._images.preprocess(command.file))
+
+    @cached_property
     def _table(self) -> LLTokenizer:
         return trial_table(self.tokenizer.vocabulary)
 
     def _carry_out(self, command: Command) -> JobResult:
+        if isinstance(command, ReadImage):
+            return self._read_image(command)
         if isinstance(command, ReadProbes):
             return Probed(self.tokenizer.probes())
         if isinstance(command, EncodeInput):
@@ -211,11 +257,16 @@ class TokenizerWorker:
             )
             return CompiledGrammar(grammar, try_grammar(self._table, grammar))
         prompt, max_tokens = command.prompt, command.max_tokens
+        spans: ImageSpans = ()
         if isinstance(prompt, str):
             tokens = self.tokenizer.encode_text(prompt, max_tokens)
+        elif command.images:
+            tokens, spans = self.tokenizer.encode_with_images(
+                prompt, command.images, command.options, max_tokens, command.tools
+            )
         else:
             tokens = self.tokenizer.encode_chat(prompt, command.options, max_tokens, command.tools)
-        return Counted(len(tokens)) if command.count else Encoded(tokens)
+        return Counted(len(tokens)) if command.count else Encoded(tokens, spans)
 
 
 def main(descriptor: int) -> None:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, Tool, ToolCall
+from pxd.chat.image_marks import MARK, number_of
 
 Chat = Sequence[Message]
 
@@ -210,3 +211,39 @@ def taking_turns(chat: Chat, *, system: bool) -> list[Message]:
             before.calls + message.calls,
         )
     return turns
+
+
+def images_by_user(chat: Chat, *, alternating: bool) -> list[Message]:
+    """Move the images of all others into the user's next turn, and leave a reference to each.
+
+    If `alternating`, the assistant speaks between a result and the user, as Mistral's templates
+    demand.
+    """
+    moved: list[Message] = []
+    waiting = ""
+
+    def add_user(message: Message) -> None:
+        nonlocal waiting
+        if alternating and moved[-1].role == "tool":
+            moved.append(Message("assistant", "I will look at the images."))
+        moved.append(replace(message, content=waiting + message.content))
+        waiting = ""
+
+    for message in chat:
+        if waiting and message.role == "user":
+            add_user(message)
+            continue
+        if waiting and message.role == "assistant":
+            add_user(Message("user", ""))
+        if message.role != "user":
+            waiting += "".join(_reference(mark) + mark for mark in MARK.findall(message.content))
+            content = MARK.sub(lambda mark: _reference(mark[0]), message.content)
+            message = replace(message, content=content)
+        moved.append(message)
+    if waiting:
+        add_user(Message("user", ""))
+    return moved
+
+
+def _reference(mark: str) -> str:
+    return f"[Image {number_of(mark) + 1}]"

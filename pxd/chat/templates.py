@@ -5,6 +5,7 @@ Most templates are written in Jinja. mlx-lm has some in Python, for models witho
 
 import hashlib
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
@@ -13,12 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from pxd.chat.conversation import Message, Tool, ToolCall
+from pxd.chat.image_marks import MARK, as_parts, render_images
 from pxd.chat.message_forms import (
     SYSTEM,
     as_function,
     calls_apart,
     calls_as_text,
     canonical,
+    images_by_user,
     taking_turns,
     with_tools,
 )
@@ -36,6 +39,9 @@ class ChatTemplate:
     Some templates print a text only if it comes as a list of parts, as in models that see images.
     Some never print system messages, tools, or their calls. Neither raises an error.
     """
+
+    placeholder = ""
+    """What it writes for an image. Set this before writing a chat with `image_marks`."""
 
     def __init__(self, render: Render, *, names_developers: bool = False) -> None:
         """Tests `render` with short chats. If it does not support developer messages, they become
@@ -124,6 +130,9 @@ class ChatTemplate:
         as_text = calls_as_text(chat)
         forms = [chat, calls_apart(chat), as_text]
         forms += [taking_turns(each, system=self._takes_system) for each in (chat, as_text)]
+        if any(message.role != "user" and MARK.search(message.content) for message in chat):
+            # Many templates drop or refuse these images.
+            forms = [each for form in forms for each in _with_images_moved(form)]
         return (form for index, form in enumerate(forms) if form and form not in forms[:index])
 
     def _write_all(
@@ -136,6 +145,8 @@ class ChatTemplate:
             printed = self._write(sentinels, options, tools)
         except Exception:  # noqa: BLE001 - a template may need texts of a certain form
             printed = "".join(part for message in sentinels for part in _parts(message))
+        if _NUMBERED.findall(printed) != _NUMBERED.findall("".join(m.content for m in sentinels)):
+            raise ModelError("the model's chat template leaves out images, or changes their order")
         at = 0
         for index, message in enumerate(chat):
             at = _find(message, text, at)
@@ -155,13 +166,15 @@ class ChatTemplate:
         for message in chat:
             names.update((call.id, call.name) for call in message.calls)
             written.append(self._form(message, names))
+        if marks := [mark for message in chat for mark in MARK.findall(message.content)]:
+            return render_images(self._render, self.placeholder, marks, written, more)
         return self._render(written, add_generation_prompt=True, **more)
 
     def _form(self, message: Message, names: Mapping[str, str]) -> dict[str, Any]:
         """A message as templates expect it. `names` are those of the functions called so far."""
         role = self._developer if message.role == "developer" else message.role
-        in_parts = role in self._in_parts
-        content = [{"type": "text", "text": message.content}] if in_parts else message.content
+        in_parts = role in self._in_parts or MARK.search(message.content)
+        content = as_parts(message.content) if in_parts else message.content
         form: dict[str, Any] = {"role": role, "content": content}
         if message.reasoning:
             form["reasoning_content"] = message.reasoning
@@ -191,10 +204,15 @@ class ChatTemplate:
         return hashlib.blake2b(name.encode(errors="replace"), digest_size=5).hexdigest()[:9]
 
 
+def _with_images_moved(chat: list[Message]) -> list[list[Message]]:
+    return [chat, *(images_by_user(chat, alternating=each) for each in (False, True))]
+
+
 def _sentinel(index: int, kind: str = "word") -> str:
     return f"{kind}{index}{kind}"
 
 
+_NUMBERED = re.compile(r"image\d+image")
 _TOOLS = (
     Tool(_sentinel(0, "tool"), "x", {"type": "object", "properties": {"x": {"type": "string"}}}),
 )
@@ -212,21 +230,30 @@ def _with_sentinels(index: int, message: Message) -> Message:
         for number, call in enumerate(message.calls)
     )
     content = _sentinel(index) if message.content.strip() else ""
+    # All images look the same in a prompt, so only the texts before them show their order.
+    marks = MARK.findall(message.content)
+    content += "".join(_sentinel(ord(mark), "image") + mark for mark in marks)
     return Message(message.role, content, "", calls, message.tool_call_id)
 
 
 def _parts(message: Message) -> list[str]:
     """What a message with sentinels has to leave in the prompt."""
     called = [part for call in message.calls for part in (call.name, *json.loads(call.arguments))]
-    return [message.content, *called]
+    return [*MARK.split(message.content)[::2], *called]
 
 
 def _find(message: Message, text: str, begin: int) -> int:
     """Where `text` has what a message says, searched from `begin` on first; -1 if nowhere."""
-    said = message.content.strip()
     if message.role == "assistant":
         # Templates correctly leave out its reasoning from earlier turns.
         return begin
+    for said in MARK.split(message.content)[::2]:
+        if (begin := _find_text(said.strip(), text, begin)) < 0:
+            break
+    return begin
+
+
+def _find_text(said: str, text: str, begin: int) -> int:
     for written in (said, json.dumps(said, ensure_ascii=False)[1:-1]):
         at = text.find(written, begin)
         if at < 0:

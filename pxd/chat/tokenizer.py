@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,6 +18,8 @@ from pxd.chat.embedding_inputs import (
     InputTokens,
     encode_input,
 )
+from pxd.chat.image_marks import MARK, with_marks
+from pxd.chat.image_tokens import PromptImages, expand_images
 from pxd.chat.infill import InfillEncoder
 from pxd.chat.probes import ProbePrompts, probes_of
 from pxd.chat.reasoning import markers_of
@@ -39,6 +41,10 @@ from pxd.models.manifest import TOKENIZERS
 from pxd.models.pooling import read_embedding
 from pxd.models.template_files import DEFAULT, read_templates
 from pxd.weights.safetensors import check_pointer
+from pxd.wire import ImageSpan
+
+if TYPE_CHECKING:
+    from pxd.chat.image_processor import ModelImageProcessor
 
 log = logging.getLogger("pxd.models")
 
@@ -178,11 +184,49 @@ class ChatTokenizer:
         allowed, `PromptTooLong` for more than `max_tokens` tokens, and `ModelError` if the template
         refuses the messages.
         """
-        options, begun = options or {}, ""
+        text = self._write(messages, options or {}, tools)
+        # Templates write special tokens at the beginning themselves.
+        return (
+            self.encode_text(text, max_tokens) if self._is_plain else self._encode(text, max_tokens)
+        )
+
+    def encode_with_images(
+        self,
+        messages: Sequence[Message],
+        images: PromptImages,
+        options: Mapping[str, Any],
+        max_tokens: int = MAX_TOKENS,
+        tools: Sequence[Tool] = (),
+    ) -> tuple[list[int], tuple[ImageSpan, ...]]:
+        """Like `encode_chat`, for messages with at least one image; also returns the spans."""
+        if self._is_plain or self._render is not None:
+            raise ModelError(
+                "images need the Jinja chat template of the model's makers; put its "
+                "chat_template.jinja beside config.json, and use no other template"
+            )
+        self._template.placeholder = images[0][1].placeholder
+        text = self._write(with_marks(messages), options, tools)
+        return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
+
+    def image_processor(self, path: Path) -> "ModelImageProcessor":
+        """The processor of the model in `path`. Raises `ModelError`."""
+        # Not at the top: the daemon imports this module, and never decodes an image.
+        from pxd.chat.image_processor import ModelImageProcessor
+
+        return ModelImageProcessor(path, self._tokenizer)
+
+    def _write(
+        self, messages: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
+    ) -> str:
+        begun = ""
         self._check_options(options)
         if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
             *messages, last = messages
-            begun = last.content
+            if MARK.search(begun := last.content):
+                raise ModelError(
+                    "the model continues the last message, which is the assistant's, so that "
+                    "cannot have images; put them in a message of the user"
+                )
             # Content that has begun comes after any reasoning.
             options = {**options, "enable_thinking": False, "thinking": False}
         from jinja2 import TemplateError
@@ -198,12 +242,7 @@ class ChatTokenizer:
                     f"the model's chat template cannot use these options: {error}"
                 ) from error
             raise ModelError(f"the model's chat template refuses this chat: {error}") from error
-        if begun:
-            text = self._before_content(text) + begun
-        # Templates write special tokens at the beginning themselves.
-        return (
-            self.encode_text(text, max_tokens) if self._is_plain else self._encode(text, max_tokens)
-        )
+        return self._before_content(text) + begun if begun else text
 
     def _before_content(self, text: str) -> str:
         """Let a prompt end where the content begins, after any reasoning."""

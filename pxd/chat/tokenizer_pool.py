@@ -1,13 +1,12 @@
 """Gives each tenant its own workers of a tokenizer's fork server, and limits what they use.
 
 A tenant has one queue for each kind of job, so a short chat waits neither for other tenants nor for
-long chats and grammars. A queue that uses more than its share of a processor runs at the lowest
-priority.
+long chats, grammars and images. A queue that uses more than its share of a processor runs at the
+lowest priority.
 """
 
 import math
 import socket
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from typing import Literal
@@ -15,12 +14,12 @@ from typing import Literal
 import psutil
 import trio
 
-from pxd.chat.chat_worker import LIMITS, Job, JobResult, reply_decoder
+from pxd.chat.chat_worker import IMAGE_LIMITS, LIMITS, Job, JobResult, reply_decoder
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.process.worker_socket import socket_pair
 from pxd.wire import WireError, encode, read_frame
 
-Kind = Literal["short", "long", "grammar"]
+Kind = Literal["short", "long", "grammar", "image"]
 Fork = Callable[[socket.socket], Awaitable[psutil.Process]]
 """Starts a worker that reads from this socket."""
 
@@ -32,6 +31,10 @@ BYTES_PER_S = 16 << 20
 many choices."""
 MAX_LARGE = 4
 """Long chats and grammars that run at once, of all tenants. Each may take much memory."""
+MAX_IMAGE_JOBS = 2
+"""The same for images, which have places of their own so that no text waits for them."""
+IMAGE_BURST = 8
+"""A queue for images may use this many times more in a burst: one photo takes seconds."""
 MAX_KEPT = 64 << 20
 """A worker that has grown by more bytes is ended after its job."""
 IDLE_S = 60.0
@@ -68,11 +71,14 @@ class _Worker:
 class _Queue:
     """Runs one job at a time, in a worker that it keeps for the next."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: Kind) -> None:
         self.lock = trio.Lock()
         self.used_at = trio.current_time()
-        self._budget = TokenBucket(CPU_SHARE, CPU_BURST_S)
-        self._bytes = TokenBucket(BYTES_PER_S, BYTES_PER_S)
+        burst = IMAGE_BURST if kind == "image" else 1
+        self._burst_s = burst * CPU_BURST_S
+        self._budget = TokenBucket(CPU_SHARE, self._burst_s)
+        self._bytes = TokenBucket(BYTES_PER_S, burst * BYTES_PER_S)
+        self._limits = IMAGE_LIMITS if kind == "image" else LIMITS
         self._worker: _Worker | None = None
 
     def close(self) -> None:
@@ -102,7 +108,8 @@ class _Queue:
     async def _ready(self, fork: Fork) -> _Worker:
         if worker := self._worker:
             # Only a new process gets the normal priority back.
-            recovered = worker.is_demoted and self._budget.has(trio.current_time(), CPU_BURST_S / 2)
+            now = trio.current_time()
+            recovered = worker.is_demoted and self._budget.has(now, self._burst_s / 2)
             # An idle worker sends nothing, unless it has ended.
             if not recovered and not worker.stream.socket.is_readable():
                 return worker
@@ -148,7 +155,7 @@ class _Queue:
             nursery.start_soon(watch)
             with suppress(EOFError, trio.BrokenResourceError, trio.ClosedResourceError, WireError):
                 await worker.stream.send_all(frame)
-                reply, _ = await read_frame(worker.read_exactly, reply_decoder, LIMITS)
+                reply, _ = await read_frame(worker.read_exactly, reply_decoder, self._limits)
             nursery.cancel_scope.cancel()
         if reply is None:
             raise LimitExceeded(exceeded) if exceeded else WorkerEnded()
@@ -162,16 +169,17 @@ class TokenizerPool:
 
     def __init__(self, fork: Fork) -> None:
         self._fork = fork
-        self._queues: defaultdict[tuple[str, Kind], _Queue] = defaultdict(_Queue)
-        self._large = trio.Semaphore(MAX_LARGE)
+        self._queues: dict[tuple[str, Kind], _Queue] = {}
+        large = trio.Semaphore(MAX_LARGE)
+        self._places = {"long": large, "grammar": large, "image": trio.Semaphore(MAX_IMAGE_JOBS)}
 
     async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> JobResult:
         """Have a worker do a job, for which it may grow by `memory` bytes.
 
         Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.
         """
-        queue = self._queues[tenant, kind]
-        async with queue.lock, nullcontext() if kind == "short" else self._large:
+        queue = self._queues.setdefault((tenant, kind), _Queue(kind))
+        async with queue.lock, self._places.get(kind, nullcontext()):
             return await queue.run(self._fork, job, memory)
 
     async def close_idle(self) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 
 import psutil
 import trio
+from msgspec.structs import replace
 
 from pxd.chat.chat_worker import (
     CHAT_S,
@@ -33,7 +34,9 @@ from pxd.chat.chat_worker import (
     JobRefused,
     JobResult,
     LoadTokenizer,
+    Preprocessed,
     Probed,
+    ReadImage,
     ReadProbes,
     TokenizerLoaded,
     TooLong,
@@ -45,6 +48,7 @@ from pxd.chat.conversation import Constraint, Message, TextPair, Tool
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.embedding_inputs import InputTokens
 from pxd.chat.grammars import TOO_COMPLEX, GrammarRefused, ToolConstraint
+from pxd.chat.image_cache import DecoderStopped, ImageLayoutCache, UnusableImage
 from pxd.chat.probes import ProbePrompts
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_pool import (
@@ -65,6 +69,7 @@ log = logging.getLogger("pxd.models")
 
 MEMORY = 2 << 30
 GRAMMAR_S, GRAMMAR_MEMORY = 3.0, 512 << 20
+IMAGE_S = 20.0
 CHARACTERS_PER_S = 250_000
 """Long chats get another second of processor time for every this many characters."""
 MAX_SHORT = 64 << 10
@@ -73,17 +78,6 @@ MAX_SHORT = 64 << 10
 
 class TokenizerStopped(ModelError):
     """A tokenizer or template exceeded its limits, or its process ended by itself."""
-
-
-class ImagesRefused(ModelError):
-    """Images of a chat cannot be used. `reasons` says why, by their `MessageImage.field`.
-
-    The ingress puts notes in the place of old ones and asks again, so name all that are known.
-    """
-
-    def __init__(self, reasons: Mapping[str, str]) -> None:
-        super().__init__(next(f"{name}: {reason}" for name, reason in reasons.items()))
-        self.reasons = reasons
 
 
 @dataclass(frozen=True)
@@ -122,6 +116,7 @@ class TokenizerProcess:
         # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
         self._hand_in, self._forks = trio.open_memory_channel[_Fork](0)
         self._pool = TokenizerPool(self._fork)
+        self._layouts = ImageLayoutCache(self._read_image)
         self._scope = trio.CancelScope()
 
     async def encode(
@@ -135,16 +130,47 @@ class TokenizerProcess:
     ) -> EncodedPrompt:
         """See `ChatTokenizer.encode_chat`, also for its errors, and `encode_text` for a text; may
         raise `TokenizerStopped` too. Images that cannot be used raise `ImagesRefused`."""
-        if not isinstance(prompt, str) and any(message.images for message in prompt):
-            raise ModelError(f"{self._name} cannot see images")
-        reply = await self._encode(Encode(prompt, dict(options), max_tokens, tools), tenant)
+        command = Encode(prompt, dict(options), max_tokens, tools)
+        command, files = await self._without_files(command, tenant)
+        reply = await self._encode(command, tenant)
         assert isinstance(reply, Encoded)
-        return EncodedPrompt(reply.tokens)
+        return EncodedPrompt(reply.tokens, reply.images, files)
+
+    async def _without_files(
+        self, command: Encode, tenant: str
+    ) -> tuple[Encode, dict[bytes, bytes]]:
+        """The command with layouts instead of its image files, and those by digest."""
+        chat = () if isinstance(command.prompt, str) else command.prompt
+        if not (images := [image for message in chat for image in message.images]):
+            return command, {}
+        layouts = await self._layouts.lay_out(images, command.max_tokens, tenant)
+        bare = tuple(
+            replace(message, images=tuple(replace(image, file=b"") for image in message.images))
+            for message in chat
+        )
+        files = {digest: image.file for (digest, _), image in zip(layouts, images, strict=True)}
+        return replace(command, prompt=bare, images=layouts), files
 
     async def preprocess_image(self, file: bytes, *, tenant: str = "") -> ImageInputs:
         """What the vision encoder takes for an image file. Raises `ModelError`, which is a
         `TokenizerStopped` only if the file is not to blame."""
-        raise ModelError(f"{self._name} cannot see images: {len(file)} bytes of {tenant!r}")
+        reply = await self._read_image(ReadImage("preprocess", file), tenant)
+        assert isinstance(reply, Preprocessed)
+        return reply.inputs
+
+    async def _read_image(self, command: ReadImage, tenant: str) -> JobResult:
+        try:
+            reply = await self._pool.run(tenant, "image", Job(command, IMAGE_S), MEMORY)
+        except WireError as error:
+            raise UnusableImage("the image is too large; scale it down") from error
+        except (LimitExceeded, WorkerEnded) as error:
+            if self._scope.cancel_called:
+                raise self._stopped() from error
+            what = f"took more than {error}" if str(error) else "crashed the decoder"
+            raise DecoderStopped(f"the image {what}; scale it down, or save it again") from error
+        if isinstance(reply, JobRefused):
+            raise UnusableImage(reply.reason)
+        return reply
 
     async def encode_input(
         self, text: str | TextPair, max_tokens: int, *, truncate: bool, tenant: str = ""
@@ -172,6 +198,7 @@ class TokenizerProcess:
     ) -> int:
         """Like `encode`, but the tokens stay in the worker."""
         command = Encode(prompt, dict(options), MAX_TOKENS, tools, count=True)
+        command, _ = await self._without_files(command, tenant)
         reply = await self._encode(command, tenant)
         assert isinstance(reply, Counted)
         return reply.tokens

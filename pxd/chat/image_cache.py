@@ -1,0 +1,127 @@
+"""Has the images of a chat checked and laid out, each only once. Agents send all their screenshots
+again in every turn, which then costs only their hashing.
+
+A cache belongs to one `TokenizerProcess`, and so to one set of the processor's settings.
+"""
+
+import hashlib
+from collections import OrderedDict, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+import trio
+
+from pxd.chat.chat_worker import Counted, JobResult, LaidOut, ReadImage
+from pxd.chat.conversation import MessageImage
+from pxd.chat.image_tokens import ImageLayout, PromptImages
+from pxd.chat.tokenizer import PromptTooLong
+from pxd.models.errors import ModelError
+from pxd.wire import MAX_IMAGES
+
+MAX_FILE_BYTES = 32 << 20
+MAX_KEPT = 4096
+"""Layouts and refusals, of a few hundred bytes each."""
+
+
+class ImagesRefused(ModelError):
+    """Images of a chat cannot be used. `reasons` says why, by their `MessageImage.field`.
+
+    The ingress puts notes in the place of old ones and asks again, so name all that are known.
+    """
+
+    def __init__(self, reasons: Mapping[str, str]) -> None:
+        super().__init__(next(f"{name}: {reason}" for name, reason in reasons.items()))
+        self.reasons = reasons
+
+
+class UnusableImage(ModelError):
+    """A worker has refused an image, and always will."""
+
+
+class DecoderStopped(ModelError):
+    """A worker exceeded its limits or crashed over an image. That may not happen again."""
+
+
+class ImageLayoutCache:
+    def __init__(self, read: Callable[[ReadImage, str], Awaitable[JobResult]]) -> None:
+        """`read` runs a tenant's job, and raises `UnusableImage` or `DecoderStopped`."""
+        self._read = read
+        # By tenant, so that none can tell from the time which images others have sent.
+        self._known: OrderedDict[tuple[str, bytes], ImageLayout | str] = OrderedDict()
+        self._turns: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+
+    async def lay_out(
+        self, images: Sequence[MessageImage], max_tokens: int, tenant: str
+    ) -> PromptImages:
+        """Raises `ImagesRefused`, and `PromptTooLong` if the images alone exceed `max_tokens`."""
+        _check_limits(images)
+        digests = await trio.to_thread.run_sync(_digests, images)
+        files = {digest: image.file for digest, image in zip(digests, images, strict=True)}
+        if sum((tenant, digest) not in self._known for digest in files) > 1:
+            # Before any is decoded.
+            counts = {d: await self._estimate(d, file, tenant) for d, file in files.items()}
+            if (tokens := sum(counts[digest] for digest in digests)) > max_tokens:
+                raise PromptTooLong(tokens)
+        found = {d: await self._lay_out(d, file, tenant) for d, file in files.items()}
+        layouts, reasons = [], {}
+        for number, (digest, image) in enumerate(zip(digests, images, strict=True)):
+            if isinstance(layout := found[digest], str):
+                reasons[_name(number, image)] = layout
+            else:
+                layouts.append((digest, layout))
+        if reasons:
+            raise ImagesRefused(reasons)
+        return layouts
+
+    async def _estimate(self, digest: bytes, file: bytes, tenant: str) -> int:
+        if (known := self._known.get((tenant, digest))) is not None:
+            return 0 if isinstance(known, str) else known.count
+        try:
+            reply = await self._read(ReadImage("estimate", file), tenant)
+        except (UnusableImage, DecoderStopped):
+            return 0  # Laying it out will say why.
+        assert isinstance(reply, Counted)
+        return reply.tokens
+
+    async def _lay_out(self, digest: bytes, file: bytes, tenant: str) -> ImageLayout | str:
+        """The layout, or why there is none."""
+        key = tenant, digest
+        if key not in self._known:
+            # The choices of a request come at the same time, with the same images.
+            async with self._turns[tenant]:
+                try:
+                    if key not in self._known:
+                        reply = await self._read(ReadImage("lay_out", file), tenant)
+                        assert isinstance(reply, LaidOut)
+                        self._known[key] = reply.layout
+                except UnusableImage as error:
+                    self._known[key] = str(error)
+                except DecoderStopped as error:
+                    return str(error)
+        self._known.move_to_end(key)
+        if len(self._known) > MAX_KEPT:
+            self._known.popitem(last=False)
+        return self._known[key]
+
+
+def _check_limits(images: Sequence[MessageImage]) -> None:
+    reasons = {}
+    for number, image in enumerate(images):
+        if number < len(images) - MAX_IMAGES:
+            reasons[_name(number, image)] = (
+                f"a request may have {MAX_IMAGES} images, not {len(images)}; leave out old ones"
+            )
+        elif len(image.file) > MAX_FILE_BYTES:
+            reasons[_name(number, image)] = (
+                f"the image has more than {MAX_FILE_BYTES >> 20} MiB; scale it down, or save it "
+                "as a JPEG"
+            )
+    if reasons:
+        raise ImagesRefused(reasons)
+
+
+def _digests(images: Sequence[MessageImage]) -> list[bytes]:
+    return [hashlib.sha256(image.file).digest() for image in images]
+
+
+def _name(number: int, image: MessageImage) -> str:
+    return image.field or f"image {number + 1}"

@@ -1,0 +1,180 @@
+"""Runs transformers' processor of a model on one image at a time, with Pillow and NumPy alone.
+
+The model's type chooses the classes, and they get their settings as values: `from_pretrained` needs
+torchvision for videos, and would load whatever else the model's files name.
+"""
+
+import inspect
+import re
+import sys
+import zlib
+from functools import cached_property
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from pxd.chat.image_files import MAX_PIXELS, decode_image, image_size
+from pxd.chat.image_tokens import ImageLayout
+from pxd.models.config import Config, ModelConfig, read_json
+from pxd.models.errors import ModelError
+from pxd.models.image_inputs import MAX_INPUT_BYTES, ImageArray, ImageInputs
+from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_of
+
+MAX_SETTING = 1 << 14
+"""For a length in pixels, or a number of tokens."""
+
+_SAME_FOR_IMAGES = {"smolvlm": "idefics3"}
+"""SmolVLM's own processor differs only for videos, and needs num2words for them."""
+_OF_TEXT = {
+    "input_ids", "attention_mask", "token_type_ids", "mm_token_type_ids",
+    "text_replacement_offsets",
+}  # fmt: skip
+_ONLY_SHAPES = {"resample": Image.Resampling.NEAREST, "do_rescale": False, "do_normalize": False}
+
+
+class ModelImageProcessor:
+    """A model's processor. Its methods raise `ModelError`."""
+
+    def __init__(self, directory: Path, tokenizer: Any) -> None:
+        """Reads the settings, and imports the classes."""
+        config = ModelConfig.read(directory)
+        vision, self._image_settings = vision_of(config), read_image_processor(directory)
+        if vision is None or vision.refusal or self._image_settings is None:
+            raise ModelError("the model cannot see images")
+        path = directory / PROCESSOR_CONFIG
+        self._settings = read_json(path) if path.is_file() else {}
+        _check_settings(self._image_settings, has_areas=vision.mrope)
+        _check_settings(self._settings, has_areas=False)
+        self._vision, self._tokenizer = vision, tokenizer
+        self._token = config.raw.get("image_token_id", config.raw.get("image_token_index"))
+        self._classes = _classes(vision.architecture)
+
+    def estimate(self, file: bytes) -> int:
+        """About how many tokens an image adds to a prompt, from its header alone."""
+        width, height = image_size(file)
+        found = self._processor._get_num_multimodal_tokens(image_sizes=[(height, width)])
+        return int(found.num_image_tokens[0])
+
+    def lay_out(self, file: bytes) -> ImageLayout:
+        """Decodes the whole file, so that `preprocess` will not find it damaged."""
+        return self._process(file, _ONLY_SHAPES)[0]
+
+    def preprocess(self, file: bytes) -> ImageInputs:
+        _, tokens, arrays = self._process(file, {})
+        if not np.isfinite(arrays["pixel_values"]).all():
+            raise ModelError("the model's image_mean or image_std is wrong; fetch it again")
+        return ImageInputs(tuple(tokens), {name: ImageArray.of(a) for name, a in arrays.items()})
+
+    def _process(
+        self, file: bytes, options: Config
+    ) -> tuple[ImageLayout, list[int], dict[str, np.ndarray]]:
+        """Returns the layout, the tokens of the span, and the arrays."""
+        processor, vision = self._processor, self._vision
+        # Only ever a decoded image: transformers would open a string as a path or a URL.
+        image = decode_image(file)
+        try:
+            found = processor(
+                text=[processor.image_token],
+                images=[[image]],
+                add_special_tokens=False,
+                return_tensors=None,
+                return_text_replacement_offsets=True,
+                **options,
+            )
+        except ValueError as error:
+            raise ModelError(
+                f"the model's processor refuses an image of {image.width} x {image.height} "
+                f"pixels ({error!s:.200}); crop or scale it"
+            ) from error
+        arrays = {name: np.asarray(each) for name, each in found.items() if name not in _OF_TEXT}
+        [tokens], [[replaced]] = found["input_ids"], found["text_replacement_offsets"]
+        token = processor.image_token_ids[0] if self._token is None else self._token
+        places = [at for at, each in enumerate(tokens) if each == token]
+        tokens = tokens[places[0] : places[-1] + 1] if places else []
+        if not tokens or ((vision.mrope or vision.bidirectional) and len(places) < len(tokens)):
+            raise ModelError("the model's processor does not fit its config.json; fetch it again")
+        if 4 * arrays["pixel_values"].size > MAX_INPUT_BYTES:
+            raise ModelError(
+                f"the model's processor makes {len(tokens)} tokens of this image, too many for "
+                "one; scale it down"
+            )
+        rows = columns = 0
+        if vision.mrope:
+            _, rows, columns = arrays["image_grid_thw"][0] // processor.image_processor.merge_size
+        layout = ImageLayout(
+            placeholder=processor.image_token,
+            expansion=zlib.compress(replaced["replacement"].encode()),
+            token=token,
+            token_text=self._tokenizer.convert_ids_to_tokens(token),
+            count=len(tokens),
+            rows=int(rows),
+            columns=int(columns),
+            bidirectional=vision.bidirectional,
+        )
+        return layout, tokens, arrays
+
+    @cached_property
+    def _processor(self) -> Any:
+        """Made by the worker that needs it, since some processors add tokens to the tokenizer."""
+        whole, for_images = self._classes
+        names = inspect.signature(whole).parameters.keys() - {"chat_template", "kwargs"}
+        settings = {name: self._settings[name] for name in names & self._settings.keys()}
+        # The parts for video and audio stay None, which the library would refuse.
+        lenient = type(whole.__name__, (whole,), {"check_argument_for_proper_class": _any_class})
+        try:
+            image_processor = for_images.from_dict(self._image_settings)
+            parts = {"image_processor": image_processor, "tokenizer": self._tokenizer}
+            return lenient(**settings | dict.fromkeys(whole.get_attributes()) | parts)
+        except Exception as error:
+            raise ModelError(
+                f"the model's processor cannot be loaded; fetch it again: {error!s:.200}"
+            ) from error
+
+
+def _any_class(*_: object) -> None:
+    pass
+
+
+def _classes(architecture: str) -> tuple[Any, Any]:
+    """The processor, and the image processor that uses Pillow, so that all nodes resize alike."""
+    from transformers.models.auto.image_processing_auto import IMAGE_PROCESSOR_MAPPING_NAMES
+    from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
+
+    for_images = _class(IMAGE_PROCESSOR_MAPPING_NAMES[architecture]["pil"], "image_processing_pil")
+    # Pixtral's processor imports one function from the twin that needs torchvision.
+    twin = for_images.__module__.replace("_pil_", "_")
+    borrows = architecture == "mistral3" and twin not in sys.modules
+    if borrows:
+        sys.modules[twin] = sys.modules[for_images.__module__]
+    try:
+        name = PROCESSOR_MAPPING_NAMES[_SAME_FOR_IMAGES.get(architecture, architecture)]
+        return _class(name, "processing"), for_images
+    finally:
+        if borrows:
+            del sys.modules[twin]
+
+
+def _class(name: Any, prefix: str) -> Any:
+    """Import a class from its own module: the package has only a dummy of some without PyTorch."""
+    model = re.sub(r"(?<=\d)_?VL$", "_vl", re.sub(r"(Image)?Processor(Pil)?$", "", name)).lower()
+    return getattr(import_module(f"transformers.models.{model}.{prefix}_{model}"), name)
+
+
+def _check_settings(settings: Config, *, has_areas: bool) -> None:
+    """Bound what decides the size of arrays and texts. With `has_areas`, `size` counts pixels; its
+    upper end is harmless, since it only scales images down."""
+    for name, value in settings.items():
+        is_area = name == "min_pixels" or (has_areas and name == "size")
+        if not (is_area or name.endswith(("size", "seq_len", "seq_length"))):
+            continue
+        if is_area and isinstance(value, dict):
+            value = value.get("shortest_edge")
+        each = value.values() if isinstance(value, dict) else np.ravel(np.array(value, object))
+        limit = MAX_PIXELS if is_area else MAX_SETTING
+        if any(n is not None and not (isinstance(n, int) and 0 < n <= limit) for n in each):
+            raise ModelError(
+                f"the {name:.40} of the model's processor is not from 1 to {limit}; fetch it again"
+            )
