@@ -58,6 +58,8 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
         text_of(config).update(yarn.settings(text_of(config)["rope_parameters"]))
     config = _spelled_out(config)
     text = text_of(config)
+    if config.get("model_type") in ("gemma3", "gemma4") and "vocab_size" in text:
+        config["vocab_size"] = text["vocab_size"]  # mlx-lm overrides the one with the other.
     if not tied:
         text["tie_word_embeddings"] = False
     elif known and "tie_word_embeddings" in config:

@@ -3,9 +3,19 @@
 from pathlib import Path
 
 import mlx.core as mx
+import mlx.nn as nn
+import msgspec
 
-from pxd.executors.checkpoints import context_of, describe_with, open_checkpoint
+from pxd.executors.checkpoints import (
+    context_of,
+    describe_with,
+    open_checkpoint,
+    splits_with_images,
+    vision_to_run,
+)
+from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cut_values import columns
+from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import example_caches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.loader import check_weights
@@ -14,8 +24,11 @@ from pxd.executors.mlx.skeleton import make_skeleton
 from pxd.executors.mlx.split import MlxSplitPlan, plan_split
 from pxd.executors.mlx.stage import Caches, MlxStage, vocab_size_of
 from pxd.executors.mlx.state import sizes_of
+from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from pxd.models.describe import Checkpoint
+from pxd.models.vision import Vision
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -52,7 +65,9 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         users = [layer for layer, used in plan.cache_of.items() if used == index]
         by_layer[min(users, default=0)].append(cache)
     kv_bytes, state_bytes = zip(*map(sizes_of, by_layer), strict=True)
-    return describe_with(
+    vision = vision_to_run(path, variant)
+    why_no_images = _why_no_images(path, checkpoint, model, vision) if vision else ""
+    description = describe_with(
         checkpoint,
         hidden_size=plan.hidden_size
         + max((columns(carried, dtype) for carried in plan.carried.values()), default=0),
@@ -60,6 +75,17 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         or context_of(*(getattr(module, "args", None) for module in model.modules())),
         kv_bytes_per_token=kv_bytes,
         state_bytes=state_bytes,
-        splits=plan.splits,
+        splits=splits_with_images(plan.splits, None if why_no_images else vision),
         why_whole=why_whole,
     )
+    return msgspec.structs.replace(description, why_no_images=why_no_images[:MAX_REASON])
+
+
+def _why_no_images(path: Path, checkpoint: Checkpoint, model: nn.Module, vision: Vision) -> str:
+    config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+    try:
+        effects = ImageEffects(model, range(checkpoint.layers), vision, config, mx.float32)
+        MlxVisionEncoder(config, effects).check(path, checkpoint)
+    except ExecutorError as refusal:
+        return str(refusal)
+    return ""

@@ -14,6 +14,7 @@ from mlx.utils import tree_flatten
 from pxd.executors.checkpoints import UNREADABLE, check_tensors
 from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, read_weights
+from pxd.executors.mlx.attention_pieces import attend_in_pieces
 from pxd.executors.mlx.checksums import checksum
 from pxd.executors.mlx.measure import check_device, free_memory
 from pxd.executors.mlx.vlm import import_vlm
@@ -24,8 +25,6 @@ from pxd.models.describe import Checkpoint
 from pxd.planning.cost.encoders import encoder_task
 
 _ACTIVATIONS = {"gelu": nn.GELU, "silu": nn.SiLU}
-_SCORE_BYTES = 12
-"""What attention takes for each pair of positions and each head, where MLX has no fused kernel."""
 
 
 class MlxEncoder:
@@ -58,7 +57,7 @@ def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderMo
     config = ModelConfig.read(path).raw
     model, reranks = _skeleton(config), encoder_task(config) == "rerank"
     code: Any = import_module(type(model).__module__)
-    code.scaled_dot_product_attention = partial(_attend_in_pieces, spec.scratch_bytes)
+    code.scaled_dot_product_attention = partial(_attend, spec.scratch_bytes)
     stored = read_weights(path, checkpoint, reranks=reranks)
     weights = model.sanitize({name: mx.array(values) for name, values in stored})
     wanted: dict[str, mx.array] = dict(tree_flatten(model.parameters()))
@@ -113,24 +112,13 @@ def _modernbert_settings(config: Config) -> Config:
     }
 
 
-def _attend_in_pieces(
+def _attend(
     max_bytes: int,
     queries: mx.array,
     keys: mx.array,
     values: mx.array,
     _cache: None,
-    scale: float,
-    mask: mx.array,
+    *rest: Any,
+    **named: Any,
 ) -> mx.array:
-    """Attention whose scores take at most `max_bytes`. Queries, keys, values and the result are
-    float32 ``(texts, heads, length, head)``; `mask` is ``(texts, 1, 1 or length, length)``."""
-    texts, heads, length, _ = queries.shape
-    step, pieces = max(1, max_bytes // (_SCORE_BYTES * texts * heads * length)), []
-    for start in range(0, length, step):
-        own = mask[:, :, start : start + step] if mask.shape[2] > 1 else mask
-        some = queries[:, :, start : start + step]
-        pieces.append(
-            mx.fast.scaled_dot_product_attention(some, keys, values, scale=scale, mask=own)
-        )
-        mx.eval(pieces[-1])
-    return mx.concatenate(pieces, axis=2)
+    return attend_in_pieces(max_bytes, queries, keys, values, *rest, **named)

@@ -18,10 +18,20 @@ from mlx_lm.utils import load_model, maybe_set_recommended_wired_limit
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.checkpoints import check_cuts, check_tensors, explained, listed, read_checkpoint
+from pxd.executors.checkpoints import (
+    check_cuts,
+    check_tensors,
+    explained,
+    listed,
+    read_checkpoint,
+    splits_with_images,
+    vision_to_run,
+)
+from pxd.executors.fast_paths import record_fast_path
 from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_speculation
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
+from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import MlxKVCache, example_caches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.measure import check_device, free_memory, wired_limit
@@ -32,6 +42,7 @@ from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import plan_split
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
 from pxd.executors.mlx.state import layout_of, sizes_of
+from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import CacheSpec
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
@@ -70,6 +81,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
             progress,
             lambda needed: check_fits(needed, free_memory(), _advice()),
         )
+        images, encoder = _load_vision(spec, checkpoint, stage, dtype)
     batch_decodes = supports_batches(stage, dtype)
     can_rollback = layout_of(stage, dtype) is not None and supports_speculation(stage, dtype)
     mx.clear_cache()
@@ -78,7 +90,41 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     cache_spec = _cache_spec(stage, dtype, spec, checkpoint.context, can_rollback)
     kv_cache = MlxKVCache(stage, dtype, cache_spec, limited=spec.kv_bytes > 0)
     mx.clear_cache()
-    return MlxRunner(stage, dtype, kv_cache, spec.scratch_bytes, batch_decodes=batch_decodes)
+    return MlxRunner(
+        stage,
+        dtype,
+        kv_cache,
+        spec.scratch_bytes,
+        batch_decodes=batch_decodes,
+        images=images,
+        encoder=encoder,
+    )
+
+
+def _load_vision(
+    spec: LoadSpec, checkpoint: Checkpoint, stage: MlxStage, dtype: mx.Dtype
+) -> tuple[ImageEffects | None, MlxVisionEncoder | None]:
+    """Load what the stage needs for images. Where that cannot be, it still serves text."""
+    path = Path(spec.path)
+    vision = vision_to_run(path, spec.variant)
+    if vision is None or 0 < spec.start < vision.deepstack_layers:
+        return None, None  # Only a plan without images cuts there.
+    config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+    try:
+        images = ImageEffects(stage.model, range(spec.start, spec.end), vision, config, dtype)
+        if not stage.first:
+            return images, None
+        encoder = MlxVisionEncoder(config, images)
+        encoder.assign(path, checkpoint)
+    except ExecutorError as refusal:
+        record_fast_path("the vision encoder", str(refusal))
+        return None, None
+    check_cuts(
+        checkpoint, splits_with_images(tuple(range(1, checkpoint.layers)), vision), 0, spec.end
+    )
+    check_fits(sum(each.nbytes for each in encoder.weights.values()), free_memory(), _advice())
+    encoder.load(spec.scratch_bytes)
+    return images, encoder
 
 
 def _cache_spec(

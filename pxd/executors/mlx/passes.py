@@ -7,6 +7,9 @@ exactly what `mlx_lm.generate_step` would.
 
 from typing import NamedTuple
 
+import numpy as np
+from numpy.typing import NDArray
+
 from pxd.executors.runner import ForwardBatch
 
 MIN_TOKENS = 16
@@ -21,7 +24,7 @@ class RowChunk(NamedTuple):
     position: int
     start: int
     end: int
-    sampled: bool  # whether the logits of these tokens are needed
+    sampled: bool  # whether the logits of its last tokens are needed
 
     @property
     def pairs(self) -> int:
@@ -33,14 +36,20 @@ def split_batch(
     batch: ForwardBatch, max_pairs: int, *, batch_decodes: bool
 ) -> list[list[RowChunk]]:
     """The chunks of each pass, in the order in which to run them. Only decodes share a pass.
-    Other chunks have at most `max_pairs`, or `MIN_TOKENS`, or begin a prompt."""
+    Other chunks have at most `max_pairs`, or `MIN_TOKENS`, or begin a prompt; but none ends among
+    the tokens of an image that attend to each other."""
     prefills: list[RowChunk] = []
     verifies: list[RowChunk] = []
     decodes: list[RowChunk] = []
+    ends = batch.images.attention_ends if batch.images is not None else None
+    # Whether each token must share its pass with the next.
+    joined = np.zeros(len(batch.positions), bool) if ends is None else ends > batch.positions
     start = 0
     for index, row in enumerate(batch.rows):
         # The last token of a prompt is a normal decode: the logits before it are never needed.
         unsampled, end = row.count - row.num_samples, start + row.count
+        while row.num_samples and unsampled and joined[start + unsampled - 1]:
+            unsampled -= 1
         if unsampled:
             prefills.append(
                 RowChunk(index, row.request, row.position, start, start + unsampled, False)
@@ -49,9 +58,10 @@ def split_batch(
             chunk = RowChunk(
                 index, row.request, row.position + unsampled, start + unsampled, end, True
             )
-            (decodes if row.num_samples == 1 else verifies).append(chunk)
+            (decodes if row.count - unsampled == 1 else verifies).append(chunk)
         start = end
-    passes = [[part] for chunk in (*prefills, *verifies) for part in _limited(chunk, max_pairs)]
+    alone = (*prefills, *verifies)
+    passes = [[part] for chunk in alone for part in _limited(chunk, max_pairs, joined)]
     # Decodes come last, because they may continue where a prefill ends.
     together = []
     for chunk in decodes:
@@ -63,17 +73,18 @@ def split_batch(
     return [*passes, together] if together else passes
 
 
-def _limited(chunk: RowChunk, max_pairs: int) -> list[RowChunk]:
+def _limited(chunk: RowChunk, max_pairs: int, joined: NDArray[np.bool_]) -> list[RowChunk]:
     """Split a chunk if its attention would take too much memory."""
     if not chunk.position:  # The size of steps was measured with such chunks.
         return [chunk]
     seq_len = chunk.position + chunk.end - chunk.start
     max_tokens = max(MIN_TOKENS, max_pairs // seq_len)
-    return [
-        chunk._replace(
-            position=chunk.position + start - chunk.start,
-            start=start,
-            end=min(start + max_tokens, chunk.end),
-        )
-        for start in range(chunk.start, chunk.end, max_tokens)
-    ]
+    parts, start = [], chunk.start
+    while start < chunk.end:
+        end = min(start + max_tokens, chunk.end)
+        while end < chunk.end and joined[end - 1]:
+            end += 1
+        position = chunk.position + start - chunk.start
+        parts.append(chunk._replace(position=position, start=start, end=end))
+        start = end
+    return parts

@@ -15,11 +15,13 @@ import mlx.nn as nn
 import numpy as np
 from mlx.utils import tree_flatten, tree_map_with_path
 from mlx_lm.convert import MODEL_CONVERSION_DTYPES
-from mlx_lm.utils import load, load_config, quantize_model, save_config
+from mlx_lm.utils import load_config, load_model, load_tokenizer, quantize_model, save_config
 
 from pxd.chat.tokenizer_settings import safe_options
+from pxd.executors.checkpoints import vision_to_run
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
+from pxd.executors.mlx.multimodal_models import mlx_lm_classes
 from pxd.executors.mlx.stored_views import Views, stored_views
 from pxd.executors.protocol import ExecutorError
 from pxd.models.convert.copy_process import (
@@ -30,11 +32,13 @@ from pxd.models.convert.copy_process import (
     run_tasks,
     write_rows,
 )
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.model_store import make_empty
 from pxd.models.template_files import read_templates, write_templates
-from pxd.weights.mapped_file import read_mapped
+from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, is_vision_tensor
+from pxd.weights.mapped_file import map_tensors, read_mapped
+from pxd.wire import DEFAULT_VARIANT
 
 WHOLE_COPIES = 5
 """A parameter that mlx-lm computes takes up to so many times its size while it is written."""
@@ -76,12 +80,15 @@ def _prepare(source: Path, target: Path, bits: int) -> list[_Parameter]:
         checkpoint = describe_checkpoint(source)
         check_weights(source, checkpoint)
         templates = read_templates(source)
-        model, tokenizer = load(
-            str(source),
+        model, settings = load_model(
+            source,
             lazy=True,
             model_config=read_config(source, tied=checkpoint.tied),
-            tokenizer_config={"trust_remote_code": False, **safe_options(source)},
+            get_model_classes=mlx_lm_classes,
         )
+        options = {"trust_remote_code": False, **safe_options(source)}
+        tokenizer = load_tokenizer(source, options, settings.get("eos_token_id"))
+        vision = _vision_parameters(source, checkpoint)
     except (ValueError, KeyError, TypeError, ModelError, ExecutorError) as error:
         raise ModelError(f"mlx-lm cannot convert {source}: {error}") from error
     views, loaded = stored_views(model, source, checkpoint), _flat(model)
@@ -105,12 +112,32 @@ def _prepare(source: Path, target: Path, bits: int) -> list[_Parameter]:
     if not any(each.packing for each in parameters):
         raise ModelError(f"no matrix of {source} can be quantised: MLX needs rows in groups of 64")
     make_empty(target)
-    has_vision = "vision_tower" in getattr(model, "model", {})
+    has_vision = bool(vision) or "vision_tower" in getattr(model, "model", {})
     save_config(config, target / "config.json", keep_vision_config=has_vision)
     tokenizer.save_pretrained(target)
+    processor = (IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG) if vision else ()
+    for file in (source / name for name in ("generation_config.json", *processor)):
+        if file.is_file():
+            shutil.copyfile(file, target / file.name)
     write_templates(target, templates)
-    if (generation := source / "generation_config.json").is_file():
-        shutil.copy(generation, target)
+    return parameters + vision
+
+
+def _vision_parameters(source: Path, checkpoint: Checkpoint) -> list[_Parameter]:
+    """A vision encoder that pxd can run is copied as it is. mlx-vlm does not quantise it either."""
+    if vision_to_run(source, DEFAULT_VARIANT) is None:
+        return []
+    parameters = []
+    for file in sorted({*checkpoint.shards.values()}):
+        tensors: Any = mx.load(str(source / file))
+        views = map_tensors(source / file)
+        for name, value in sorted(tensors.items()):
+            if is_vision_tensor(name) and checkpoint.shards[name] == file:
+                # As a matrix, or a convolution would be written in thousands of pieces.
+                matrix = (len(value), -1) if value.ndim > 1 else (1, -1)
+                values = [views[name].reshape(matrix)] if name in views else value
+                parts = {name: (_DTYPES[value.dtype], value.shape)}
+                parameters.append(_Parameter(values, value.dtype, value.dtype, {}, parts))
     return parameters
 
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.checksums import checksum, weights_of
+from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.measure import wired_limit
 from pxd.executors.mlx.ops import MlxOps
@@ -17,6 +18,7 @@ from pxd.executors.mlx.request_caches import grow_by_blocks
 from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.mlx.state import compact, undo_token
 from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
+from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.wire import ActivationQuant, Buffer, DType, Tensor
 
@@ -35,7 +37,11 @@ class MlxRunner:
         scratch_bytes: int,
         *,
         batch_decodes: bool,
+        images: ImageEffects | None = None,
+        encoder: MlxVisionEncoder | None = None,
     ) -> None:
+        """A stage that takes images has `images`, and if it is the first, an `encoder`."""
+        self._images, self._encoder = images, encoder
         self.stage, self.kv_cache, self.ops = stage, kv_cache, MlxOps()
         self.config = RunnerConfig(
             first=stage.first,
@@ -44,10 +50,14 @@ class MlxRunner:
             hidden_bytes=stage.width(dtype, incoming=False) * dtype.size,
             hidden_dtype="f32" if stage.first else dtype_of(mx.zeros((), dtype)),
             needs_heartbeat=wired_limit() > 0,
+            takes_images=images is not None,
+            encode_image=encoder.encode if encoder is not None else None,
         )
         self.batch_decodes = batch_decodes
         self._weights = weights_of(stage)
         self._weight_bytes = sum(weight.nbytes for weight in self._weights.values())
+        if encoder is not None:
+            self._weights |= encoder.weights
         self._steps = 0
         # Whether attention keeps its scores depends on the device and the model. Until passes show
         # otherwise, take it that it does: 16 bytes for each pair and each head of 64 values.
@@ -83,6 +93,8 @@ class MlxRunner:
         passes = split_batch(batch, self._max_pairs, batch_decodes=self.batch_decodes)
         if len(passes[-1]) > 1:
             passes[-1:] = self._grouped(passes[-1])
+        if batch.images is not None and self._images is not None and self.stage.first:
+            inputs = self._images.without_placeholders(inputs, batch.images)
         outputs: list[mx.array] = []
         token_indices: list[int] = []  # of the rows of `outputs`
         normed: defaultdict[int, list[mx.array]] = defaultdict(list)
@@ -90,14 +102,17 @@ class MlxRunner:
             first, pooled = chunks[0], None
             if measured := first.end - first.start >= MIN_TOKENS and not first.sampled:
                 mx.reset_peak_memory()
+            encoded = self._encoder.finished if self._encoder is not None else 0
             if len(chunks) > 1:
                 chunks_run, caches = self._batch_of(chunks)
                 before_pass(caches)
-                output = self._run_decodes(inputs, chunks_run, caches)
+                with self._with_images(batch, chunks_run):
+                    output = self._run_decodes(inputs, chunks_run, caches)
             else:
                 chunks_run, caches = chunks, self.kv_cache.caches_of(first.request)
                 before_pass(caches)
-                output, pooled = self._run_alone(inputs, first, caches, batch)
+                with self._with_images(batch, chunks):
+                    output, pooled = self._run_alone(inputs, first, caches, batch)
                 compact(caches)
             to_evaluate = [cache.state for cache in caches]
             # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
@@ -115,16 +130,30 @@ class MlxRunner:
                 mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
             else:
                 mx.eval(to_evaluate)  # which frees the activations before the next pass
+                # The memory of an image that was encoded meanwhile would count, too.
+                measured = measured and (self._encoder is None or self._encoder.started == encoded)
                 if measured and (peak := mx.get_peak_memory() - mx.get_active_memory()) > 0:
                     fitting = first.pairs * self._scratch_bytes // peak
                     self._max_pairs = max(self._max_pairs, fitting)
         self._steps += 1
         if not passes[0][0].sampled or self._steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
+        values = _in_token_order(outputs, token_indices)
+        if self.stage.last and values is not None and len(values) > len(batch.logits_indices):
+            # Samples began within an image, which ran as a whole.
+            values = values[mx.array(np.searchsorted(sorted(token_indices), batch.logits_indices))]
         return ForwardOutput(
-            _in_token_order(outputs, token_indices),
-            {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()},
+            values, {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()}
         )
+
+    def _with_images(
+        self, batch: ForwardBatch, chunks: list[RowChunk]
+    ) -> AbstractContextManager[None]:
+        if batch.images is None:
+            return nullcontext()
+        if self._images is None:
+            raise ValueError("this stage takes no images")
+        return self._images.applied(batch.images, chunks)
 
     def _grouped(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
         by_request = {chunk.request: chunk for chunk in decodes}

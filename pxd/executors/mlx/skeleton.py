@@ -7,10 +7,10 @@ from typing import Any
 
 import mlx.nn as nn
 from mlx_lm.models.deepseek_v32 import Indexer
-from mlx_lm.utils import _get_classes
 
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.ignored_settings import check_ignored
+from pxd.executors.mlx.multimodal_models import mlx_lm_classes
 from pxd.executors.mlx.rotary import set_rotary
 from pxd.executors.mlx.sliding_windows import add_windows, keep_large_windows
 from pxd.executors.mlx.vlm import needs_vlm, vlm_classes
@@ -33,7 +33,7 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
         return vlm_classes(config)
     kind = config.get("model_type")
     try:
-        model, arguments = _get_classes(config)
+        model, arguments = mlx_lm_classes(config)
     except (ValueError, KeyError, AttributeError) as error:
         raise ExecutorError(
             f"this pxd cannot run {kind} models: mlx-lm {version('mlx-lm')} has no code for "

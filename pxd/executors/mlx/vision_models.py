@@ -1,0 +1,208 @@
+"""Builds mlx-vlm's models without their language models, and corrects them where they would not
+compute what transformers does, or would take much memory."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn as nn
+
+from pxd.executors.mlx.attention_pieces import attend_in_pieces
+from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.hooks import add_hook
+from pxd.executors.protocol import ModelRefused
+from pxd.lean_imports import postpone
+from pxd.models.config import Config
+
+Call = Callable[..., Any]
+Blocks = list[nn.Module]
+
+max_score_bytes: ContextVar[int | None] = ContextVar("max_score_bytes", default=None)
+"""Bounds the memory of attention in these models, for the thread that sets it."""
+
+_ACTIVATIONS: dict[str, Call] = {
+    "gelu": nn.gelu,
+    "gelu_new": nn.gelu_approx,
+    "gelu_pytorch_tanh": nn.gelu_approx,
+    "quick_gelu": nn.gelu_fast_approx,
+    "relu": nn.relu,
+    "silu": nn.silu,
+}
+
+
+class _TokenEmbedding:
+    """Stands in for a language model, of which `get_input_embeddings` needs only this."""
+
+    embed_scale, hidden_size_per_layer_input = 1.0, 0
+
+    def __init__(self, config: Any, *_: Any, **__: Any) -> None:
+        self.embed_tokens, self.model = config.embed_tokens, self
+
+    def get_rope_index(self, *_: Any) -> tuple[None, None]:
+        return None, None
+
+
+def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]:
+    """Return the model, without weights, and the blocks of its vision encoder. `embed_tokens` gives
+    the embeddings of tokens, after any scaling. Raises `ModelRefused`, and what mlx-vlm raises."""
+    package, vision_type, correct = _FAMILIES[config["model_type"]]
+    _import_package("pixtral" if package == "mistral3" else package)
+    code = _import_package(package)
+    code.LanguageModel = _TokenEmbedding
+    vision = config["vision_config"] | {"model_type": vision_type}
+    if config["model_type"].startswith("qwen3_5"):
+        vision["deepstack_visual_indexes"] = []
+    if package == "mistral3":  # transformers' has its own values for these.
+        vision["head_dim"] = vision["hidden_size"] // vision["num_attention_heads"]
+        vision |= {"rms_norm_eps": 1e-5, "rope_theta": vision["rope_parameters"]["rope_theta"]}
+    # mlx-vlm's classes for the other settings would refuse language models that pxd runs.
+    text = text_of(config) | {"mm_tokens_per_image": config.get("mm_tokens_per_image")}
+    settings = config | {
+        "vision_config": _module(f"{package}.config").VisionConfig.from_dict(vision),
+        "text_config": SimpleNamespace(**text, embed_tokens=embed_tokens),
+        "audio_config": None,
+        "skip_vision": False,
+        "pad_token_id": -1,  # Gemma 3 would blank its embedding.
+        "image_token_index": config["image_token_id"],
+        "video_token_index": config.get("video_token_id"),
+    }
+    model = code.Model(SimpleNamespace(**settings))
+    for name in ("attention", "base", type(model.get("vision_tower", model)).__module__):
+        _module(name.removeprefix("mlx_vlm.models.")).mx = _MX
+    return model.eval(), correct(model, vision, code)
+
+
+def _module(name: str) -> Any:
+    return import_module(f"mlx_vlm.models.{name}")
+
+
+def _import_package(package: str) -> Any:
+    """Import a model's code without its processor, which would replace transformers' own."""
+    postpone(f"mlx_vlm.models.{package}", **{f"processing_{package}": None})
+    if package == "pixtral":
+        vision = _module("pixtral.vision")
+        vars(_module(package)).update(
+            VisionModel=vision.VisionModel, VisionConfig=vision.VisionConfig
+        )
+        return vision
+    return _module(f"{package}.{package}")
+
+
+def _attend(*args: Any, **kwargs: Any) -> mx.array:
+    if (max_bytes := max_score_bytes.get()) is None:
+        return mx.fast.scaled_dot_product_attention(*args, **kwargs)
+    return attend_in_pieces(max_bytes, *args, **kwargs)
+
+
+_FAST = SimpleNamespace(**vars(mx.fast) | {"scaled_dot_product_attention": _attend})
+_MX = SimpleNamespace(**vars(mx) | {"fast": _FAST})
+"""MLX as the encoders' code sees it."""
+
+
+def _activation(name: str) -> Call:
+    if name not in _ACTIVATIONS:
+        raise ModelRefused(f"mlx-vlm's vision encoder lacks the activation {name!s:.40}")
+    return _ACTIVATIONS[name]
+
+
+def _set_activation(mlps: list[nn.Module], name: str) -> None:
+    """mlx-vlm takes one activation, whatever the configuration says."""
+    activation = _activation(name)
+
+    def gated(mlp: nn.Module, _: Call, x: mx.array) -> mx.array:
+        return mlp.down_proj(activation(mlp.gate_proj(x)) * mlp.up_proj(x))
+
+    for mlp in mlps:
+        if "gate_proj" in mlp:
+            add_hook(mlp, partial(gated, mlp))
+        else:
+            setattr(mlp, "act_fn" if "act_fn" in mlp else "activation_fn", activation)
+
+
+def _correct_siglip(tower: nn.Module, vision: Config) -> Blocks:
+    tower.post_layernorm.eps = vision["layer_norm_eps"]
+    _set_activation([block.mlp for block in tower.encoder.layers], vision["hidden_act"])
+    add_hook(tower.encoder, lambda call, x, **_: call(x))  # Or it keeps every layer's output.
+    return tower.encoder.layers
+
+
+def _correct_idefics3(model: nn.Module, vision: Config, _: Any) -> Blocks:
+    def by_tiles(call: Call, tiles: mx.array, patch_attention_mask: mx.array, **_: Any) -> Any:
+        # mlx-vlm would attend to padding, and round the positions of whole tiles wrongly.
+        if not patch_attention_mask.all() or {*tiles.shape[1:3]} != {vision["image_size"]}:
+            raise ValueError("the processor's tiles do not have the vision encoder's size")
+        return (mx.concatenate([call(tile[None])[0] for tile in tiles]),)
+
+    add_hook(model.vision_model, by_tiles)
+    return _correct_siglip(model.vision_model, vision)
+
+
+def _correct_gemma3(model: nn.Module, vision: Config, code: Any) -> Blocks:
+    code.embedding_scale = lambda *_: 1.0  # It would divide by what the language model multiplies.
+    return _correct_siglip(model.vision_tower.vision_model, vision)
+
+
+def _correct_gemma4(model: nn.Module, vision: Config, _: Any) -> Blocks:
+    tower = model.vision_tower
+    blocks, embedder = tower.encoder.layers, tower.patch_embedder
+    _set_activation([block.mlp for block in blocks], vision["hidden_activation"])
+    for attention in (block.self_attn for block in blocks):
+        for norm in (attention.q_norm, attention.k_norm, attention._v_norm):
+            norm.eps = vision["rms_norm_eps"]
+
+    def look_up(positions: mx.array, padding: mx.array) -> mx.array:
+        """mlx-vlm multiplies with one-hot vectors, which take 200 MB."""
+        rows = embedder.position_embedding_table[mx.arange(2), mx.maximum(positions, 0)]
+        return mx.where(padding[..., None], 0, rows.sum(axis=-2))
+
+    vars(embedder)["_position_embeddings"] = look_up
+    # Its results can exceed the range of float16.
+    add_hook(
+        tower.pooler, lambda call, x, *rest, **named: call(x.astype(mx.float32), *rest, **named)
+    )
+    return blocks
+
+
+def _correct_qwen(model: nn.Module, vision: Config, _: Any) -> Blocks:
+    tower = model.vision_tower
+    _set_activation([block.mlp for block in tower.blocks], vision["hidden_act"])
+    tower.rotary_pos_emb.theta = vision.get("rope_parameters", {}).get("rope_theta", 10000.0)
+    if "ln_q" in tower.merger:  # Qwen2's always merges 2 by 2 patches.
+        sizes = model.config.text_config.hidden_size, tower.merger.ln_q.weight.size
+        tower.merger = type(tower.merger)(*sizes, vision["spatial_merge_size"])
+    return tower.blocks
+
+
+def _correct_mistral3(model: nn.Module, vision: Config, _: Any) -> Blocks:
+    tower, chosen = model.vision_tower.vision_model, model.vision_feature_layer
+    blocks = tower.transformer.layers
+    if not isinstance(chosen, int):
+        raise ModelRefused("mlx-vlm cannot join the outputs of several vision_feature_layer")
+    _set_activation([block.feed_forward for block in blocks], vision["hidden_act"])
+    model.multi_modal_projector.gelu = _activation(model.config.projector_hidden_act)
+    mx.eval(tower.patch_positional_embedding.inv_freq)  # Another thread could not.
+    # One image needs no mask, which would take up to 600 MB.
+    _module("pixtral.vision").generate_block_attention_mask = lambda *_: None
+    if chosen == -1:  # It would keep every layer's output.
+        add_hook(tower, lambda call, x, image_sizes, **_: [call(x, False, image_sizes)[:1]])
+    return blocks
+
+
+_FAMILIES: dict[str, tuple[str, str, Callable[[nn.Module, Config, Any], Blocks]]] = {
+    **dict.fromkeys(("idefics3", "smolvlm"), ("idefics3", "idefics3", _correct_idefics3)),
+    "gemma3": ("gemma3", "gemma3", _correct_gemma3),
+    "gemma4": ("gemma4", "gemma4_vision", _correct_gemma4),
+    "mistral3": ("mistral3", "pixtral", _correct_mistral3),
+    "qwen2_vl": ("qwen2_vl", "qwen2_vl", _correct_qwen),
+    "qwen2_5_vl": ("qwen2_5_vl", "qwen2_5_vl", _correct_qwen),
+    # All have the same encoder, and mlx-vlm's copy for qwen3_vl_moe swaps two activations.
+    **dict.fromkeys(
+        ("qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe"),
+        ("qwen3_vl", "qwen3_vl", _correct_qwen),
+    ),
+}
+"""By `model_type`: mlx-vlm's package, its name for the encoder, and the corrections."""
