@@ -76,11 +76,8 @@ class ImageCache:
                 wanted[sequence] = sequence.images_left[len(ready)]
         for key in reachable:
             self.sizes.move_to_end(key)
-        self._tickets = {
-            party: self._tickets.get(party, next(self._next_ticket))
-            for sequence in wanted
-            for party in _parties(sequence.request)
-        }
+        parties = dict.fromkeys(party for each in wanted for party in _parties(each.request))
+        self._tickets = {each: self._tickets.get(each, next(self._next_ticket)) for each in parties}
         needed = sum(self.sizes[key] for key in reachable)
         if self._job or not wanted or not self._fits(needed, len(reachable)):
             return None

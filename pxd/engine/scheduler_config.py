@@ -10,7 +10,6 @@ from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_SAMPLES
 
 MAX_STEP_TOKENS = 4096
-IMAGE_CACHE_BYTES = 64 << 20
 
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,7 +38,7 @@ class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
     state_blocks: int = 0
     """How many blocks a checkpoint fills, on the stage where that is most. Live state takes none:
     the stages have room for `max_running` states, snapshots for draft tokens included."""
-    image_cache_bytes: int = IMAGE_CACHE_BYTES
+    image_cache_bytes: int = 0
     """For the encodings of images on the first stage's host, beside the newest one."""
 
 

@@ -124,6 +124,8 @@ class VisionCost(msgspec.Struct, frozen=True):
     weight_bytes: Size
     working_bytes: Size
     """To encode the largest image beside a step, and to keep the embeddings of recent ones."""
+    cache_bytes: Size = 0
+    """The part of that for recent ones; see `SchedulerConfig.image_cache_bytes`."""
 
 
 class ModelCost(msgspec.Struct, frozen=True, kw_only=True):

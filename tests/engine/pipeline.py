@@ -1,5 +1,6 @@
 """A model of a pipeline that checks every step it is given and answers by arithmetic."""
 
+import dataclasses
 import random
 from collections.abc import Sequence
 
@@ -7,12 +8,13 @@ from msgspec.structs import replace
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.image_cache import ImageJob
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import NO_LIMITS, Scheduler
 from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.block_tables import BlockTables, move_keys
 from pxd.executors.mlx.block_mirror import BlockMirror
-from pxd.wire import SampledToken, SamplingParams, scored_tokens
+from pxd.wire import ImageSpan, SampledToken, SamplingParams, scored_tokens
 
 GREEDY = SamplingParams(temperature=0)
 EOS = 7
@@ -215,6 +217,59 @@ class SharingPipeline:
             if row.num_samples > 1:
                 self.num_draft_tokens[row.request] = row.num_samples - 1
         return sampled
+
+
+def image(start: int, count: int, content: int, *, bidirectional: bool = False) -> ImageSpan:
+    return ImageSpan(start, count, bytes([content]) * 32, bidirectional=bidirectional)
+
+
+def seen(tokens: Sequence[int], images: Sequence[ImageSpan]) -> list[int]:
+    """The tokens as the model gets them, with the content of images in the place of theirs."""
+    values = list(tokens)
+    for span in images:
+        values[span.start : span.end] = [9000 + span.digest[0]] * span.count
+    return values
+
+
+class VisionStage:
+    """Encodes images as a scheduler says, and puts them into its steps. An encoding takes a byte
+    for each token. Insists that no row needs another one, or ends in a bidirectional image."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._spans: dict[int, tuple[ImageSpan, ...]] = {}
+        self.encoded: dict[bytes, list[int]] = {}
+        self.job: ImageJob | None = None
+        self.done: list[tuple[int, int]] = []
+        """The request and index of each image that it has encoded."""
+
+    def begin(self) -> None:
+        if job := self._scheduler.next_image():
+            assert self.job is None
+            self.job, self.encoded = job, {key: self.encoded[key] for key in job.keep}
+
+    def finish(self) -> bool:
+        """Returns False if no image was being encoded."""
+        job, self.job = self.job, None
+        if job is not None:
+            span = job.request.images[job.index]
+            self.encoded[job.key] = seen(job.request.tokens, [span])[span.start : span.end]
+            self.done.append((job.request.number, job.index))
+            self._scheduler.image_cache.done(span.count)
+        return job is not None
+
+    def merge(self, step: PlannedStep) -> PlannedStep:
+        self._spans |= {new.request: new.images for new in step.new_requests}
+        tokens, first = list(step.tokens), 0
+        for row in step.rows:
+            end = row.position + row.count
+            for span in self._spans[row.request]:
+                assert not (span.bidirectional and span.start < end < span.end)
+                for position in range(max(span.start, row.position), min(span.end, end)):
+                    value = self.encoded[span.digest][position - span.start]
+                    tokens[first + position - row.position] = value
+            first += row.count
+        return dataclasses.replace(step, tokens=tokens)
 
 
 class LimitedScheduler(Scheduler):

@@ -44,7 +44,7 @@ class OffloadMachine(SchedulerMachine):
 
     @rule(family=st.integers(0, 2), shared=st.sampled_from([128, 192]), new=st.integers(1, 40))
     def a_family_comes_back(self, family: int, shared: int, new: int) -> None:
-        self.somebody_asks(family, shared, 1, new, None, 0, "a", None, scored=False)
+        self.somebody_asks(family, shared, 1, new, None, 0, "a", None, False, [new % 2] * 4)
 
     @rule()
     def all_goes_well_for_a_while(self) -> None:
@@ -79,7 +79,7 @@ class OffloadMachine(SchedulerMachine):
         if step is None:
             return
         self.check_limits(step)
-        self.pipeline.run(step, min(reached, len(self.pipeline.all) - 1))
+        self.pipeline.run(self.vision.merge(step), min(reached, len(self.pipeline.all) - 1))
         for lost in self.scheduler.step_failed(step.number):
             assert lost not in self.ended
             self.ended[lost] = "failed"
@@ -101,7 +101,7 @@ class OffloadMachine(SchedulerMachine):
             return True
         if self.offload.copying:
             # What was lost with the very last step goes out with somebody else's.
-            self.somebody_asks(9, 0, 1, 1, None, 0, "a", None, scored=False)
+            self.somebody_asks(9, 0, 1, 1, None, 0, "a", None, scored=False, contents=[])
             return True
         return False
 

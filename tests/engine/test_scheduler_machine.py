@@ -12,11 +12,32 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import NeverFits
 from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import QueueFull
-from pxd.wire import MAX_DRAFT_TOKENS, CacheLimits, Generate, SampledToken, SamplingParams, Score
+from pxd.wire import (
+    MAX_DRAFT_TOKENS,
+    CacheLimits,
+    Generate,
+    ImageSpan,
+    SampledToken,
+    SamplingParams,
+    Score,
+)
 
-from .pipeline import EOS, LimitedScheduler, Oracle, Pipeline, SharingPipeline, answer, request
+from .pipeline import (
+    EOS,
+    LimitedScheduler,
+    Oracle,
+    Pipeline,
+    SharingPipeline,
+    VisionStage,
+    answer,
+    image,
+    request,
+    seen,
+)
 
 MAX_WAITING = 12
+IMAGES = ((10, 30), (41, 40), (81, 47), (150, 40))
+"""The start and the tokens of those that a prompt has if it is long enough."""
 
 
 class SchedulerMachine(RuleBasedStateMachine):
@@ -44,7 +65,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.begin_with(config, SharingPipeline(blocks) if shares else Pipeline(capacity=blocks))
 
     def begin_with(self, config: SchedulerConfig, pipeline) -> None:
-        self.scheduler = LimitedScheduler(replace(config, max_waiting=MAX_WAITING), Oracle)
+        limited = replace(config, max_waiting=MAX_WAITING, image_cache_bytes=60)
+        self.scheduler = LimitedScheduler(limited, Oracle)
+        self.vision = VisionStage(self.scheduler)
         self.pipeline = pipeline
         self.flying: deque[tuple[int, list[SampledToken]]] = deque()
         self.members: dict[int, set[int]] = {}
@@ -68,13 +91,19 @@ class SchedulerMachine(RuleBasedStateMachine):
         source=st.sampled_from(["a", "b"]),
         timeout=st.none() | st.integers(1, 30),
         scored=st.booleans(),
+        contents=st.lists(st.integers(0, 2), max_size=len(IMAGES)),
     )
     def somebody_asks(
-        self, family, shared, own, new, eos, priority, source, timeout, scored
+        self, family, shared, own, new, eos, priority, source, timeout, scored, contents
     ) -> None:
         number = len(self.prompts)
         tokens = [family * 1000 + i for i in range(shared)] + [number + 5000] * own
         given = tuple(tokens[1:]) if scored else ()
+        images = tuple(
+            image(start, count, content, bidirectional=family == 1)
+            for (start, count), content in zip(IMAGES, contents, strict=False)
+            if start + count < len(tokens) - len(given)
+        )
         asked = request(
             number,
             tokens[: len(tokens) - len(given)],
@@ -84,6 +113,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             eos=frozenset({EOS}),
             priority=priority,
             source=source,
+            images=images,
             deadline=float("inf") if timeout is None else self.now + timeout,
         )
         full = self.scheduler.waiting >= MAX_WAITING
@@ -99,7 +129,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             assert not never
             assert not full
             stops = eos is not None and eos < new
-            self.prompts[number] = tokens, new, eos if stops else None
+            self.prompts[number] = seen(tokens, images), new, eos if stops else None
             self.answers[number] = []
             self.given[number] = given
             if stops:
@@ -155,12 +185,29 @@ class SchedulerMachine(RuleBasedStateMachine):
         for _ in range(count):
             step = self.scheduler.schedule()
             if step is None:
-                return
-            assert len(step.tokens) <= self.scheduler.config.step_tokens
+                break
+            # One bidirectional image may exceed the budget.
+            has_any = any(span.bidirectional for spans in self.spans(step) for span in spans)
+            assert len(step.tokens) <= self.scheduler.config.step_tokens + 47 * has_any
             self.check_limits(step)
             self.members[step.number] = {row.request for row in step.rows}
-            self.flying.append((step.number, self.pipeline.run(step)))
+            self.flying.append((step.number, self.pipeline.run(self.vision.merge(step))))
             assert len(self.flying) <= self.scheduler.config.max_in_flight
+        self.vision.begin()
+
+    def spans(self, step: PlannedStep) -> list[tuple[ImageSpan, ...]]:
+        return [self.scheduler._running[row.request].images for row in step.rows]
+
+    @precondition(lambda self: self.vision.job)
+    @rule(fails=st.sampled_from([False, False, False, True]))
+    def the_encoder_ends(self, fails: bool) -> None:
+        job = self.vision.job
+        if fails:
+            self.vision.job = None
+            self.scheduler.image_cache.failed()
+            if self.scheduler.cancel(job.request.number):
+                self.ended[job.request.number] = "failed"
+        self.vision.finish()
 
     @precondition(lambda self: self.prompts)
     @rule(which=st.integers(0, 1000))
@@ -232,7 +279,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             return
         for _ in range(20_000):
             self.steps_are_sent(8)
-            if not self.something_happens():
+            if not (self.something_happens() or self.vision.finish()):
                 break
         assert not self.scheduler.requests, "somebody starves"
         assert self.scheduler.kv_cache.pool.used == 0

@@ -2,7 +2,7 @@
 
 Its engine does what the pipeline name of a step says: ``echo``, ``sleep:SECONDS``, ``exit:CODE``,
 ``reject``, ``starve``, ``forward``; ``copy`` reports a copy, ``quant`` forwards in the coding said
-last.
+last. Its vision encoder does what the name of an image's array says.
 """
 
 import os
@@ -11,6 +11,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
 
 from pxd.cluster.records import Device
 from pxd.executors import worker
@@ -27,7 +30,9 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
+from pxd.executors.runner import RunnerConfig
 from pxd.lean_imports import without_torch
+from pxd.models.image_inputs import ImageInputs
 from pxd.process.scratch import own_directory
 from pxd.wire import ActivationQuant, Buffer, CopyDone, Step, Tensor
 
@@ -37,6 +42,8 @@ class FakeEngine:
 
     def __init__(self, report: Report) -> None:
         self.report = report
+        self.encoded_images: dict[bytes, np.ndarray] = {}
+        self.may_encode = threading.Event()
         self.quant: ActivationQuant | None = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
@@ -51,14 +58,31 @@ class FakeEngine:
         if spec.path == "/slow":
             progress(0.1)
             time.sleep(600)
+        if spec.path == "/vision":
+            config = RunnerConfig(True, True, 1, 4, encode_image=self.encode_image)
+            self.runner = SimpleNamespace(config=config)
         for done in (0.25, 0.5, 2.0):
             progress(done)
         return StageInfo(kv_tokens=spec.kv_bytes)
+
+    def encode_image(self, inputs: ImageInputs) -> np.ndarray:
+        [(action, array)] = inputs.arrays.items()
+        if action == "wait":
+            self.may_encode.wait()
+        elif action == "starve":
+            raise RuntimeError("CUDA out of memory")
+        elif action == "hang":
+            time.sleep(600)
+        elif action == "crash":
+            raise KeyError("pixel_values")
+        return array.numpy()
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
         action, _, argument = step.pipeline.partition(":")
         if action == "sleep":
             time.sleep(float(argument))
+        elif action == "let-encode":
+            self.may_encode.set()
         elif action == "exit":
             print("about to leave", file=sys.stderr, flush=True)
             os._exit(int(argument))

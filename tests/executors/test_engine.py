@@ -29,6 +29,7 @@ from pxd.wire import (
     Buffer,
     CopyDone,
     DType,
+    ImageSpan,
     NewBlocks,
     NewRequest,
     OffloadedBlocks,
@@ -166,6 +167,31 @@ def test_what_is_sampled_follows_from_all_positions_before() -> None:
     # The second was a draft token, and rejected.
     assert driven.step([(1, 71, [7], 1)]) == (30,)
     assert driven.refused([(1, 71, [7], 1)]).code == "bad-step"
+
+
+KEY = bytes(32)
+
+
+@pytest.mark.parametrize(
+    ("images", "reason"),
+    [
+        ((ImageSpan(1, 2, KEY), ImageSpan(2, 2, KEY)), "overlap"),
+        ((ImageSpan(3, 2, KEY), ImageSpan(0, 2, KEY)), "out of order"),
+        ((ImageSpan(4, 2, KEY, bidirectional=True),), "ends inside"),
+        ((ImageSpan(1, 3, KEY),), "no encoding"),
+        ((ImageSpan(4, 2, b"x" * 32),), "no encoding"),
+    ],
+)
+def test_a_step_with_wrong_images_is_rejected(images: tuple[ImageSpan, ...], reason: str) -> None:
+    driven, rows = Driven(), [(1, 0, [1] * 5, 0)]
+    assert "cannot take" in driven.refused(rows, **opened(1, 0, images=images)).reason
+    driven.runner.config = driven.runner.config._replace(takes_images=True)
+    driven.engine.encoded_images[KEY] = np.zeros((1, 2, 1), np.float32)
+    rejected = driven.refused(rows, **opened(1, 0, images=images))
+    assert (rejected.code, rejected.requests) == ("bad-step", (1,))
+    assert reason in rejected.reason
+    later = ImageSpan(5, 2, b"x" * 32)
+    assert driven.step(rows, **opened(1, 0, images=(ImageSpan(3, 2, KEY), later))) == ()
 
 
 def test_a_prefix_stays_where_it_is_or_is_copied() -> None:

@@ -1,5 +1,6 @@
 """The daemon's side of a worker, against a real process with a fake engine in it."""
 
+import math
 import os
 import signal
 import subprocess
@@ -8,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import psutil
 import pytest
 import trio
@@ -16,6 +18,7 @@ import trio.testing
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
 from pxd.executors.watchdog import StepWatchdog
 from pxd.executors.worker_process import WorkerExecutor, open_executor
+from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
 from pxd.wire import BlockCopy, Nack, Row, Sampled, SampledToken, Step, Tensor
@@ -79,6 +82,43 @@ async def test_copies_are_reported_besides_the_replies() -> None:
                 assert result.step == number
             events = [(await executor.offload.receive()).event for _ in range(20)]
     assert sorted(events) == list(range(100, 120))
+
+
+async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    fine = np.ones((1, 2, 1 << 21), np.float32)  # larger than a frame's header may be
+
+    async def encode(key: int, action: str = "", values: Any = fine, keep: str = "") -> bool:
+        inputs = ImageInputs((7, 7), {action: ImageArray.of(values)})
+        kept = tuple(bytes([int(each)]) * 32 for each in keep)
+        result = await executor.encode_image(bytes([key]) * 32, inputs, kept)
+        assert result.nbytes == fine.nbytes
+        return result.reused
+
+    monkeypatch.setattr("pxd.executors.worker_process.POLL_INTERVAL_S", 0.02)
+    with trio.fail_after(DEADLINE_S):
+        async with fake_executor(watchdog=StepWatchdog(min_s=5)) as executor:
+            with pytest.raises(ExecutorError, match="no vision encoder"):
+                await encode(1)
+            await executor.load(LoadSpec(path="/vision", start=0, end=1), lambda _: None)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(encode, 1, "wait")
+                await trio.testing.wait_all_tasks_blocked()
+                assert isinstance(await run_step(executor, make_step("echo"), BODY), Sampled)
+                assert executor.encoding_until == math.inf
+                nursery.cancel_scope.cancel()
+            await run_step(executor, make_step("let-encode"), BODY)
+            assert [await encode(2, keep="1"), await encode(1), await encode(2)] == [0, 1, 0]
+            for action, values, message in [
+                ("starve", np.ones(1), "ran out of memory"),
+                ("crash", np.ones(1), "KeyError: 'pixel_values'"),
+                ("", np.full((1, 2, 3), np.nan), "NaN"),
+                ("", np.ones((1, 3, 2)), r"\(1, 3, 2\) for 2 tokens"),
+            ]:
+                with pytest.raises(ExecutorError, match=message):
+                    await encode(3, action, values)
+            monkeypatch.setattr("pxd.executors.worker_process.image_limit", lambda _: 0.1)
+            with pytest.raises(ExecutorDied, match="vision encoder took more than"):
+                await encode(3, "hang", np.ones(1))
 
 
 async def test_a_wire_quant_applies_to_later_steps() -> None:

@@ -9,7 +9,7 @@ from pxd.planning.model import MAX_SIZE, VisionCost
 MAX_IMAGE_TOKENS = 4096
 """Larger images are scaled down where the processor has a limit of pixels, as Qwen's has. It is
 also llama.cpp's default. Qwen's own limit is four times as high, and so is the memory for it."""
-ENCODED_IMAGES = 4
+ENCODED_IMAGES, MIN_CACHE_BYTES = 4, 16 << 20
 """Executors keep the embeddings of so many images of the largest size, or of more small ones."""
 
 PIXEL_COPIES = 3
@@ -44,9 +44,11 @@ def vision_cost(
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
     activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element
     embeddings = (1 + deepstack) * tokens * text * _FLOAT32
+    cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
     return VisionCost(
         weight_bytes=min(stored or weights * element, MAX_SIZE),
-        working_bytes=min(inputs + activations + (1 + ENCODED_IMAGES) * embeddings, MAX_SIZE),
+        working_bytes=min(inputs + activations + embeddings + cache, MAX_SIZE),
+        cache_bytes=min(cache, MAX_SIZE),
     )
 
 

@@ -428,6 +428,7 @@ class Head:
             max_running=_max_running(state),
             step_tokens=state.step_tokens,
             step_samples=state.step_samples,
+            image_cache_bytes=self._images.cache_bytes,
             root=" ".join((self.pipeline.id, *state.wire_settings)).encode(),
         )
         self._scheduler, now = Scheduler(config), trio.current_time()

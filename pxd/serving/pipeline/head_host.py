@@ -59,7 +59,7 @@ class HeadHost:
     def apply(self, plan: Plan) -> None:
         """Apply a new plan: keep the heads that it still needs, close others, start new ones."""
         wanted = {
-            pipeline.id: (pipeline, model.name)
+            pipeline.id: (pipeline, model)
             for model in plan.models
             for pipeline in model.all_pipelines
             if pipeline.head == self._network.peer_id
@@ -67,10 +67,10 @@ class HeadHost:
         for key in self._heads.keys() - wanted.keys():
             self._heads.pop(key).cancel_scope.cancel()
         for key in wanted.keys() - self._heads.keys():
-            pipeline, model_name = wanted[key]
-            waited = self._metrics.queue.labels(model_name).observe
-            encoded = self._metrics.images_encoded.labels(model_name).inc
-            images = ImageRunner(model_name, pipeline, self._stages, encoded)
+            pipeline, model = wanted[key]
+            waited = self._metrics.queue.labels(model.name).observe
+            encoded = self._metrics.images_encoded.labels(model.name).inc
+            images = ImageRunner(model, pipeline, self._stages, encoded)
             head = self._heads[key] = Head(pipeline, self._stages, self._outbox, waited, images)
             self._nursery.start_soon(head.run)
 

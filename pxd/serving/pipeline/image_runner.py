@@ -3,12 +3,13 @@
 from collections.abc import Callable
 
 from pxd.chat.tokenizer_process import TokenizerStopped
-from pxd.cluster.plans import PipelinePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.image_cache import ImageJob
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageInputs
 from pxd.p2p.network import NetworkError
+from pxd.planning.cost.vision import MIN_CACHE_BYTES
 from pxd.serving.pipeline.image_files import fetch_image
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.wire import Failure, FailureCode
@@ -26,10 +27,17 @@ class ImageRunner:
     """Serves one pipeline of `model`. Calls `encoded` whenever its vision encoder has run."""
 
     def __init__(
-        self, model: str, pipeline: PipelinePlan, stages: StageHost, encoded: Callable[[], None]
+        self,
+        model: ModelPlan,
+        pipeline: PipelinePlan,
+        stages: StageHost,
+        encoded: Callable[[], None],
     ) -> None:
-        self._model, self._pipeline, self._stages = model, pipeline, stages
+        self._model, self._pipeline, self._stages = model.name, pipeline, stages
         self._encoded = encoded
+        vision = model.basis.inputs.model.vision if model.basis else None
+        self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
+        """The memory that the plan has for recent encodings."""
 
     async def encode(self, job: ImageJob, ingress: str, request: str, tenant: str) -> int:
         """Return the bytes of the encoding. `ingress` knows the job's request as `request`. Raises

@@ -47,12 +47,14 @@ WAYS = CAUSES | {
 class Watched:
     """A head, and the books about it. Time only passes when it is told to."""
 
+    cache_bytes = 0
+
     def __init__(self, clock: MockClock) -> None:
         self.clock = clock
         self.flying: deque[Step] = deque()
         self.waits: list[float] = []
         self.settings = Settings(data_dir=Path("/nonexistent"), name="a")
-        self.head = Head(PIPELINE, self, self, self.waits.append, None)  # type: ignore[arg-type]
+        self.head = Head(PIPELINE, self, self, self.waits.append, self)  # type: ignore[arg-type]
         self.members = {
             stage.node: Member(NodeRecord(id=stage.node, name=stage.node, stages=(READY,)))
             for stage in STAGES

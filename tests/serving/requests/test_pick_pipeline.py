@@ -9,7 +9,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.serving.requests.candidates import pick_pipeline
 from pxd.serving.requests.choose_pipeline import Router, RoutingHints
-from pxd.serving.requests.generation import NotReady
+from pxd.serving.requests.generation import InvalidRequest, NotReady
 
 NODES = ("a", "b", "c")
 MODEL = ModelPlan(
@@ -61,6 +61,18 @@ def pick(
 ) -> str:
     hints = RoutingHints(failures=failures or {})
     return pick_pipeline(router or Router(), model, seen, hints, tokens=tokens, now=0.0).head
+
+
+def test_images_go_only_where_all_stages_take_them() -> None:
+    seen, hints = members(running={"b": 9}), RoutingHints(has_images=True)
+    with pytest.raises(InvalidRequest, match="cannot see images with the executor on a, the"):
+        pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
+    stages = (replace(seen["b"].record.stages[0], takes_images=True),)
+    seen["b"] = FakeMember(replace(seen["b"].record, stages=stages), "alive")
+    assert pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0).head == "b"
+    seen["b"] = seen["b"]._replace(state="dead")
+    with pytest.raises(NotReady, match="not ready for images: b is offline"):
+        pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
 
 
 def test_the_least_loaded_replica_is_taken_and_of_equals_who_served_least() -> None:
