@@ -14,20 +14,25 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
 from pxd.executors.array_ops import Array
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
+from pxd.models.image_inputs import ImageArray
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, when_gone
-from pxd.wire import ActivationQuant, Buffer, DType, Row, Tensor
+from pxd.wire import ActivationQuant, Buffer, DType, Limits, Row, Tensor
 
 log = logging.getLogger("pxd.executors")
 
 ResultT = TypeVar("ResultT")
+
+_LIMITS = Limits(header=1 << 31)
+"""A header holds the embeddings of a step's image tokens."""
 
 
 class RankRunner(ModelRunner, Protocol):
@@ -54,6 +59,21 @@ class _Forward(msgspec.Struct, frozen=True, tag="forward"):
     block_tables: list[list[int]]
     tensor: Tensor  # the framing finds the size of the body under this name
     pooled: tuple[int, ...] = ()
+    images: dict[str, ImageArray | None] = {}  # the fields of `BatchImages`
+
+    @classmethod
+    def of(cls, batch: ForwardBatch) -> "_Forward":
+        arrays = vars(batch.images) if batch.images else {}
+        images = {name: None if a is None else ImageArray.of(a) for name, a in arrays.items()}
+        tables = batch.block_tables.tolist()
+        return cls(batch.rows, tables, batch.inputs, tuple(batch.pooled), images)
+
+    def batch(self, body: Buffer) -> ForwardBatch:
+        arrays: dict[str, Any] = {name: a and a.numpy().copy() for name, a in self.images.items()}
+        images = BatchImages(**arrays) if arrays else None
+        return ForwardBatch.build(
+            self.rows, self.block_tables, self.tensor, body, self.pooled, images
+        )
 
 
 class _CopyBlocks(msgspec.Struct, frozen=True, tag="copy"):
@@ -86,8 +106,7 @@ class RankGroup:
 
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Run a batch on all ranks; the shapes are those of `ForwardOutput`."""
-        call = _Forward(batch.rows, batch.block_tables.tolist(), batch.inputs, tuple(batch.pooled))
-        return self._on_all(call, batch.body, lambda: self._local.forward(batch))
+        return self._on_all(_Forward.of(batch), batch.body, lambda: self._local.forward(batch))
 
     def input_width(self, dtype: DType) -> int:
         return self._local.input_width(dtype)
@@ -142,7 +161,7 @@ def _start_rank(rank: int, load: _Load, shared_fds: Sequence[int]) -> FrameSocke
             stdin=subprocess.DEVNULL,
         )
     when_gone(ours, lambda: _die(f"rank {rank} is gone"))
-    frames = FrameSocket(ours, msgspec.msgpack.Decoder(_Ready))
+    frames = FrameSocket(ours, msgspec.msgpack.Decoder(_Ready), _LIMITS)
     frames.send(load)
     return frames
 
@@ -158,7 +177,7 @@ def serve(descriptor: int) -> int:
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
     connection = socket.socket(fileno=descriptor)
     exit_with_parent(connection)
-    frames: FrameSocket[_Call] = FrameSocket(connection, msgspec.msgpack.Decoder(_Call))
+    frames: FrameSocket[_Call] = FrameSocket(connection, msgspec.msgpack.Decoder(_Call), _LIMITS)
     runner: RankRunner | None = None
     while True:
         try:
@@ -170,8 +189,8 @@ def serve(descriptor: int) -> int:
                 load_rank: LoadRank = getattr(importlib.import_module(module), function)
                 runner = load_rank(options)
                 frames.send(_Ready(runner.kv_cache.num_blocks))
-            case _Forward(rows, block_tables, inputs, pooled) if runner is not None:
-                runner.forward(ForwardBatch.build(rows, block_tables, inputs, body, pooled))
+            case _Forward() if runner is not None:
+                runner.forward(call.batch(body))
             case _CopyBlocks(pairs) if runner is not None:
                 runner.kv_cache.copy_blocks(pairs)
             case _:

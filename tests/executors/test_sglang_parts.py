@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.sglang import describe as describe_module
@@ -23,7 +24,7 @@ from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.config import read_json
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.weights.safetensors import read_header
-from pxd.wire import Row
+from pxd.wire import ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded
 
 
@@ -79,6 +80,18 @@ def test_draft_tokens_are_decoded_unless_layers_are_recurrent() -> None:
     ]
     passes = split_batch(batch, recurrent=True)
     assert [(part.is_decode, part.requests) for part in passes] == [(False, [0]), (True, [1])]
+
+
+def test_the_tokens_of_images_are_extended_and_keep_their_embeddings() -> None:
+    rows = [Row(0, 9, 1, 1), Row(1, 7, 1, 1), Row(2, 1, 3, 0)]
+    span = ImageSpan(2, 6, bytes(32), rows=2, columns=3)
+    encoded = {span.digest: np.arange(6, dtype=np.float32).reshape(1, 6, 1)}
+    images = BatchImages.of(rows, [[span]] * 3, encoded)
+    extend, decode = split_batch(ForwardBatch.build(rows, [[0], [1], [2]], images=images))
+    assert (decode.requests, decode.rope_positions.tolist()) == ([0], [[6]] * 3)
+    assert extend.rope_positions.tolist() == [[2, 1, 2, 2], [3, 1, 2, 2], [4, 1, 2, 3]]
+    assert (decode.image_tokens.tolist(), extend.image_tokens.tolist()) == ([], [0, 2, 3])
+    assert images.embeddings[0, extend.embedding_rows, 0].tolist() == [5, 0, 1]
 
 
 def test_blocks_lie_behind_the_first_page() -> None:

@@ -33,7 +33,9 @@ from pxd.executors.protocol import (
 from pxd.executors.worker_messages import (
     Describe,
     Described,
+    EncodeImageInputs,
     Failed,
+    ImageEncoded,
     Load,
     Loaded,
     LoadProgress,
@@ -43,6 +45,7 @@ from pxd.executors.worker_messages import (
     WorkerReply,
     reply_decoder,
 )
+from pxd.models.image_inputs import ImageInputs
 from pxd.process import scratch
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import ActivationQuant, Buffer, CopyDone, Nack, OffloadedBlocks, Sampled, Step
@@ -151,6 +154,15 @@ class RemoteEngine:
             case Step():
                 return reply.tensor, answer
         raise AssertionError(reply)
+
+    def encode_image(self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]) -> int:
+        """Returns the bytes of its embeddings."""
+        body = msgspec.msgpack.encode(inputs)
+        self._frames.send(EncodeImageInputs(size=len(body), key=key, keep=keep), body)
+        reply, _ = self._answer(lambda _: None)
+        assert isinstance(reply, ImageEncoded)
+        assert not reply.failure
+        return reply.nbytes
 
     def set_wire_quant(self, quant: ActivationQuant | None) -> None:
         self._frames.send(SetWireQuant(quant))

@@ -10,11 +10,13 @@ import pytest
 import torch
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
+from pxd.wire import ModelVariant
 from tests.executors.pipeline import Pipeline
 from tests.sglang import as_gpu
 from tests.sglang.remote import Prepare, RemoteEngine
 from tests.sglang.stages import KV_BYTES, Reference
 from tests.torch_models import make_torch_model
+from tests.vision_models import make_vision_model
 
 PROMPT = list(range(30, 50))
 DECODE = "kernels.ops.attention.decode_attention:decode_attention_fwd"
@@ -22,8 +24,8 @@ EXTEND = "kernels.ops.attention.extend_attention:extend_attention_fwd"
 DELTA = "srt.layers.attention.linear.kernels.gdn_triton:chunk_gated_delta_rule"
 
 
-def load(engine: RemoteEngine, path: Path, start: int, end: int) -> StageInfo:
-    spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=KV_BYTES)
+def load(engine: RemoteEngine, path: Path, start: int, end: int, **more: Any) -> StageInfo:
+    spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=KV_BYTES, **more)
     return engine.load(spec, lambda _: None)
 
 
@@ -58,6 +60,37 @@ def test_a_wrong_kernel_is_refused(
         pytest.raises(ExecutorError, match=words),
     ):
         load(engine, path, 1, 3)
+
+
+def without_rows(right: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda values, section: right(values[[0, 0, 2]], section)
+
+
+def without_embeddings(runner: Any) -> Any:
+    runner._extend_forward_kwargs = lambda self, _batch, proxy: self._pp_kwargs(proxy)
+    return runner
+
+
+@pytest.mark.parametrize(
+    ("part", "fault", "words"),
+    [
+        ("srt.layers.rotary_embedding.mrope:apply_interleaved_rope", without_rows, "M-RoPE"),
+        ("srt.model_executor.model_runner:ModelRunner", without_embeddings, "embeddings of an"),
+    ],
+    ids=["positions", "embeddings"],
+)
+def test_a_fault_that_only_images_meet_is_refused_unless_vision_is_off(
+    part: str, fault: Any, words: str, tmp_path: Path
+) -> None:
+    path = make_vision_model("qwen3_5", tmp_path / "model")
+    prepare = as_gpu.as_gpu, partial(as_gpu.replace, part, fault)
+    with (
+        closing(RemoteEngine(prepare=prepare)) as engine,
+        pytest.raises(ExecutorError, match=words),
+    ):
+        load(engine, path, 0, 2)
+    with closing(RemoteEngine(prepare=prepare)) as engine:
+        assert not load(engine, path, 0, 2, variant=ModelVariant(vision=False)).takes_images
 
 
 def capture_runs_out_of_memory() -> None:

@@ -58,7 +58,7 @@ def read_config(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> 
     whole = read_json(source / "config.json")
     if isinstance(whole.get("quantization"), dict):
         raise ModelRefused("it is quantised in MLX's format, which SGLang cannot read")
-    config = _language_model(whole)
+    config = _language_model(whole, checkpoint.tied)
     kind = str(config.get("model_type"))
     if kind not in ARCHITECTURES:
         why = _WHY_NOT.get(kind, "pxd has not been tested with SGLang's code for it")
@@ -77,11 +77,14 @@ def read_config(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> 
     return {**config, "architectures": [ARCHITECTURES[kind][1]]}
 
 
-def _language_model(whole: Config) -> Config:
+def _language_model(whole: Config, tied: bool) -> Config:
     config = whole
     if isinstance(whole.get("text_config"), dict):
-        shared = ("quantization_config", "tie_word_embeddings")
-        config = whole["text_config"] | {name: whole[name] for name in shared if name in whole}
+        # Mistral 3 may say that it is tied, though its files have an `lm_head` of its own.
+        may_tie = any(part.get("tie_word_embeddings") for part in (whole, whole["text_config"]))
+        config = whole["text_config"] | {"tie_word_embeddings": tied and may_tie}
+        if "quantization_config" in whole:
+            config["quantization_config"] = whole["quantization_config"]
     if config.get("model_type") == "kimi_k2":
         config = config | {"model_type": "deepseek_v3"}
     if factor := (config.get("rope_parameters") or {}).get("partial_rotary_factor"):

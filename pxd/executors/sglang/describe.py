@@ -9,6 +9,7 @@ import torch
 from pxd.executors.checkpoints import context_of, describe_with, open_checkpoint
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.sglang.architectures import read_config
+from pxd.executors.sglang.images import accepted_vision
 from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import quantization_of
@@ -27,6 +28,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     check_version()
     checkpoint = open_checkpoint(path, variant)
     read_config(path, checkpoint, variant)
+    accepted_vision(path, checkpoint, variant)
     return describe_accepted(path, checkpoint)
 
 

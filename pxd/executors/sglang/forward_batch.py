@@ -7,6 +7,7 @@ import numpy as np
 import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.sglang.passes import SglangPass
 
 
@@ -22,6 +23,8 @@ class PassTensors(NamedTuple):
     sampled: torch.Tensor
     logits_rows: torch.Tensor
     new_pages: torch.Tensor
+    rope_positions: torch.Tensor
+    image_tokens: torch.Tensor
     state_slots: torch.Tensor  # (seqs,), or empty without state
 
     @classmethod
@@ -34,8 +37,15 @@ class PassTensors(NamedTuple):
         return cls(*(each.clone() for each in joined.split([len(each) for each in arrays])))
 
 
-def forward_batch(runner: Any, part: SglangPass, tensors: PassTensors, ids: torch.Tensor) -> Any:
-    """Do what SGLang's `ForwardBatch.init_new` does for text; `ids` are int64 ``(tokens,)``."""
+def forward_batch(
+    runner: Any,
+    part: SglangPass,
+    tensors: PassTensors,
+    ids: torch.Tensor,
+    images: BatchImages | None,
+) -> Any:
+    """Do what SGLang's `ForwardBatch.init_new` does; `ids` are int64 ``(tokens,)``, and `images`
+    those of the whole batch."""
     from sglang.srt.model_executor import forward_batch_info as info
     from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
@@ -58,9 +68,16 @@ def forward_batch(runner: Any, part: SglangPass, tensors: PassTensors, ids: torc
     )
     runner.kv_index_translator.own_plan(batch).bind(batch, runner.kv_index_translator)
     batch._init_num_token_non_padded(device=ids.device, is_draft_worker=False)
-    if getattr(runner.model, "is_mrope_enabled", False):
+    if len(tensors.rope_positions):
+        batch.mrope_positions = tensors.rope_positions.view(3, -1)
+    elif getattr(runner.model, "is_mrope_enabled", False):
         # Text has the same position in time, height and width.
         batch.mrope_positions = tensors.positions.repeat(3, 1)
+    if images is not None and images.embeddings is not None and len(part.image_tokens):
+        # Not `input_embeds`, which SGLang rounds to bf16 whatever the model's dtype is.
+        embeddings = torch.from_numpy(images.embeddings[0, part.embedding_rows])
+        batch.replace_embeds = embeddings.to(ids.device, runner.dtype)
+        batch.replace_positions = tensors.image_tokens
     if not part.is_decode:
         query_lens = tensors.query_lens.int()
         batch.req_pool_indices_cpu = torch.arange(1, count + 1)

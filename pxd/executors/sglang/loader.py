@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import torch
+from msgspec.structs import replace
 
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.checkpoints import explained, read_checkpoint
@@ -17,12 +18,15 @@ from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.architectures import import_sglang, read_config
 from pxd.executors.sglang.describe import describe_accepted
+from pxd.executors.sglang.images import accepted_vision, with_mrope
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.stage_view import make_view
 from pxd.executors.sglang.trial import compute_reference, try_stage
 from pxd.executors.sglang.weights import check_headers, check_written, watching_weights
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.device import free_memory
+from pxd.executors.torch.vision_encoder import TorchVisionEncoder
+from pxd.models.vision import read_vision_cost
 from pxd.process.scratch import own_directory
 
 
@@ -35,6 +39,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     source, checkpoint, size = Path(spec.path), read_checkpoint(spec), spec.tensor_parallel
     config = read_config(source, checkpoint, spec.variant)
     description = describe_accepted(source, checkpoint)
+    vision = accepted_vision(source, checkpoint, spec.variant)
+    if vision is not None and vision.mrope:
+        config = with_mrope(config, source)
     own = slice(spec.start, spec.end)
     sizes = CacheSizes(
         sum(description.kv_bytes_per_token[own]),
@@ -51,15 +58,20 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     device = torch.device(runtime.choose_device(size))
     # All ranks have equal shares, and their GPUs are usually alike.
     share = -(-stage_bytes(checkpoint, spec.start, spec.end) // size)
-    check_fits(share, free_memory(device), ADVICE)
     with explained(spec), tempfile.TemporaryDirectory(dir=own_directory()) as view:
+        encoder, encoding_bytes = None, 0
+        if vision is not None and spec.start == 0:
+            # On the GPU of rank 0, whose pools then leave room for it.
+            encoder = TorchVisionEncoder(source, checkpoint, device)
+            encoding_bytes = read_vision_cost(source, vision).working_bytes
+        check_fits(share, free_memory(device), ADVICE)
         check_headers(source, checkpoint, spec.start, spec.end)
         make_view(source, Path(view), checkpoint, spec.start, spec.end, config)
         reference = compute_reference(spec, checkpoint)
         progress(0.1)
         # Never closed: ranks may meet again when they first need another kind of connection.
         rendezvous = _memory_file()
-        first = runtime.RankSpec(
+        common = runtime.RankSpec(
             source=spec.path,
             view=view,
             model_type=config["model_type"],
@@ -72,15 +84,18 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             kv_bytes=spec.kv_bytes,
             min_working_bytes=spec.min_working_bytes,
             reference=reference,
+            vision=vision,
             rendezvous_fd=rendezvous,
             size=size,
         )
-        ranks = [
-            msgspec.msgpack.encode(msgspec.structs.replace(first, rank=n)) for n in range(size)
-        ]
-        runner = (
+        specs = [replace(common, min_working_bytes=spec.min_working_bytes + encoding_bytes)]
+        specs += [replace(common, rank=rank) for rank in range(1, size)]
+        ranks = [msgspec.msgpack.encode(each) for each in specs]
+        runner: RankGroup | SglangRunner = (
             RankGroup(load_rank, ranks, [rendezvous]) if size > 1 else load_rank(ranks[0], progress)
         )
+    if encoder is not None:
+        runner.config = runner.config._replace(encode_image=encoder.encode)
     progress(1.0)
     return runner
 

@@ -17,6 +17,8 @@ from pxd.wire import MAX_DRAFT_TOKENS
 MAX_SEQS = 128
 """The max sequences in a pass. Each takes a row of SGLang's slot table, as wide as the context."""
 
+_NONE: Indices = np.empty(0, np.int64)
+
 
 class SglangPass(NamedTuple):
     """One run of the model; all arrays are int64. SGLang keeps its first page for padding, so
@@ -32,6 +34,9 @@ class SglangPass(NamedTuple):
     page_tables: Indices  # (seqs, max pages): the pages up to each sequence's end, then zeros
     sampled: Indices  # (samples,): the tokens of this pass whose logits are needed
     logits_rows: Indices  # (samples,): their places in `ForwardBatch.logits_indices`
+    rope_positions: Indices  # (3, tokens), or empty if all three are `positions`
+    image_tokens: Indices  # (n,): the tokens of this pass whose embeddings come from images
+    embedding_rows: Indices  # (n,): their places in `BatchImages.embeddings`
 
     @property
     def new_pages(self) -> Indices:
@@ -44,16 +49,17 @@ def split_batch(
     batch: ForwardBatch, max_seqs: int = MAX_SEQS, *, recurrent: bool = False
 ) -> list[SglangPass]:
     """The passes of at most `max_seqs` sequences, in the order in which to run them. The tokens of
-    `pooled` requests are extended, because a graph does not reveal its hidden states."""
+    `pooled` requests are extended, because a graph does not reveal its hidden states. So are those
+    of images, because decoding takes no embeddings."""
     # The rows of one request continue each other.
     tokens: dict[int, list[int]] = {}
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
         tokens.setdefault(row.request, []).extend(range(start, start + row.count))
-    sampled = set(batch.logits_indices.tolist())
+    decodable = {*batch.logits_indices.tolist()} - {*_image_tokens(batch).tolist()}
     max_decoded = 1 if recurrent else 1 + MAX_DRAFT_TOKENS
     extends, decodes = [], []
     for request, own in tokens.items():
-        if len(own) <= max_decoded and sampled.issuperset(own) and request not in batch.pooled:
+        if len(own) <= max_decoded and decodable.issuperset(own) and request not in batch.pooled:
             decodes += [[index] for index in own]
         else:
             extends.append(own)
@@ -64,6 +70,11 @@ def split_batch(
     ]
 
 
+def _image_tokens(batch: ForwardBatch) -> Indices:
+    images = batch.images
+    return _NONE if images is None or images.embeddings is None else images.indices
+
+
 def _pass_of(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> SglangPass:
     """`seqs` has the token indices of each sequence."""
     token_indices = np.array([index for seq in seqs for index in seq], np.int64)
@@ -72,6 +83,8 @@ def _pass_of(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> Sgl
     num_pages = -(-seq_lens // BLOCK_TOKENS)
     pages = batch.block_tables[batch.row_indices[last], : num_pages.max()] + 1
     sampled = np.flatnonzero(np.isin(token_indices, batch.logits_indices))
+    image_tokens = np.flatnonzero(np.isin(token_indices, _image_tokens(batch)))
+    rope = batch.images.rope_positions if batch.images else None
     return SglangPass(
         is_decode,
         requests=[batch.rows[row].request for row in batch.row_indices[last]],
@@ -83,4 +96,7 @@ def _pass_of(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> Sgl
         page_tables=np.where(np.arange(pages.shape[1]) < num_pages[:, None], pages, 0),
         sampled=sampled,
         logits_rows=np.searchsorted(batch.logits_indices, token_indices[sampled]),
+        rope_positions=_NONE if rope is None else rope[:, token_indices],
+        image_tokens=image_tokens,
+        embedding_rows=np.searchsorted(_image_tokens(batch), token_indices[image_tokens]),
     )

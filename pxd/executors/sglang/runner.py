@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.sglang.forward_batch import PassTensors, forward_batch
@@ -42,6 +43,7 @@ class SglangRunner:
             vocab_size=sglang.model_config.vocab_size,
             hidden_bytes=self._hidden_size * self._dtype.itemsize,
             max_model_len=sglang.model_config.context_len,
+            takes_images=spec.vision is not None,
         )
         self.ops = TorchOps(self._device)
         num_blocks, max_requests = allocate_pools(sglang, spec)
@@ -80,11 +82,11 @@ class SglangRunner:
                 cache.zero_pages(tensors.new_pages)
             own = inputs[tensors.token_indices]
             if not self.config.last:
-                hidden = _hidden_states(self._run(part, tensors, own))
+                hidden = _hidden_states(self._run(part, tensors, own, batch.images))
                 output[tensors.token_indices] = hidden[: len(own)]
                 continue
             with self._logits_at(tensors.sampled) as seen:
-                logits = self._run(part, tensors, own).next_token_logits
+                logits = self._run(part, tensors, own, batch.images).next_token_logits
             output[tensors.logits_rows] = logits[: len(part.sampled), : shape[1]].float()
             if batch.pooled and not part.is_decode:
                 normed |= _pooled_rows(batch, part, seen[0])
@@ -120,7 +122,13 @@ class SglangRunner:
             setattr(body, name, end)
             group.is_last_rank, self.config = config.last, config
 
-    def _run(self, part: SglangPass, tensors: PassTensors, inputs: torch.Tensor) -> Any:
+    def _run(
+        self,
+        part: SglangPass,
+        tensors: PassTensors,
+        inputs: torch.Tensor,
+        images: BatchImages | None,
+    ) -> Any:
         """Run int64 ids ``(tokens,)`` or hidden states ``(tokens, hidden)``; returns SGLang's
         `LogitsProcessorOutput` or `PPProxyTensors`."""
         from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
@@ -130,7 +138,7 @@ class SglangRunner:
             ids = torch.zeros_like(tensors.positions)
             # `hidden_states` already include the residual.
             proxy = PPProxyTensors({"hidden_states": inputs, "residual": torch.zeros_like(inputs)})
-        batch = forward_batch(self.sglang, part, tensors, ids)
+        batch = forward_batch(self.sglang, part, tensors, ids, images)
         return self.sglang.forward(batch, pp_proxy_tensors=proxy).logits_output
 
     @contextmanager

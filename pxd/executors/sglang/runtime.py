@@ -24,6 +24,7 @@ from pxd.executors.sglang.architectures import CPU_ENGINE, register
 from pxd.executors.sglang.passes import MAX_SEQS
 from pxd.executors.stage_memory import ADVICE, cache_capacity
 from pxd.executors.torch.device import free_memory
+from pxd.models.vision import Vision
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 """By device. None leaves the choice to SGLang, which knows the best for each GPU and model."""
@@ -63,6 +64,7 @@ class RankSpec(msgspec.Struct, frozen=True, kw_only=True):
     kv_bytes: int  # for all ranks together; 0 if no budget is given
     min_working_bytes: int
     reference: Reference | None
+    vision: Vision | None  # None if it takes no images
     rendezvous_fd: int  # the descriptor of a file that all ranks have open
     rank: int = 0
     size: int = 1

@@ -5,17 +5,23 @@
 2. They, and the whole stage, must compute the same for prompts in chunks, in a batch and token by
    token, as for each prompt at once. That covers pages and state.
 3. So must its CUDA graphs, or they are not used.
+
+If it takes images, the first prompt has one. The stage must also use an image's embeddings as it
+does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
 """
 
 import logging
 import re
 from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.batch_images import BatchImages
 from pxd.executors.fast_paths import record_fast_path, take_fast_paths, try_fast_path
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ForwardBatch, ModelRunner
@@ -23,12 +29,22 @@ from pxd.executors.sglang import runtime
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import RankSpec, Reference
 from pxd.executors.stage_memory import WeightsDoNotFit
+from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
 from pxd.executors.torch.tensors import to_wire
 from pxd.models.describe import Checkpoint
 from pxd.process import memory
-from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.wire import (
+    ImageSpan,
+    ModelVariant,
+    NewBlocks,
+    NewRequest,
+    Row,
+    SamplingParams,
+    Step,
+    Tensor,
+)
 
 log = logging.getLogger("pxd.executors")
 
@@ -42,11 +58,15 @@ COMPARED = 1
 """The prompt that transformers computes, too."""
 DECODED = 3
 """So many tokens are decoded in each way."""
+IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
+"""In the first prompt, across its cut."""
 
 TOLERANCES = {"float32": (0.01, 0.01), "16 bits": (0.1, 0.3), "quantized": (0.3, 0.5)}
 """Allowed errors of the first layers and of all, as a share of what they add to a hidden state.
 Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantised weights may round their
 inputs to 8 or 4 bits."""
+ROTATION_TOLERANCE = 0.05
+"""Rounding to bf16 causes 0.004. One of 32 frequencies on the wrong axis causes about 0.2."""
 
 Span = tuple[int, int, int]
 """A prompt, and the positions [start, end) of it that a step runs."""
@@ -62,8 +82,11 @@ def compute_reference(spec: LoadSpec, checkpoint: Checkpoint) -> Reference | Non
             kinds[layer].add(re.sub(r"\d+", "", name))
     all_kinds = 1 + max(kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end])
     for end in dict.fromkeys((all_kinds, spec.start + 1)):
+        own = LoadSpec(
+            path=spec.path, start=spec.start, end=end, variant=ModelVariant(vision=False)
+        )
         try:
-            return Reference(end, _run_on_cpu(LoadSpec(path=spec.path, start=spec.start, end=end)))
+            return Reference(end, _run_on_cpu(own))
         except WeightsDoNotFit as error:
             log.warning("layers [%d, %d) are not compared: %s", spec.start, end, error)
         finally:
@@ -97,18 +120,22 @@ def try_stage(runner: SglangRunner, spec: RankSpec, progress: Progress) -> None:
     of_first, of_all = TOLERANCES[
         "quantized" if runner.sglang.model_config.quantization else precision
     ]
+    if spec.vision is not None and spec.vision.mrope:
+        _try_rotation(runner, spec)
     if (reference := spec.reference) is None:
         record_fast_path("comparison with transformers", "the host has too little free memory")
     else:
         with runner.ending_at(reference.end) if reference.end < spec.end else nullcontext():
-            trial = _Trial(runner, spec.dtype, of_first)
+            trial = _Trial(runner, spec, of_first)
             # SGLang compiles kernels at their first use, and the daemon waits only so long.
             progress(0.8)
             trial.compare_with_transformers(reference)
             trial.compare_with_whole_prompts()
     if reference is None or reference.end < spec.end:
-        trial = _Trial(runner, spec.dtype, of_all)
+        trial = _Trial(runner, spec, of_all)
         trial.compare_with_whole_prompts()
+    if spec.vision is not None and runner.config.first:
+        trial.compare_image_with_tokens()
     progress(0.9)
 
     def with_graphs() -> None:
@@ -122,6 +149,41 @@ def try_stage(runner: SglangRunner, spec: RankSpec, progress: Progress) -> None:
         # A capture that fails may leave CUDA unusable.
         trial.compare_with_whole_prompts()
     runner.kv_cache.clear()
+
+
+def _try_rotation(runner: SglangRunner, spec: RankSpec) -> None:
+    """Check the queries and keys of the first layer with attention, whose inputs do not depend on
+    positions. In a stage's output, a wrong rotation could hide among rounding errors."""
+    from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
+
+    text, length = skeleton.read_config(Path(spec.source)).get_text_config(), LENGTHS[0]
+    batch = _batch(_prompts(runner, getattr(torch, spec.dtype)), [(0, 0, length)])
+    positions = np.random.default_rng(0).integers(0, min(spec.context, 4096), (3, length))
+    seen: list[torch.Tensor] = []
+    layer = runner.sglang.model.model.layers[text.layer_types.index("full_attention", spec.start)]
+
+    def keep(_attention: object, args: tuple[torch.Tensor, ...]) -> None:
+        heads = torch.cat([each.reshape(length, -1, text.head_dim) for each in args[:2]], dim=1)
+        seen.append(heads.float().cpu())
+
+    with layer.attn.register_forward_pre_hook(keep):
+        for rope in (0 * positions, positions):
+            runner.kv_cache.clear()
+            runner.forward(replace(batch, images=BatchImages(rope, None, None, np.arange(0))))
+    (plain, found), rotary = seen, qwen.Qwen3_5TextRotaryEmbedding(text)
+    # YaRN's scale is in `plain` already.
+    cos, sin = (
+        each[0] / rotary.attention_scaling
+        for each in rotary(plain, torch.from_numpy(positions)[:, None])
+    )
+    expected, _ = qwen.apply_rotary_pos_emb(plain, plain, cos, sin)
+    rotated = expected[..., : cos.shape[-1]]
+    error = float(((found - expected).norm(dim=(1, 2)) / rotated.norm(dim=(1, 2))).median())
+    log.debug("its M-RoPE differs by %.3g", error)
+    if not error <= ROTATION_TOLERANCE:
+        raise ModelRefused(
+            f"on SGLang, the positions of images (M-RoPE) differ from transformers' by {error:.0%}"
+        )
 
 
 def _prompts(runner: ModelRunner, dtype: torch.dtype) -> list[torch.Tensor]:
@@ -149,9 +211,11 @@ def _batch(prompts: Sequence[torch.Tensor], spans: Sequence[Span]) -> ForwardBat
 class _Trial:
     """Runs the prompts on a stage that has no requests yet."""
 
-    def __init__(self, runner: SglangRunner, dtype: str, tolerance: float) -> None:
-        self._runner, self._prompts = runner, _prompts(runner, getattr(torch, dtype))
+    def __init__(self, runner: SglangRunner, spec: RankSpec, tolerance: float) -> None:
+        self._runner, self._prompts = runner, _prompts(runner, getattr(torch, spec.dtype))
         self._tolerance = tolerance
+        has_grid = spec.vision is not None and spec.vision.mrope
+        self._image = IMAGE if has_grid else ImageSpan(IMAGE.start, IMAGE.count, IMAGE.digest)
         self._whole = [self._alone(prompt) for prompt in range(len(LENGTHS))]
 
     def compare_with_transformers(self, reference: Reference) -> None:
@@ -159,6 +223,20 @@ class _Trial:
         expected = torch.frombuffer(bytearray(reference.values), dtype=torch.float32)
         what = f"its layers before {reference.end} differ from those of transformers"
         self._compare(what, (COMPARED, 0, len(found)), found, expected.view(found.shape))
+
+    def compare_image_with_tokens(self) -> None:
+        """On a first stage, put other tokens into the image, and pass the embeddings of its own."""
+        own, tokens = slice(IMAGE.start, IMAGE.end), self._prompts[0].clone()
+        embed, device = self._runner.sglang.model.model.embed_tokens, self._runner.sglang.device
+        with torch.no_grad():
+            embeddings = embed(tokens[own].to(device, torch.int64)).float().cpu().numpy()
+        tokens[own] = 0
+        batch = _batch([tokens], [(0, 0, len(tokens))])
+        images = BatchImages.of(batch.rows, [[self._image]], {IMAGE.digest: embeddings[None]})
+        self._runner.kv_cache.clear()
+        found = self._runner.forward(replace(batch, images=images)).values.float().cpu()
+        what = "the embeddings of an image differ from those of tokens"
+        self._compare(what, (0, own.start, own.stop), found[own], self._whole[0][own])
 
     def compare_with_whole_prompts(self) -> None:
         self._runner.kv_cache.clear()
@@ -208,5 +286,7 @@ class _Trial:
 
     def _step(self, spans: Sequence[Span]) -> Sequence[torch.Tensor]:
         """The output for each span, float32 ``(tokens, hidden or vocab)`` on the host."""
-        output: torch.Tensor = self._runner.forward(_batch(self._prompts, spans)).values
+        batch = _batch(self._prompts, spans)
+        images = BatchImages.of(batch.rows, [[self._image] * (n == 0) for n, _, _ in spans])
+        output: torch.Tensor = self._runner.forward(replace(batch, images=images)).values
         return output.float().cpu().split([end - start for _, start, end in spans])

@@ -1,0 +1,93 @@
+"""Prompts with images on SGLang stages, against transformers."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pxd.engine.image_cache import ImageJob
+from pxd.executors.protocol import LoadSpec, ModelRefused
+from pxd.executors.sglang import images
+from pxd.executors.sglang.describe import describe
+from pxd.models.image_inputs import ImageInputs
+from pxd.wire import ModelVariant
+from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
+from tests.executors.scheduled import ScheduledPipeline
+from tests.sglang.as_gpu import as_gpu
+from tests.sglang.remote import RemoteEngine
+from tests.sglang.test_families import KV_BYTES, WITH_GRAPHS
+from tests.vision_models import make_vision_model
+
+
+class RemotePipeline(ScheduledPipeline):
+    def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:
+        first: Any = self.engines[0]
+        self.scheduler.image_cache.done(first.encode_image(job.key, inputs, job.keep))
+
+
+@contextmanager
+def loaded(path: Path, kinds: Sequence[str], ranks: int = 1) -> Iterator[RemotePipeline]:
+    """Equal stages. Those on one rank of SGLang decode with graphs."""
+    engines, infos = [], []
+    with ExitStack() as stack:
+        for kind, (start, end) in zip(kinds, pairwise(range(0, 7, 6 // len(kinds))), strict=True):
+            graphs = kind == "sglang" and ranks == 1
+            engines.append(stack.enter_context(closing(RemoteEngine(kind, [as_gpu] * graphs))))
+            spec = LoadSpec(
+                path=str(path), start=start, end=end, kv_bytes=KV_BYTES, tensor_parallel=ranks
+            )
+            infos.append(engines[-1].load(spec, lambda _: None))
+            assert infos[-1].takes_images
+            assert not graphs or infos[-1].fast_paths == WITH_GRAPHS
+        yield RemotePipeline(engines, infos)
+
+
+def check(path: Path, kinds: str, ranks: int = 1) -> None:
+    reference = ImageReference(path)
+    with loaded(path, kinds.split(","), ranks) as pipeline:
+        for case, error in cases(reference, pipeline):
+            assert error < TOLERANCE, case
+
+
+@pytest.mark.parametrize(
+    ("family", "kinds"),
+    [
+        ("qwen3_5", "sglang,sglang,sglang"),
+        ("qwen3_5", "torch,sglang,torch"),
+        ("qwen3_5_moe", "sglang"),
+        ("qwen3_5_moe", "sglang,torch,sglang"),
+        ("mistral3", "sglang,sglang,sglang"),
+    ],
+)
+def test_whatever_befalls_a_request_with_images(family: str, kinds: str, tmp_path: Path) -> None:
+    check(make_vision_model(family, tmp_path), kinds)
+
+
+def test_every_rank_gets_the_embeddings(tmp_path: Path) -> None:
+    check(make_vision_model("mistral3", tmp_path), "sglang,torch", ranks=2)
+
+
+@pytest.mark.parametrize("more", [{}, {"mrope_section": [6, 1, 4]}], ids=["none", "too long"])
+def test_sections_mean_what_they_mean_to_transformers(more: dict[str, Any], tmp_path: Path) -> None:
+    rope = {"rope_type": "default", "rope_theta": 100.0, "partial_rotary_factor": 0.5} | more
+    check(make_vision_model("qwen3_5", tmp_path, rope_parameters=rope), "sglang")
+
+
+def test_an_lm_head_in_the_files_counts_whatever_the_outer_config_says(tmp_path: Path) -> None:
+    config = make_vision_model("mistral3", tmp_path) / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"tie_word_embeddings": True}))
+    check(tmp_path, "sglang")
+
+
+def test_a_family_whose_images_it_cannot_take_is_refused_unless_vision_is_off(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    path = make_vision_model("mistral3", tmp_path)
+    monkeypatch.setattr(images, "FAMILIES", ())
+    with pytest.raises(ModelRefused, match="mistral3 takes no images on SGLang"):
+        describe(path)
+    assert describe(path, ModelVariant(vision=False)).splits
