@@ -167,6 +167,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "ORIGINS",
         ),
     ] = ""
+    fetch_images: Annotated[
+        bool,
+        Option(
+            "Download the images that this node's clients name by URL, from public addresses "
+            "only. Otherwise they must be sent in base64."
+        ),
+    ] = False
     tls_cert: Annotated[
         str | None, Option("Serve the API over TLS with this certificate (PEM).", "FILE")
     ] = None

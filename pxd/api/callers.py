@@ -24,7 +24,7 @@ from pxd.openfiles import connections_allowed
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 
-MAX_MEMORY = 48 << 20
+MAX_MEMORY = 192 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
 MAX_SEQUENCES = 64
 """A key's sequences that run at once, unless it has a limit of its own. Further ones wait."""
@@ -132,7 +132,7 @@ class Caller:
         if self._held + size > MAX_MEMORY // 2:
             raise InvalidRequest(
                 f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
-                "fewer prompts, ask for fewer log probabilities, or stream them"
+                "fewer prompts or images, ask for fewer log probabilities, or stream them"
             )
         if not self._quotas.memory.acquire(self.name, size):
             raise Overloaded(

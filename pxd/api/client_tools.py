@@ -86,8 +86,8 @@ def skip_server_tools(types: Sequence[str], *, alone: bool) -> None:
         if alone or not kind.startswith(_OPTIONAL):
             raise refused(
                 "tools",
-                f"pxd cannot offer tools of type {kind[:64]!r}: it runs no tools itself, and sees "
-                "no screenshots; offer a function instead",
+                f"pxd cannot offer tools of type {kind[:64]!r}: it runs no tools itself; "
+                "offer a function instead",
             )
     if types:
         # Only known names: the rest of a type is the client's text.

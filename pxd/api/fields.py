@@ -5,11 +5,12 @@ change nothing here, and fields that nobody knows, are ignored. Null means the s
 """
 
 import re
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import Meta
 
+from pxd.api.body_size import check_text
 from pxd.api.unsupported_fields import refuse_unsupported
 from pxd.serving.requests.generation import InvalidRequest
 
@@ -23,14 +24,45 @@ Label = Annotated[str, Meta(max_length=MAX_LABEL)]
 BodyT = TypeVar("BodyT")
 
 
+class EncodedFile:
+    """A field with a file's base64 or URL, as a string or in an object. Unlike other strings it
+    does not count as text, so `text` must not end up in a prompt."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    def take(self) -> str:
+        """Return the text, and no longer keep it in memory."""
+        text, self.text = self.text, ""
+        return text
+
+
+def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
+    """Raises msgspec's errors, and `ApiError` (413) if too much of it is not files."""
+    files = []
+
+    def as_file(_: type[Any], value: object) -> EncodedFile:
+        if isinstance(value, dict):
+            value = value.get("url") or value.get("file_data") or value.get("data") or ""
+        if not isinstance(value, str):
+            raise TypeError("Expected a string with base64 or a URL")
+        files.append(EncodedFile(value))
+        return files[-1]
+
+    decoded = msgspec.json.decode(text, type=kind, dec_hook=as_file)
+    check_text(text, len(text) - sum(len(file.text) for file in files))
+    return decoded
+
+
 def decode_body(body: bytes, kind: type[BodyT], within: str = "") -> BodyT:
-    """Raises `InvalidRequest`, with `param` naming the field where there is one.
+    """Raises `InvalidRequest`, with `param` naming the field where there is one, and
+    `ApiError` (413).
 
     `within` comes before the names of fields in errors.
     """
     try:
         refuse_unsupported(msgspec.json.decode(body, type=dict[str, msgspec.Raw]), kind, within)
-        return msgspec.json.decode(body, type=kind)
+        return decode_json(body, kind)
     except msgspec.ValidationError as error:
         raise _invalid(error, within) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -8,21 +8,25 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from pxd.api.attachments import load_images, omit_refused
 from pxd.api.callers import BYTE_S, Caller, caller_of
 from pxd.api.choice_runner import REQUEST_ID, ChoiceRunner
 from pxd.api.client_disconnect import while_connected
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Parsed, ResponseFormatter
 from pxd.api.errors import json_response
-from pxd.api.keep_alive import keep_alive_of
-from pxd.api.model_permissions import permitted
+from pxd.api.image_urls import ImageFetcher
+from pxd.api.model_permissions import permitted, usable_models
 from pxd.api.request_body import read_json_body
 from pxd.api.streaming import EventStreamResponse
+from pxd.api.vision_advice import vision_advice
 from pxd.serving.requests.generation import (
     InvalidRequest,
     LoadForbidden,
+    as_chat,
 )
 from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.omitted_images import Chat, images_of, new_images, omit_all
 
 CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""
@@ -61,14 +65,16 @@ class InferenceEndpoint:
         caller = caller_of(request)
         body = await read_json_body(request)
         parsed, formatter = self._read(body, caller)
-        keep_alive = keep_alive_of(body)
         del body
         caller.hold(parsed.referenced_bytes)
         await caller.compute(parsed.referenced_bytes * BYTE_S)
         model = permitted(request, self._daemon, parsed.model)
+        if parsed.prompts and images_of(chat := as_chat(parsed.prompts[0])):
+            chat = await self._with_images(request, model, chat)
+            parsed = msgspec.structs.replace(parsed, prompts=(chat,))
         if not isinstance(formatter, ResponseFormatter):
             return json_response(formatter(await self._count(model, parsed, caller)))
-        if not parsed.prompts and keep_alive == 0:
+        if not parsed.prompts and parsed.keep_alive == 0:
             if caller.is_restricted:
                 raise LoadForbidden("this API key may not unload models")
             await self._daemon.loader.unload(model)
@@ -83,12 +89,24 @@ class InferenceEndpoint:
             parsed,
             model=model,
             session=session,
-            keep_alive=None if caller.is_restricted else keep_alive,
+            keep_alive=None if caller.is_restricted else parsed.keep_alive,
         )
         runner = ChoiceRunner(
             self._daemon, caller, parsed, formatter, self._client(request, parsed.user)
         )
         return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
+
+    async def _with_images(self, request: Request, model: str | None, chat: Chat) -> Chat:
+        """Replace attachments by images or notes, once for all choices, and before a model that
+        cannot see is loaded in vain. Raises `InvalidRequest`."""
+        daemon, caller, chat = self._daemon, caller_of(request), omit_refused(chat)
+        if refusal := daemon.ingress.image_refusal(model, may_load=caller.may_load):
+            if new_images(chat):
+                status = daemon.status()
+                refusal += f". {vision_advice(status, usable_models(request, status))}"
+            return omit_all(chat, refusal)
+        fetcher = ImageFetcher(caller.hold, allowed=daemon.settings.fetch_images)
+        return await load_images(chat, fetcher.fetch)
 
     async def _count(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:
         [prompt], daemon = parsed.prompts, self._daemon

@@ -1,22 +1,18 @@
 """Reads request bodies within limits of size and time, and discards what the app did not read."""
 
-import numpy as np
 import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from pxd.api.callers import BYTE_S, MAX_MEMORY, caller_of
+from pxd.api.body_size import decoded_size
+from pxd.api.callers import BYTE_S, caller_of
 from pxd.api.errors import ApiError
 
-MAX_BODY = 16 << 20
-MAX_DECODED = MAX_MEMORY // 2
-"""Bytes that a body may take once it is decoded: the whole share of one caller."""
-VALUE_BYTES = 64
-EXPONENT_BYTES, DIGIT_BYTES, FREE_DIGITS = 1024, 8, 20
-"""What numbers that are slow to convert count for: `1e-320` takes as long as a KiB of text."""
+MAX_BODY = 64 << 20
+"""With images; see `body_size` for all else."""
 BODY_TIMEOUT_S = 60.0
 LINGER_S = 3.0
-LINGER_BYTES = 64 << 20
+LINGER_BYTES = 2 * MAX_BODY
 
 
 def _too_large(max_body: int) -> ApiError:
@@ -41,34 +37,6 @@ def _check_headers(request: Request) -> None:
         raise _too_large(request.state.max_body)
 
 
-def decoded_size(body: bytes) -> int:
-    """Estimate the bytes that a JSON text takes as Python objects, without making them.
-
-    `[[],[],…]` grows twentyfold, and one emoji makes all characters of its string four bytes wide.
-    Time is charged by this size, too, so exponents and very long numbers count for more.
-    """
-    wide = any(prefix in body for prefix in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD"))
-    width = 4 if wide else 1 if body.isascii() and b"\\u" not in body else 2
-    text, quoted = body.replace(b"\\\\", b"").replace(b'\\"', b""), False
-    counts, exponents = np.zeros(256, np.int64), 0
-    for begin in range(0, len(text), 1 << 20):
-        part = np.frombuffer(text, np.uint8)[begin : begin + (1 << 20)]
-        in_string = np.logical_xor.accumulate(part == ord('"')) ^ quoted
-        bare, quoted = part[~in_string], in_string[-1]
-        counts += np.bincount(bare, minlength=256)
-        # `true` and `false` have an "e", too, but not after a digit.
-        exponents += int(np.count_nonzero((bare[1:] | 32 == ord("e")) & (bare[:-1] <= ord("9"))))
-
-    def count(characters: bytes) -> int:
-        return int(counts[list(characters)].sum())
-
-    values = count(b",:[") + 3 * count(b"{")
-    digits = max(0, count(b"0123456789") - FREE_DIGITS * values)
-    return (
-        width * len(body) + VALUE_BYTES * values + EXPONENT_BYTES * exponents + DIGIT_BYTES * digits
-    )
-
-
 async def read_json_body(request: Request) -> bytes:
     """The raw JSON body, within the size that the route's rule allows. Its decoded size counts for
     the caller's share of memory until the request ends.
@@ -89,9 +57,7 @@ async def read_json_body(request: Request) -> bytes:
         raise ApiError(408, message, code="request_timeout") from None
     body = bytes(received)
     del received
-    if (size := decoded_size(body)) > MAX_DECODED:
-        message = f"The request body takes more than {MAX_DECODED >> 20} MiB once it is decoded"
-        raise ApiError(413, message, code="request_too_large")
+    size = decoded_size(body)
     caller.hold(size - len(body))
     await caller.compute((size - len(body)) * BYTE_S)
     return body

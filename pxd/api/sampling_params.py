@@ -4,9 +4,9 @@ import re
 from collections.abc import Mapping
 from typing import Annotated, Any
 
-import msgspec
 from msgspec import Meta
 
+from pxd.api.keep_alive import KeepAliveFields
 from pxd.api.response_format import (
     ANY_OBJECT,
     StructuredOutputs,
@@ -34,7 +34,7 @@ REPEAT_LAST_N = 64
 """The default penalty window of llama.cpp and Ollama."""
 
 
-class SamplingFields(msgspec.Struct, kw_only=True):
+class SamplingFields(KeepAliveFields, kw_only=True):
     """What OpenAI, vLLM, SGLang and llama.cpp send alike. As in vLLM, -1 means no limit."""
 
     temperature: Annotated[float, Meta(ge=0, le=2)] | None = None

@@ -146,6 +146,10 @@ class FakeIngress:
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
         self.cached = 0
         """Tokens of each prompt that are cached."""
+        self.sees = True
+
+    def image_refusal(self, asked: str | None, *, may_load: bool) -> str:
+        return "" if self.sees else "demo cannot see images"
 
     async def count(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant
@@ -548,8 +552,8 @@ class LiveServer:
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as nursery:
-            app = create_app(self.daemon, page_routes)
-            self.url = await nursery.start(self._serve, app)
+            self.app = create_app(self.daemon, page_routes)
+            self.url = await nursery.start(self._serve, self.app)
             self.host, _, port = self.url.removeprefix("http://").rpartition(":")
             self.port = int(port)
             await self.daemon.sharing.restore()

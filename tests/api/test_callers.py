@@ -13,7 +13,7 @@ import trio
 
 from pxd.api import callers
 from pxd.api.app import create_app
-from pxd.api.request_body import decoded_size
+from pxd.api.body_size import decoded_size
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 
 from .fakes import TOKEN, FakeDaemon, LiveServer, live_server
@@ -46,9 +46,10 @@ def running(stack: ExitStack, server: LiveServer, key: str, padding: int = 0) ->
     read_until(begin(stack, server, key, body, len(body)), b'"content":"a"')
 
 
-def test_a_key_gets_its_share_of_memory(server: LiveServer) -> None:
-    guest = make(server, "guest")
-    with ExitStack() as stack:
+def test_a_key_gets_its_share_of_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callers, "MAX_MEMORY", 1 << 20)
+    with live_server() as server, ExitStack() as stack:
+        guest = make(server, "guest")
         for _ in range(2):
             running(stack, server, guest, padding=callers.MAX_MEMORY // 4 - 2000)
         assert chat(server, guest, user="x" * 4000).status_code == 429
@@ -93,8 +94,10 @@ async def test_a_flood_slows_down_only_its_sender(autojump_clock: trio.testing.M
         list(range(9000)),
         ["x" * 90_000 + "🙂"],
         ['"\\', [[]] * 9000],
+        ["x" * 90_000, "y"],
+        ['🙂"' + "x" * 90_000 + '"'],
     ],
-    ids=["arrays", "objects", "numbers", "emoji", "escapes"],
+    ids=["arrays", "objects", "numbers", "emoji", "escapes", "long", "long in quotes"],
 )
 @pytest.mark.parametrize("ensure_ascii", [True, False])
 def test_the_decoded_size_is_what_python_takes(value: object, ensure_ascii: bool) -> None:

@@ -135,7 +135,7 @@ READ_RESPONSES = responses.ResponsesParser().read
         (READ_RESPONSES, {"input": [ASKED, {"type": "compaction"}]}, "'compaction'"),
         (READ_RESPONSES, {"text": {"format": {"type": "json_schema"}}}, "no schema"),
         (messages.read, {"tools": [{"type": "web_search_20250305"}]}, "web_search"),
-        (messages.read, {"system": [{"type": "image"}]}, r"system\[0\]"),
+        (messages.read, {"system": [{"type": "hologram"}]}, r"system\[0\]"),
         (messages.read, {"mcp_servers": [{}]}, "mcp_servers"),
     ],
 )

@@ -17,7 +17,7 @@ from pxd.serving.requests.generation import Delta, InvalidRequest
 from .fakes import LiveServer
 
 USER = {"role": "user", "content": "hi"}
-IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}
+UNKNOWN = {"type": "hologram"}
 
 
 def chat(body: bytes) -> ApiRequest:
@@ -87,7 +87,7 @@ def refused(fields: dict[str, Any]) -> InvalidRequest:
         ({"messages": []}, "messages"),
         ({"messages": "hi"}, "messages"),
         ({"messages": [{"role": "judge", "content": "x"}]}, "messages[0].role"),
-        ({"messages": [USER, {"role": "user", "content": [IMAGE]}]}, "messages[1].content[0]"),
+        ({"messages": [USER, {"role": "user", "content": [UNKNOWN]}]}, "messages[1].content[0]"),
         (
             {"messages": [{"role": "user", "content": [{"type": "text"}]}]},
             "messages[0].content[0].text",

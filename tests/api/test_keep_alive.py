@@ -9,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from pxd.api.keep_alive import keep_alive_of
+from pxd.api.dialects import completions
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.serving.status_types import StoredModel
 from tests.api.fakes import LiveServer
@@ -30,13 +30,13 @@ from tests.api.fakes import LiveServer
     ],
 )
 def test_times(field: str, seconds: float | None) -> None:
-    assert keep_alive_of(f'{{"prompt": "x", {field}}}'.encode()) == seconds
+    assert completions.read(f'{{"prompt": "x", {field}}}'.encode())[0].keep_alive == seconds
 
 
 @pytest.mark.parametrize("value", ['"soon"', "true", "[]", '"-"', "1e999", f'"{"1" * 200}s"'])
 def test_bad_times_are_refused_by_name(value: str) -> None:
     with pytest.raises(InvalidRequest, match="keep_alive"):
-        keep_alive_of(f'{{"keep_alive": {value}}}'.encode())
+        completions.read(f'{{"prompt": "x", "keep_alive": {value}}}'.encode())
 
 
 def client_with_key(server: LiveServer, *models: str, no_load: bool = False) -> ollama.Client:

@@ -25,7 +25,7 @@ async def test_a_route_keeps_its_rule(index: int, autojump_clock: trio.testing.M
     assert isinstance(route, RuledRoute), "give it a rule, see pxd/api/rules.py"
     rule, [method] = route.rule, route.methods - {"HEAD"}
     assert (rule.who == "anybody") == (route.path in OPEN)
-    assert rule.max_body <= 16 << 20
+    assert rule.max_body <= 64 << 20
     assert rule.timeout_s < 2 * MAX_TIMEOUT_S
     guest = {"x-api-key": (await daemon.api_keys.create("guest", None, (), 0)).key}
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:

@@ -14,12 +14,13 @@ import httpx
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 import pxd.api.http_connection
 import pxd.api.request_body
 import pxd.api.server
 from pxd.api.app import create_app
-from pxd.api.request_body import MAX_BODY, DiscardUnreadBody
+from pxd.api.request_body import DiscardUnreadBody
 from pxd.api.server import BindError, serve
 from pxd.p2p.data_channel.tls import server_context
 from pxd.serving.requests.generation import Delta
@@ -136,8 +137,11 @@ def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch, stream: b
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/nothing", "/healthz"])
 @pytest.mark.parametrize("declared", [True, False])
 def test_a_body_that_is_too_large(server: LiveServer, path: str, declared: bool) -> None:
+    for route in server.app.routes:
+        route.rule = replace(route.rule, max_body=min(route.rule.max_body, 1 << 20))
+
     def pieces() -> Iterator[bytes]:
-        for _ in range((MAX_BODY >> 16) + 10):
+        for _ in range(100):
             yield b" " * (1 << 16)
 
     body = b"".join(pieces()) if declared else pieces()
@@ -150,17 +154,6 @@ def test_a_body_that_is_too_large(server: LiveServer, path: str, declared: bool)
     assert response.status_code == status
     assert response.json()["error"]["code"] == code
     assert server.daemon.ingress.calls == []
-
-
-def test_the_largest_body_is_taken(server: LiveServer) -> None:
-    body = json.dumps({"messages": [{"role": "user", "content": "hi"}]}).encode()
-    response = httpx.post(
-        f"{server.url}/v1/chat/completions",
-        content=body + b" " * (MAX_BODY - len(body)),
-        headers=JSON,
-        timeout=DEADLINE_S,
-    )
-    assert response.status_code == 200
 
 
 async def test_an_app_that_does_not_read_does_not_hang_the_connection(

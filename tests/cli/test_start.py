@@ -64,7 +64,7 @@ def test_every_option_becomes_a_setting(
         *("--leave-timeout", "5", "--admission", "preempt", "--request-timeout", "90.5"),
         *("--speculate", "off", "--wire-dtype", "auto", "--executor", "sglang", "--tp", "2"),
         *("--log-format", "json", "--log-requests"),
-        *("--open", "--known-hosts", "pxd", "--cors", "*"),
+        *("--open", "--known-hosts", "pxd", "--cors", "*", "--fetch-images"),
         *("--tls-cert", "cert.pem", "--tls-key", "key.pem"),
     )
     assert result.exit_code == 0, result.output
@@ -92,6 +92,7 @@ def test_every_option_becomes_a_setting(
         open=True,
         known_hosts="pxd",
         cors="*",
+        fetch_images=True,
         tls_cert=str(Path("cert.pem").absolute()),
         tls_key=str(Path("key.pem").absolute()),
     )

@@ -23,7 +23,7 @@ from pxd.api.dialects import (
     responses,
 )
 from pxd.api.fields import decode_body
-from pxd.api.keep_alive import KeepAliveFields, keep_alive_of
+from pxd.api.keep_alive import KeepAliveFields
 from pxd.executors.worker_messages import Command, WorkerReply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
@@ -351,8 +351,7 @@ def all_targets() -> list[Target]:
 
 
 def _keep_alive(body: bytes) -> None:
-    decode_body(body, KeepAliveFields)  # As its dialect has done before.
-    seconds = keep_alive_of(body)
+    seconds = decode_body(body, KeepAliveFields).keep_alive_s()
     assert seconds is None or seconds >= 0
 
 

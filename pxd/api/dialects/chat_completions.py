@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from pxd.api.attachments import refused_attachment
 from pxd.api.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
 from pxd.api.dialects.base import (
     MAX_CHOICES,
@@ -20,7 +21,13 @@ from pxd.api.dialects.base import (
     event,
 )
 from pxd.api.fields import Label, decode_body
-from pxd.api.message_content import MAX_MESSAGES, Content, content_text, joined, text_only
+from pxd.api.message_content import (
+    MAX_MESSAGES,
+    Content,
+    content_pieces,
+    message_of,
+    unsupported_part,
+)
 from pxd.api.response_format import ResponseFormat
 from pxd.api.sampling_params import SamplingFields, TokenCount
 from pxd.api.tool_choice import (
@@ -194,6 +201,7 @@ def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
         n=request.n or 1,
         stream=bool(request.stream),
         user=request.user or "",
+        keep_alive=request.keep_alive_s(),
         session=request.session_id or request.prompt_cache_key or "",
     )
     custom = {tool.custom.name for tool in request.tools or () if tool.custom}
@@ -237,16 +245,20 @@ def _logprobs_wanted(request: ChatRequest) -> int | None:
 def _message(message: ChatMessage, param: str) -> Message:
     if message.function_call is not None:
         raise refused(f"{param}.function_call", "it is out of date; use `tool_calls`")
-    for kind in ("audio", "images"):
-        if getattr(message, kind):
-            raise text_only(kind, f"{param}.{kind}")
-    return Message(
+    pieces = [*content_pieces(message.content, f"{param}.content"), message.refusal or ""]
+    if message.audio:
+        pieces.append(unsupported_part("audio", f"{param}.audio"))
+    if message.images:
+        why = "send images in `content`, as parts of type `image_url`"
+        pieces.append(refused_attachment(why, f"{param}.images"))
+    calls = (call.call(number, param) for number, call in enumerate(message.tool_calls or ()))
+    return message_of(
         message.role,
-        joined((content_text(message.content, f"{param}.content"), message.refusal or "")),
-        message.reasoning_content or message.reasoning or "",
-        tuple(call.call(number, param) for number, call in enumerate(message.tool_calls or ())),
-        message.tool_call_id or "",
-        message.name or "",
+        pieces,
+        reasoning=message.reasoning_content or message.reasoning or "",
+        calls=tuple(calls),
+        tool_call_id=message.tool_call_id or "",
+        name=message.name or "",
     )
 
 

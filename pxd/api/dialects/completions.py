@@ -66,6 +66,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         n=request.n or 1,
         stream=bool(request.stream),
         user=request.user or "",
+        keep_alive=request.keep_alive_s(),
     )
     usage_wanted = bool(options and options.include_usage)
     formatter = CompletionFormatter(

@@ -12,13 +12,14 @@ from msgspec import Meta
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.completions import TextList, Texts, prompts_of
 from pxd.api.fields import Label, decode_body
+from pxd.api.keep_alive import KeepAliveFields
 from pxd.serving.requests.generation import Generation
 from pxd.wire import MAX_CONTEXT, Name
 
 Dimensions = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 
-class TruncationFields(msgspec.Struct, kw_only=True):
+class TruncationFields(KeepAliveFields, kw_only=True):
     """The names under which clients allow texts that are too long to be truncated."""
 
     truncate: bool | Literal["END", "NONE"] | None = None
@@ -53,7 +54,7 @@ class EmbedRequest(TruncationFields, kw_only=True):
     dimensions: Dimensions | None = None
 
 
-class OldEmbeddingsRequest(msgspec.Struct, kw_only=True):
+class OldEmbeddingsRequest(KeepAliveFields, kw_only=True):
     """What older clients of Ollama send, for one text."""
 
     prompt: str
@@ -70,7 +71,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, EmbeddingRequest)
     parsed = _embedding_request(
-        request.model,
+        request,
         request.input,
         request.user or "",
         dimensions=request.dimensions,
@@ -85,7 +86,7 @@ def read_embed(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     request = decode_body(body, EmbedRequest)
     truncate = request.truncated_to(default=True)
     parsed = _embedding_request(
-        request.model, request.input or [], dimensions=request.dimensions, truncate=truncate
+        request, request.input or [], dimensions=request.dimensions, truncate=truncate
     )
     return parsed, EmbedFormatter(request.model)
 
@@ -93,18 +94,22 @@ def read_embed(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 def read_old_embeddings(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OldEmbeddingsRequest)
-    return _embedding_request(request.model, request.prompt), OldEmbeddingsFormatter()
+    return _embedding_request(request, request.prompt), OldEmbeddingsFormatter()
 
 
 def _embedding_request(
-    model: str | None, texts: Texts, user: str = "", **options: Any
+    request: EmbeddingRequest | EmbedRequest | OldEmbeddingsRequest,
+    texts: Texts,
+    user: str = "",
+    **options: Any,
 ) -> ApiRequest:
     """`options` are fields of `Generation`."""
     return ApiRequest(
-        model=model or None,
+        model=request.model or None,
         prompts=prompts_of(texts, "input"),
         generation=Generation(embeds=True, max_tokens=1, **options),
         user=user,
+        keep_alive=request.keep_alive_s(),
     )
 
 

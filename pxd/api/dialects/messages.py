@@ -6,12 +6,15 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
+from pxd.api.attachments import Attachment, file_attachment, image_attachment, refused_attachment
 from pxd.api.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter, event
 from pxd.api.errors import ApiError
-from pxd.api.fields import decode_body
-from pxd.api.message_content import MAX_MESSAGES, joined, text_only
+from pxd.api.fields import EncodedFile, decode_body
+from pxd.api.keep_alive import KeepAliveFields
+from pxd.api.message_content import MAX_MESSAGES, Piece, joined, message_of, unsupported_part
 from pxd.api.response_format import json_schema
 from pxd.api.sampling_params import Count, StopString, stop_strings
 from pxd.api.tool_choice import MAX_TOOLS, arguments_text, offered
@@ -32,14 +35,25 @@ CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 caching, and each turn would prefill the whole conversation."""
 
 _MAX_NESTING = 8
+_NO_THINKING = ("disabled", "between_tools")
 
 
-class DocumentSource(msgspec.Struct):
-    """The source of a document block."""
+class BlockSource(msgspec.Struct):
+    """The source of an image or a document."""
 
     type: str = ""
-    data: str = ""
+    data: EncodedFile | None = None
+    url: EncodedFile | None = None
+    file_id: str | None = None
     content: "str | list[ContentBlock] | None" = None
+
+    def __post_init__(self) -> None:
+        if self.type == "text" and self.data:
+            self.content = self.data.take()
+
+
+class ImageTransformations(msgspec.Struct):
+    oversized_image: str | None = None
 
 
 class ContentBlock(msgspec.Struct):
@@ -53,7 +67,8 @@ class ContentBlock(msgspec.Struct):
     tool_name: str = ""
     content: "str | list[ContentBlock] | None" = None
     is_error: bool | None = None
-    source: DocumentSource | str | None = None
+    source: BlockSource | str | None = None
+    transformations: ImageTransformations | None = None
     title: str | None = None
     context: str | None = None
 
@@ -112,7 +127,7 @@ class OutputConfig(msgspec.Struct):
     format: OutputFormat | None = None
 
 
-class CountRequest(msgspec.Struct, kw_only=True):
+class CountRequest(KeepAliveFields, kw_only=True):
     messages: Annotated[list[Turn], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     system: Blocks | None = None
@@ -160,6 +175,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         prompts=(_chat(request),),
         generation=generation,
         stream=bool(request.stream),
+        keep_alive=request.keep_alive_s(),
     )
     return parsed, MessagesFormatter(generation.stop or (), request.max_tokens)
 
@@ -175,7 +191,7 @@ def read_count(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
 
 
 def _options(request: CountRequest) -> dict[str, Any]:
-    thinks = None if request.thinking is None else request.thinking.type != "disabled"
+    thinks = None if request.thinking is None else request.thinking.type not in _NO_THINKING
     effort = request.output_config.effort if request.output_config else None
     return thinking_options(thinks if thinks is False or effort is None else effort)
 
@@ -201,9 +217,12 @@ def _chat(request: CountRequest) -> tuple[Message, ...]:
         if isinstance(request.system, str)
         else request.system
     )
-    texts = (_text([block], "system", number) for number, block in enumerate(blocks or ()))
-    system = joined(CHANGING_LINE.sub("", text) for text in texts)
-    chat = [Message("system", system)] if system else []
+    pieces = _pieces(blocks, "system")
+    system = message_of(
+        "system",
+        (CHANGING_LINE.sub("", each) if isinstance(each, str) else each for each in pieces),
+    )
+    chat = [system] if system.content or system.images else []
     for number, turn in enumerate(request.messages):
         chat += _turn(turn, f"messages[{number}].content")
     return tuple(chat)
@@ -213,7 +232,7 @@ def _turn(turn: Turn, param: str) -> list[Message]:
     role: Any = {"ctx": "user", "msg": "user"}.get(turn.role, turn.role)
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
-    texts, reasonings, calls, results = [], [], [], []
+    pieces, reasonings, calls, results = list[Piece](), [], [], []
     for number, block in enumerate(turn.content):
         match block.type:
             case "thinking":
@@ -224,43 +243,61 @@ def _turn(turn: Turn, param: str) -> list[Message]:
             case "tool_use":
                 calls.append(ToolCall(block.id, block.name, arguments_text(block.input)))
             case "tool_result":
-                result = _text(block.content, f"{param}[{number}].content")
-                result = f"Error: {result}" if block.is_error else result
-                results.append(Message("tool", result, tool_call_id=block.tool_use_id))
+                result = _pieces(block.content, f"{param}[{number}].content")
+                message = message_of("tool", result, tool_call_id=block.tool_use_id)
+                results.append(_as_error(message) if block.is_error else message)
             case _:
-                texts.append(_text([block], param, number))
-    text, reasoning = joined(texts), joined(reasonings)
-    said = text or reasoning or calls or not results
-    own = [Message(role, text, reasoning, tuple(calls))] if said else []
-    return [*results, *own]
+                pieces += _pieces([block], param, number)
+    own = message_of(role, pieces, reasoning=joined(reasonings), calls=tuple(calls))
+    said = own.content or own.images or own.reasoning or calls or not results
+    return [*results, own] if said else results
 
 
-def _text(content: str | list[ContentBlock] | None, param: str, first: int = 0) -> str:
+def _as_error(result: Message) -> Message:
+    label = "Error: "
+    images = tuple(replace(image, at=image.at + len(label)) for image in result.images)
+    return replace(result, content=label + result.content, images=images)
+
+
+def _pieces(content: str | list[ContentBlock] | None, param: str, first: int = 0) -> list[Piece]:
     if content is None or isinstance(content, str):
-        return content or ""
+        return [content or ""]
     if param.count(".content") > _MAX_NESTING:
-        # Each level would copy all text below it.
+        # Each level would copy all pieces below it.
         raise InvalidRequest(f"{param}: these blocks are nested too deeply", param=param)
-    texts = []
+    pieces: list[Piece] = []
     for number, block in enumerate(content, first):
         where, source = f"{param}[{number}]", block.source
         # Of documents and search results.
-        texts += [block.title or "", source if isinstance(source, str) else "", block.context or ""]
+        pieces += [
+            block.title or "",
+            source if isinstance(source, str) else "",
+            block.context or "",
+        ]
+        source = source if isinstance(source, BlockSource) else BlockSource()
         match block.type:
             case "text":
-                texts.append(block.text)
+                pieces.append(block.text)
+            case "image":
+                pieces.append(_image(source, block.transformations, where))
             case "tool_reference":
-                texts.append(block.tool_name)
+                pieces.append(block.tool_name)
             case "search_result":
-                texts.append(_text(block.content, f"{where}.content"))
-            case "document" if isinstance(source, DocumentSource) and source.type in (
-                "text",
-                "content",
-            ):
-                texts.append(source.data or _text(source.content, f"{where}.source.content"))
+                pieces += _pieces(block.content, f"{where}.content")
+            case "document" if source.type in ("text", "content"):
+                pieces += _pieces(source.content, f"{where}.source.content")
+            case "document":
+                pieces.append(file_attachment(None, where))
             case other:
-                raise text_only(other, where)
-    return joined(texts)
+                pieces.append(unsupported_part(other, where))
+    return pieces
+
+
+def _image(source: BlockSource, asked: ImageTransformations | None, param: str) -> Attachment:
+    if asked and asked.oversized_image not in (None, "downsize"):
+        why = "`oversized_image` can only be `downsize`: the model's processor resizes images"
+        return refused_attachment(why, param)
+    return image_attachment(source.data or source.url, param, source.file_id)
 
 
 class MessagesFormatter(ResponseFormatter):

@@ -139,9 +139,14 @@ class ModelRoutes:
             "alias_of": model.alias_of,
             **dict.fromkeys(("max_tokens", *context), model.context or None),
         }
-        # Anthropic's capabilities are an object, of which none need be there.
-        anthropic = "anthropic-version" in request.headers
-        return entry if anthropic else entry | {"capabilities": model.capabilities}
+        if "anthropic-version" in request.headers:
+            return entry | {"capabilities": _anthropic_capabilities(model.capabilities)}
+        inputs = ["text", "image"] if "vision" in model.capabilities else ["text"]
+        return entry | {
+            "capabilities": model.capabilities,
+            # As at OpenRouter.
+            "architecture": {"input_modalities": inputs},
+        }
 
     async def version(self, _: Request) -> Response:
         return json_response({"version": VERSION})
@@ -211,6 +216,30 @@ class ModelRoutes:
             "pxd does not copy or create models; `pxd models set NAME --alias OTHER` gives one "
             "another name, and `--system TEXT` a system prompt",
         )
+
+
+def _anthropic_capabilities(capabilities: list[str]) -> dict[str, Any]:
+    """Anthropic's libraries expect every one of these keys."""
+
+    def support(supported: bool, *kinds: str) -> dict[str, Any]:
+        return {"supported": supported, **{kind: support(supported) for kind in kinds}}
+
+    thinks = "thinking" in capabilities
+    absent = ("async_tools", "batch", "citations", "code_execution", "context_management")
+    return {
+        **dict.fromkeys((*absent, "pdf_input"), support(False)),
+        "server_tools": support(False, "web_search", "code_execution"),
+        "image_input": support("vision" in capabilities),
+        "structured_outputs": support("completion" in capabilities),
+        "effort": support(thinks, "low", "medium", "high", "max"),
+        "thinking": {
+            "supported": thinks,
+            "types": {
+                **dict.fromkeys(("adaptive", "enabled"), support(thinks)),
+                **dict.fromkeys(("disabled", "between_tools"), support(True)),
+            },
+        },
+    }
 
 
 def _parameters(values: dict[str, Any]) -> str:

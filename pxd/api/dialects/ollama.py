@@ -1,19 +1,22 @@
 """Serves the parts of Ollama's API that its clients use, such as chat and generate."""
 
+import re
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
+from pxd.api.attachments import image_attachment
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter
 from pxd.api.dialects.chat_completions import logprobs_object
 from pxd.api.errors import ApiError
-from pxd.api.fields import decode_body
-from pxd.api.keep_alive import keep_alive_of
-from pxd.api.message_content import MAX_MESSAGES, text_only
+from pxd.api.fields import EncodedFile, decode_body
+from pxd.api.keep_alive import KeepAliveFields
+from pxd.api.message_content import MAX_MESSAGES
 from pxd.api.response_format import ANY_OBJECT, json_schema
 from pxd.api.sampling_params import (
     REPEAT_LAST_N,
@@ -31,6 +34,9 @@ from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name
 
 VERSION = "0.13.5"
 """The release of Ollama whose API this is; clients ask for it."""
+
+_IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,9}))?\]")
+Images = Annotated[list[EncodedFile], Meta(max_length=MAX_MESSAGES)] | None
 
 
 class OllamaOptions(msgspec.Struct, kw_only=True):
@@ -61,14 +67,14 @@ class OllamaMessage(msgspec.Struct):
     role: Literal["system", "user", "assistant", "tool"]
     content: str | None = None
     thinking: str | None = None
-    images: list[Any] | None = None
+    images: Images = None
     tool_calls: list[OllamaCall] | None = None
     tool_call_id: str | None = None
     tool_name: str | None = None
     name: str | None = None
 
 
-class OllamaRequest(msgspec.Struct, kw_only=True):
+class OllamaRequest(KeepAliveFields, kw_only=True):
     model: Name
     stream: bool | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
@@ -106,6 +112,7 @@ class OllamaRequest(msgspec.Struct, kw_only=True):
             prompts=(prompt,),
             generation=generation,
             stream=self.stream is not False,
+            keep_alive=self.keep_alive_s(),
         )
 
 
@@ -119,6 +126,7 @@ class OllamaGenerateRequest(OllamaRequest, kw_only=True):
     suffix: str | None = None
     system: str | None = None
     raw: bool | None = None
+    images: Images = None
 
 
 def dialect() -> ApiDialect:
@@ -129,10 +137,8 @@ def dialect() -> ApiDialect:
 def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OllamaChatRequest)
-    chat = []
+    chat, images = [], 0
     for number, message in enumerate(request.messages or ()):
-        if message.images:
-            raise text_only("image", f"messages[{number}].images")
         calls = tuple(
             ToolCall(
                 call.id or f"call_{number}_{at}",
@@ -143,9 +149,11 @@ def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
         )
         text, reasoning = message.content or "", message.thinking or ""
         tool_call_id, name = message.tool_call_id or "", message.tool_name or message.name or ""
-        chat.append(Message(message.role, text, reasoning, calls, tool_call_id, name))
+        said = Message(message.role, text, reasoning, calls, tool_call_id, name)
+        chat.append(_with_images(said, message.images, f"messages[{number}].images", images))
+        images += len(message.images or ())
     if not chat:
-        return _load(request, _chat_part, body)
+        return _load(request, _chat_part)
     tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
     return request.parsed(tuple(chat), tools=tools), OllamaFormatter(_chat_part)
 
@@ -153,24 +161,46 @@ def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
 def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OllamaGenerateRequest)
+    if request.images and (request.raw or request.suffix):
+        raise refused("images", "they need the chat template, which `raw` and `suffix` leave out")
     if request.suffix:
         if request.raw or request.system:
             raise refused("suffix", "it goes with neither `raw` nor `system`")
         parsed = request.parsed(request.prompt or "", suffix=request.suffix)
         return parsed, OllamaFormatter(_text_part)
-    if not request.prompt:
-        return _load(request, _text_part, body)
+    if not request.prompt and not request.images:
+        return _load(request, _text_part)
     if request.raw and request.system:
         raise refused("system", "a raw prompt has no template to put it into; write it there")
     system = (Message("system", request.system),) if request.system else ()
-    chat = (*system, Message("user", request.prompt))
+    chat = (*system, _with_images(Message("user", request.prompt or ""), request.images, "images"))
     return request.parsed(request.prompt if request.raw else chat), OllamaFormatter(_text_part)
 
 
-def _load(request: OllamaRequest, part: Any, body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
+def _with_images(message: Message, files: Images, param: str, first: int = 0) -> Message:
+    """As in Ollama, `[img]` stands for the next image, and `[img-N]` for image N of the whole chat,
+    where this message's have numbers from `first`. Those without a tag come before the text."""
+    if not files:
+        return message
+    left = {first + at: image_attachment(file, f"{param}[{at}]") for at, file in enumerate(files)}
+    text, pieces, placed = message.content, [], []
+    begin = removed = 0
+    for tag in islice(_IMAGE_TAG.finditer(text), MAX_MESSAGES):
+        if image := left.pop(int(tag[1]) if tag[1] else next(iter(left), -1), None):
+            pieces.append(text[begin : tag.start()])
+            placed.append(msgspec.structs.replace(image, at=tag.start() - removed))
+            begin, removed = tag.end(), removed + len(tag[0])
+    content, images = "".join((*pieces, text[begin:])), (*left.values(), *placed)
+    return msgspec.structs.replace(message, content=content, images=images)
+
+
+def _load(request: OllamaRequest, part: Any) -> tuple[ApiRequest, ResponseFormatter]:
     """Without a prompt, clients want the model to be loaded, or to be unloaded."""
-    parsed = ApiRequest(model=request.model, prompts=(), generation=Generation())
-    reason = "unload" if keep_alive_of(body) == 0 else "load"
+    seconds = request.keep_alive_s()
+    parsed = ApiRequest(
+        model=request.model, prompts=(), generation=Generation(), keep_alive=seconds
+    )
+    reason = "unload" if seconds == 0 else "load"
     return parsed, OllamaLoadFormatter({"model": request.model, **part("", "", ())}, reason)
 
 

@@ -72,6 +72,7 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
             raw_score=bool(request.raw_scores),
         ),
         user=request.user or "",
+        keep_alive=request.keep_alive_s(),
         # The query is tokenised again with each document.
         referenced_bytes=len(query) * (len(documents) - 1),
     )

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from pxd.api.body_size import decoded_size
 from pxd.api.client_tools import custom_arguments
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter, event
 from pxd.api.dialects.chat_completions import logprobs_object
@@ -24,9 +25,15 @@ from pxd.api.dialects.responses_tools import (
     names_of,
 )
 from pxd.api.errors import ApiError
-from pxd.api.fields import Label, decode_body
-from pxd.api.message_content import MAX_MESSAGES, ContentPart, content_text, joined
-from pxd.api.request_body import MAX_DECODED, decoded_size
+from pxd.api.fields import Label, decode_body, decode_json
+from pxd.api.message_content import (
+    MAX_MESSAGES,
+    ContentPart,
+    Piece,
+    content_pieces,
+    joined,
+    message_of,
+)
 from pxd.api.response_format import ResponseFormat
 from pxd.api.sampling_params import SamplingFields, TokenCount
 from pxd.api.tool_choice import MAX_TOOLS, Arguments, arguments_text
@@ -149,7 +156,12 @@ class ResponsesParser:
         request = decode_body(body, ResponsesRequest)
         given = request.input
         new = [Item(role="user", content=given)] if isinstance(given, str) else given or []
-        chat, referenced = self._expand(owner, request.previous_response_id, new)
+        chat, texts, referenced = self._expand(owner, request.previous_response_id, new)
+        store = None
+        if request.store is not False and (stored := _stored(chat, texts)).fits:
+            store = partial(self._keep, owner, stored)
+            # A second copy; of the first, a quarter is freed when its base64 is decoded.
+            referenced += sum(map(len, stored.items[len(texts) :])) * 3 // 4
         messages = _messages(chat, len(chat) - len(new))
         if not messages:
             raise InvalidRequest("input: there is nothing to answer", param="input")
@@ -175,17 +187,20 @@ class ResponsesParser:
             user=request.user or "",
             session=request.prompt_cache_key or "",
             referenced_bytes=referenced,
+            keep_alive=request.keep_alive_s(),
         )
-        store = None if request.store is False else partial(self._keep, owner)
-        return parsed, ResponsesFormatter(request, chat, store, client_tools)
+        return parsed, ResponsesFormatter(request, store, client_tools)
 
-    def _expand(self, owner: str, before: str | None, new: list[Item]) -> tuple[list[Item], int]:
-        """The whole conversation, and the bytes that its references add. They are measured before
-        they are decoded, since a short request can name one long item many times."""
+    def _expand(
+        self, owner: str, before: str | None, new: list[Item]
+    ) -> tuple[list[Item], list[bytes], int]:
+        """The whole conversation, the JSON of the items before the `new` ones, and the bytes that
+        its references add. They are measured before they are decoded, since a short request can
+        name one long item many times."""
         stored = self._store.get(owner, before) if before else StoredResponse([], {})
         if stored is None:
             raise _forgotten("previous_response_id", before or "")
-        parts = list(stored.items)
+        texts, parts = stored.items, list(stored.items)
         for number, item in enumerate(new):
             if item.is_reference:
                 name = item.id or ""
@@ -196,16 +211,26 @@ class ResponsesParser:
         if sum(map(len, parts)) > MAX_STORED_BYTES or len(parts) > MAX_MESSAGES:
             raise _too_long()
         text = b"[%b]" % b",".join(parts)
-        if (size := decoded_size(text)) > MAX_DECODED:
-            raise _too_long()
-        old = iter(msgspec.json.decode(text, type=list[Item]))
-        earlier = [next(old) for _ in range(len(parts) - sum(item.is_reference for item in new))]
-        return [*earlier, *(next(old) if item.is_reference else item for item in new)], size
+        try:
+            size, old = decoded_size(text), iter(decode_json(text, list[Item]))
+        except ApiError as error:
+            raise _too_long() from error
+        chat = [next(old) for _ in texts]
+        chat += [next(old) if item.is_reference else item for item in new]
+        return chat, texts, size
 
-    def _keep(self, owner: str, response: str, chat: list[Item]) -> None:
-        items = [msgspec.json.encode(item) for item in chat]
-        named = {item.id: text for item, text in zip(chat, items, strict=True) if item.id}
-        self._store.add(owner, response, StoredResponse(items, named))
+    def _keep(self, owner: str, chat: StoredResponse, response: str, output: list[Item]) -> None:
+        added = _stored(output, [])
+        whole = StoredResponse(chat.items + added.items, chat.named | added.named)
+        self._store.add(owner, response, whole)
+
+
+def _stored(chat: list[Item], first: list[bytes]) -> StoredResponse:
+    """`first` is the JSON of the first items, which the store has already."""
+    encode = msgspec.json.Encoder(enc_hook=lambda file: file.text).encode
+    items = [*first, *map(encode, chat[len(first) :])]
+    named = {item.id: text for item, text in zip(chat, items, strict=True) if item.id}
+    return StoredResponse(items, named)
 
 
 def _messages(chat: Sequence[Item], before: int) -> list[Message]:
@@ -218,6 +243,7 @@ def _messages(chat: Sequence[Item], before: int) -> list[Message]:
             continue
         # A turn of the assistant is reasoning, then one text, then calls.
         goes_on = bool(turns) and turns[-1][0].role == message.role == "assistant"
+        goes_on = goes_on and not (message.images or turns[-1][0].images)
         if goes_on and not (said and (message.content or message.reasoning)):
             turns[-1].append(message)
         else:
@@ -231,18 +257,21 @@ def _message(item: Item, param: str) -> Message | None:
     """None for an item that has nothing for the model to read. Raises `InvalidRequest`."""
     match item.type:
         case "message":
-            return Message(item.role or "user", content_text(item.content, f"{param}.content"))
+            return message_of(item.role or "user", content_pieces(item.content, f"{param}.content"))
         case "agent_message":
             # Between Codex's agents. It takes a call's argument for encrypted, but pxd's are not.
-            parts = item.content if isinstance(item.content, list) else ()
+            parts = item.content if isinstance(item.content, list) else []
             texts = [
                 ItemPart(text=p.encrypted_content) if p.encrypted_content else p for p in parts
             ]
-            return Message("user", content_text(texts or item.content, f"{param}.content"))
+            return message_of("user", content_pieces(texts or item.content, f"{param}.content"))
         case "reasoning":
             sealed = item.encrypted_content or ""
-            text = content_text(item.content or item.summary, f"{param}.content")
-            own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else text
+            pieces = content_pieces(item.content or item.summary, f"{param}.content")
+            said = message_of("assistant", pieces)
+            if said.images:
+                raise refused(f"{param}.content", "reasoning can only be text")
+            own = sealed.removeprefix(SEAL) if sealed.startswith(SEAL) else said.content
             return Message("assistant", "", own)
         case "additional_tools" | "web_search_call":
             # Another provider's search comes without its results; the message after it has them.
@@ -257,7 +286,7 @@ def _message(item: Item, param: str) -> Message | None:
         case kind if kind == "tool_search_output" or kind.removesuffix("_output") in _CALLS:
             name = function_name(item.namespace, item.name) if item.name else ""
             call_id = item.call_id or item.id or ""
-            return Message("tool", _output(item, param), tool_call_id=call_id, name=name)
+            return message_of("tool", _output(item, param), tool_call_id=call_id, name=name)
     raise refused(f"{param}.type", f"pxd cannot read items of type {item.type[:64]!r}")
 
 
@@ -271,14 +300,18 @@ def _arguments(call: Item) -> str:
     return arguments_text(call.arguments or call.operation)
 
 
-def _output(item: Item, param: str) -> str:
+def _output(item: Item, param: str) -> list[Piece]:
     if item.type == "tool_search_output":
-        return f"Tools found: {', '.join(names_of(item.tools or ())) or 'none'}"
+        return [f"Tools found: {', '.join(names_of(item.tools or ())) or 'none'}"]
     if item.type == "shell_call_output" and isinstance(item.output, list):
-        return msgspec.json.encode(item.output).decode()
-    text = content_text(item.output, f"{param}.output")
+        return [msgspec.json.encode(item.output, enc_hook=_no_file).decode()]
+    pieces = content_pieces(item.output, f"{param}.output")
     # A patch may have nothing but its status.
-    return joined((item.status or "", text)) if item.type == "apply_patch_call_output" else text
+    return [item.status or "", *pieces] if item.type == "apply_patch_call_output" else pieces
+
+
+def _no_file(_: object) -> None:
+    raise refused("input", "the output of a shell can only be text")
 
 
 def _joined(turn: list[Message]) -> Message:
@@ -301,12 +334,11 @@ class ResponsesFormatter(ResponseFormatter):
     def __init__(
         self,
         request: ResponsesRequest,
-        chat: list[Item],
         store: Callable[[str, list[Item]], None] | None,
         tools: ClientTools,
     ) -> None:
         self._tools = tools
-        self._request, self._chat, self._store = request, chat, store
+        self._request, self._store = request, store
         self._created = int(time.time())
         self._number = 0
         self._items: list[dict[str, Any]] = []
@@ -462,8 +494,7 @@ class ResponsesFormatter(ResponseFormatter):
         status = "incomplete" if choice.finish == "length" else "completed"
         data += self._close(status)
         if self._store is not None:
-            said = msgspec.convert(self._items, list[Item])
-            self._store(f"resp_{choice.id}", [*self._chat, *said])
+            self._store(f"resp_{choice.id}", msgspec.convert(self._items, list[Item]))
         return data + self._event(f"response.{status}", response=self._response(choice))
 
     def failure(self, error: ApiError) -> bytes:

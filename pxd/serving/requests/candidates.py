@@ -25,13 +25,11 @@ def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
     return states
 
 
-def _check_sees(model: ModelPlan, states: list[Readiness], members: Members) -> None:
-    """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
-    there is none."""
-    if any(state.takes_images for state in states):
-        return
-    if reasons := " | ".join(state.reason for state in states if not state.ready):
-        raise NotReady(f"model {model.name} is not ready for images: {reasons}")
+def executors_without_images(model: ModelPlan, members: Members) -> str:
+    """Say which executors keep a model from seeing; empty while a pipeline may take images."""
+    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
+    if not states or any(state.takes_images or not state.ready for state in states):
+        return ""
     unable = {
         f"{report.executor or 'the executor'} on {members[stage.node].record.name}"
         for pipeline in model.all_pipelines
@@ -39,11 +37,20 @@ def _check_sees(model: ModelPlan, states: list[Readiness], members: Members) -> 
         if (report := stage_report(members[stage.node].record, pipeline.id, stage.device))
         if not report.takes_images
     }
-    raise InvalidRequest(
-        f"model {model.name} cannot see images with {', '.join(sorted(unable))}; leave the images "
-        "out, or start those machines with another `--executor`",
-        param="messages",
+    return (
+        f"{model.name} cannot see images with {', '.join(sorted(unable))}; leave the images out, "
+        "or start those machines with another `--executor`"
     )
+
+
+def _check_sees(model: ModelPlan, states: list[Readiness], members: Members) -> None:
+    """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
+    there is none."""
+    if refusal := executors_without_images(model, members):
+        raise InvalidRequest(refusal, param="messages")
+    if not any(state.takes_images for state in states):
+        reasons = " | ".join(state.reason for state in states if not state.ready)
+        raise NotReady(f"model {model.name} is not ready for images: {reasons}")
 
 
 def pick_pipeline(

@@ -1,6 +1,6 @@
 """Defines the requests and outputs that the API and the services exchange, without HTTP."""
 
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -83,6 +83,12 @@ class DeadlineExceeded(GenerationFailed):
 
 Prompt = tuple[Message, ...] | str | tuple[int, ...] | TextPair
 """A chat, a text, its token ids, or a pair to rerank."""
+
+
+def as_chat(prompt: Prompt) -> tuple[Message, ...]:
+    """The messages of a prompt; none if it is not a chat."""
+    is_chat = isinstance(prompt, tuple) and prompt and isinstance(prompt[0], Message)
+    return cast("tuple[Message, ...]", prompt) if is_chat else ()
 
 
 class Generation(msgspec.Struct, frozen=True, kw_only=True):

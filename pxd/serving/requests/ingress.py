@@ -2,26 +2,29 @@
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 import trio
 
 from pxd.chat.detokenizer import Vocabulary
 from pxd.chat.grammars import ToolConstraint
+from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
-from pxd.chat.tokenizer_process import TokenizerProcess, TokenizerStopped
-from pxd.cluster.plans import ModelPlan, Plan
+from pxd.chat.tokenizer_process import EncodedPrompt, TokenizerProcess, TokenizerStopped
+from pxd.cluster.plans import NOT_EXAMINED, VISION_OFF, ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.stored import stored_models
 from pxd.serving.readiness import Members, readiness
-from pxd.serving.requests.candidates import pipeline_states
+from pxd.serving.requests.candidates import executors_without_images, pipeline_states
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.embedding import check_embedding, check_task, encode_embedded, task_asked
@@ -37,8 +40,11 @@ from pxd.serving.requests.generation import (
     Prompt,
     Tenant,
     TextPair,
+    as_chat,
 )
+from pxd.serving.requests.loadable_models import loadable_name
 from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.omitted_images import images_of, omit, omit_all
 from pxd.serving.requests.output_validation import Validation
 from pxd.serving.requests.recovery import PIPELINE_WAIT_S, RequestStream
 from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults, with_settings
@@ -54,6 +60,8 @@ from pxd.wire import (
 log = logging.getLogger("pxd.serving.ingress")
 
 RECENTLY_S = 60.0
+
+ResultT = TypeVar("ResultT")
 
 
 class ChatIngress:
@@ -129,11 +137,41 @@ class ChatIngress:
         chat = await self._tokenizer(planned)
         settings = self.cluster.model_settings.of(planned.name)
         prompt, generation = with_settings(prompt, generation, settings)
-        if (text := _text_of(prompt)) is None:
+        if (text := _text_of(self._visible(planned, prompt))) is None:
             return len(_ids_of(prompt))
         with _prompt_errors(_field(prompt, generation), MAX_TOKENS):
             options, tools = generation.template_options, generation.tools
-            return await chat.count(text, options, tools, tenant=tenant.id)
+            return await _omitting_refused(
+                lambda rest: chat.count(rest, options, tools, tenant=tenant.id), text
+            )
+
+    def image_refusal(self, asked: str | None, *, may_load: bool) -> str:
+        """Say that a model, loaded or on disk, cannot see images, and why; empty if it can, or if
+        that is not known yet. Raises `UnknownModel`."""
+        name = loadable_name(self.cluster, asked, "completion", may_load=may_load)
+        if name is None:
+            return ""
+        if (planned := self.cluster.planned(name)) and planned.why_no_images != NOT_EXAMINED:
+            return self._image_refusal(planned)
+        if self.cluster.model_settings.of(name).options.vision == "off":
+            return f"{name} cannot see images: {VISION_OFF}"
+        for model in stored_models(self.cluster.live_records()):
+            if model.name == name and model.capabilities and "vision" not in model.capabilities:
+                return f"{name} cannot see images"
+        return ""
+
+    def _image_refusal(self, model: ModelPlan) -> str:
+        if model.why_no_images == NOT_EXAMINED:
+            raise NotReady(f"pxd has yet to find out whether {model.name} can see images")
+        if model.why_no_images:
+            return f"{model.name} cannot see images: {model.why_no_images}"
+        return executors_without_images(model, self.cluster.members)
+
+    def _visible(self, model: ModelPlan, prompt: Prompt) -> Prompt:
+        """See `omit_all`. Some models turn out not to see only when they are loaded."""
+        if images_of(messages := as_chat(prompt)) and (refusal := self._image_refusal(model)):
+            return omit_all(messages, refusal)
+        return prompt
 
     async def _begin(
         self, model: str | None, prompt: Prompt, generation: Generation, request: RequestContext
@@ -143,7 +181,8 @@ class ChatIngress:
         settings = self.cluster.model_settings.of(planned.name)
         prompt, generation = with_settings(prompt, generation, settings)
         check_task(planned.name, chat.vocabulary.embedding.task, task_asked(prompt, generation))
-        is_chat = _is_chat(prompt)
+        prompt = self._visible(planned, prompt)
+        is_chat = bool(as_chat(prompt))
         vocabulary = chat.vocabulary if is_chat else chat.vocabulary.without_chat()
         if is_chat and generation.constraint is None:
             vocabulary = vocabulary.with_think_tags()
@@ -161,7 +200,8 @@ class ChatIngress:
         why = partial(explain_context, planned, self.cluster.plan, self.cluster.members)
         limit = vocabulary.embedding.max_tokens if generation.embeds else None
         with _prompt_errors(_field(prompt, generation), min(limit or context, context), why):
-            tokens, task = await _encode(chat, planned, prompt, generation, context, tenant)
+            encoded, task = await _encode(chat, planned, prompt, generation, context, tenant)
+        tokens = encoded.tokens
         if generation.score_prompt and len(tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(
                 f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, "
@@ -187,6 +227,8 @@ class ChatIngress:
             eos,
             request,
             text,
+            encoded.images,
+            encoded.files,
         )
         if grammar:
             stream.check = Validation(chat, generation, tenant).check
@@ -304,25 +346,17 @@ def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterab
 
 def _text_of(prompt: Prompt) -> tuple[Message, ...] | str | None:
     """The chat or the text that a prompt is; None for token ids."""
-    if isinstance(prompt, str):
-        return prompt
-    if isinstance(prompt, TextPair) or not _is_chat(prompt):
-        return None
-    return tuple(part for part in prompt if isinstance(part, Message))
+    return prompt if isinstance(prompt, str) else as_chat(prompt) or None
 
 
 def _ids_of(prompt: Prompt) -> list[int]:
     return [part for part in prompt if isinstance(part, int)] if isinstance(prompt, tuple) else []
 
 
-def _is_chat(prompt: Prompt) -> bool:
-    return isinstance(prompt, tuple) and any(isinstance(part, Message) for part in prompt[:1])
-
-
 def _field(prompt: Prompt, generation: Generation) -> str:
     if isinstance(prompt, TextPair):
         return "documents"
-    return "messages" if _is_chat(prompt) else "input" if generation.embeds else "prompt"
+    return "messages" if as_chat(prompt) else "input" if generation.embeds else "prompt"
 
 
 async def _encode(
@@ -332,10 +366,11 @@ async def _encode(
     generation: Generation,
     context: int,
     tenant: str,
-) -> tuple[list[int], Task]:
+) -> tuple[EncodedPrompt, Task]:
     """Return a prompt's tokens and task. Raises `PromptTooLong` if they exceed the `context`."""
     field, ids = _field(prompt, generation), _ids_of(prompt)
     task: Task = Generate()
+    encoded = None
     # Only an encoder needs no position for output.
     max_tokens = context if chat.vocabulary.embedding.encoder else context - 1
     if generation.embeds:
@@ -344,7 +379,10 @@ async def _encode(
         tokens = await chat.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
     elif (text := _text_of(prompt)) is not None:
         options, tools = generation.template_options, generation.tools
-        tokens = (await chat.encode(text, options, max_tokens, tools, tenant=tenant)).tokens
+        encoded = await _omitting_refused(
+            lambda rest: chat.encode(rest, options, max_tokens, tools, tenant=tenant), text
+        )
+        tokens = encoded.tokens
     elif len(ids) > max_tokens:
         raise PromptTooLong(len(ids))
     else:
@@ -353,7 +391,22 @@ async def _encode(
         _check_tokens(model.name, chat.vocabulary, field, tokens)
     if not tokens:
         raise InvalidRequest(f"{field}: it is empty", param=field)
-    return tokens, Score(tuple(tokens[1:])) if generation.score_prompt else task
+    task = Score(tuple(tokens[1:])) if generation.score_prompt else task
+    return encoded or EncodedPrompt(tokens), task
+
+
+async def _omitting_refused(
+    encode: Callable[[tuple[Message, ...] | str], Awaitable[ResultT]],
+    prompt: tuple[Message, ...] | str,
+) -> ResultT:
+    """Encode a prompt without the images that the tokenizer refuses; see `omit`."""
+    while True:
+        try:
+            return await encode(prompt)
+        except ImagesRefused as error:
+            messages = as_chat(prompt)
+            if (prompt := omit(messages, error.reasons)) == messages:
+                raise
 
 
 @contextmanager

@@ -91,11 +91,3 @@ def test_a_failure_in_mid_stream(server: LiveServer, claude: anthropic.Anthropic
 def test_tokens_are_counted(claude: anthropic.Anthropic) -> None:
     counted = claude.messages.count_tokens(model="demo", messages=HELLO, system="Be brief.")
     assert counted.input_tokens == 4
-
-
-def test_pictures_are_refused_by_name(claude: anthropic.Anthropic) -> None:
-    picture = {"type": "image", "source": {"type": "url", "url": "https://a.page/a.png"}}
-    with pytest.raises(anthropic.BadRequestError, match="cannot see pictures"):
-        claude.messages.create(
-            model="demo", max_tokens=5, messages=[{"role": "user", "content": [picture]}]
-        )

@@ -28,12 +28,24 @@ def test_every_client_finds_context_and_capabilities(server: LiveServer) -> None
         assert fields[name] == 2048
     assert (listed.id, fields["capabilities"]) == ("demo", CAPABILITIES)
     [told] = anthropic.Anthropic(base_url=server.url, api_key="x").models.list().data
-    assert (told.display_name, told.max_input_tokens, told.capabilities) == ("demo", 2048, None)
+    assert (told.display_name, told.max_input_tokens) == ("demo", 2048)
     shown = ollama.Client(server.url).show("demo")
     assert (shown.modelinfo, shown.capabilities) == (
         {"general.architecture": "pxd", "pxd.context_length": 2048},
         CAPABILITIES,
     )
+
+
+@pytest.mark.parametrize("sees", [False, True])
+def test_every_list_says_whether_a_model_can_see(server: LiveServer, sees: bool) -> None:
+    status = server.daemon.cluster
+    model = replace(status.models[0], capabilities=CAPABILITIES + ["vision"] * sees)
+    server.daemon.cluster = replace(status, models=[model])
+    url = f"{server.url}/v1/models/demo"
+    assert ("image" in httpx.get(url).json()["architecture"]["input_modalities"]) == sees
+    told = httpx.get(url, headers={"anthropic-version": "2023-06-01"}).json()
+    assert anthropic.types.ModelInfo.model_validate(told).capabilities.image_input.supported == sees
+    assert ("vision" in ollama.Client(server.url).show("demo").capabilities) == sees
 
 
 def test_ollamas_clients_get_digest_date_and_details(server: LiveServer, tmp_path: Path) -> None:

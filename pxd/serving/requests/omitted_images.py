@@ -1,0 +1,87 @@
+"""Decides what becomes of an image that cannot reach the model: a note or an error.
+
+Clients send the whole conversation again in each turn, so an error for an old image would end it
+for good. Only what a person has just sent is refused. For all else the model reads a note.
+"""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from pxd.chat.conversation import Message, MessageImage
+from pxd.serving.requests.generation import InvalidRequest
+from pxd.wire import MAX_IMAGES
+
+Chat = tuple[Message, ...]
+
+OMITTED_AT_ONCE = 32
+"""The oldest images go in groups, since each change of an old message misses the prefix cache."""
+
+
+def images_of(chat: Chat) -> list[MessageImage]:
+    return [image for message in chat for image in message.images]
+
+
+def new_images(chat: Chat) -> list[MessageImage]:
+    """Those of the last user message, unless the model has gone on to call tools, and those of
+    the system prompt in the first turn.
+
+    A user message right behind a tool's result is not a person's: agents put the tool's images
+    there, because Chat Completions has no other place for them.
+    """
+    is_first = not any(message.role == "assistant" for message in chat)
+    new = [each for each in chat if is_first and each.role in ("system", "developer")]
+    users = [number for number, message in enumerate(chat) if message.role == "user"]
+    if users and not any(each.role == "tool" for each in chat[max(0, users[-1] - 1) :]):
+        new.append(chat[users[-1]])
+    return images_of(tuple(new))
+
+
+def omit(chat: Chat, reasons: Mapping[str, str]) -> Chat:
+    """Put a note in the place of each image for whose `field` there is a reason.
+
+    Raises `InvalidRequest` if one of them is new.
+    """
+    for image in new_images(chat):
+        if image.field in reasons:
+            raise _refused(image, reasons[image.field])
+    return tuple(_with_notes(each, reasons) if each.images else each for each in chat)
+
+
+def omit_all(chat: Chat, refusal: str) -> Chat:
+    """For a model that cannot see. Raises `InvalidRequest` with `refusal` if an image is new."""
+    if new := new_images(chat):
+        raise _refused(new[0], refusal)
+    return omit(chat, {image.field: "this model cannot see images" for image in images_of(chat)})
+
+
+def omit_oldest(chat: Chat) -> Chat:
+    """Leave at most `MAX_IMAGES`. Raises `InvalidRequest` if more than that are new."""
+    images, new = images_of(chat), {image.field for image in new_images(chat)}
+    if (excess := len(images) - MAX_IMAGES) <= 0:
+        return chat
+    reason = f"a request has {MAX_IMAGES} images at most"
+    if len(new) > MAX_IMAGES:
+        raise _refused(new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
+    old = [image.field for image in images if image.field not in new]
+    return omit(chat, dict.fromkeys(old[: excess + -excess % OMITTED_AT_ONCE], reason))
+
+
+def _refused(image: MessageImage, reason: str) -> InvalidRequest:
+    return InvalidRequest(f"{image.field}: {reason}", image.field, "unsupported_content")
+
+
+def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
+    """Each note has a line of its own."""
+    text, pieces, kept = message.content, list[str](), list[MessageImage]()
+    begin = added = 0
+    for image in message.images:
+        if image.field not in reasons:
+            kept.append(replace(image, at=image.at + added))
+            continue
+        before = "\n" if image.at > begin or (pieces and image.at == len(text)) else ""
+        after = "\n" if image.at < len(text) else ""
+        note = f"{before}[Attachment omitted: {reasons[image.field]}]{after}"
+        pieces += [text[begin : image.at], note]
+        begin, added = image.at, added + len(note)
+    return replace(message, content="".join((*pieces, text[begin:])), images=tuple(kept))

@@ -1,0 +1,59 @@
+"""An image that cannot reach the model is an error only if a person has just sent it."""
+
+import pytest
+
+from pxd.chat.conversation import Message, MessageImage
+from pxd.serving.requests.generation import InvalidRequest
+from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
+from pxd.wire import MAX_IMAGES
+
+
+def chat_of(roles: str) -> tuple[Message, ...]:
+    """A role with a star has an image."""
+    return tuple(
+        Message(role.rstrip("*"), "", images=(MessageImage(b"", 0, str(at)),) * role.endswith("*"))
+        for at, role in enumerate(roles.split())
+    )
+
+
+@pytest.mark.parametrize(
+    ("roles", "is_new"),
+    [
+        ("user*", True),
+        ("user assistant tool assistant user*", True),
+        ("user* system", True),
+        ("user* assistant", True),
+        ("system* user", True),
+        ("user* user", False),
+        ("user* assistant user", False),
+        ("user* assistant tool", False),
+        ("user assistant tool*", False),
+        ("user assistant tool* user", False),
+        ("user assistant tool user*", False),
+        ("system* user assistant user", False),
+    ],
+)
+def test_which_images_are_new(roles: str, is_new: bool) -> None:
+    assert bool(new_images(chat_of(roles))) == is_new
+
+
+def test_a_note_has_a_line_and_other_images_keep_their_places() -> None:
+    images = tuple(
+        MessageImage(b"", at, name) for name, at in zip("wxyz", (1, 2, 3, 3), strict=True)
+    )
+    [message] = omit((Message("tool", "abc", images=images),), dict.fromkeys("wyz", "no"))
+    note = "[Attachment omitted: no]"
+    assert message.content == f"a\n{note}\nbc\n{note}\n{note}"
+    assert [message.content[image.at] for image in message.images] == ["c"]
+
+
+def test_the_oldest_images_go_and_later_turns_keep_the_prefix() -> None:
+    full, over, more = (chat_of("tool* " * (MAX_IMAGES + extra)) for extra in (0, 1, 9))
+    assert omit_oldest(full) == full
+    left = omit_oldest(over)
+    assert len(images_of(left)) <= MAX_IMAGES
+    assert "omitted" in left[0].content
+    assert left[-1].images
+    assert omit_oldest(more)[: len(over)] == left
+    with pytest.raises(InvalidRequest, match="send fewer"):
+        omit_oldest((Message("user", "", images=tuple(images_of(over))),))
