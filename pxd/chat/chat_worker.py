@@ -28,7 +28,7 @@ from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.config import ModelConfig
 from pxd.models.containment import model_paths
 from pxd.models.errors import ModelError
-from pxd.models.image_inputs import MAX_INPUT_BYTES, ImageInputs
+from pxd.models.image_inputs import ImageInputs
 from pxd.process import memory
 from pxd.process.fork_server import kill_after, serve_forks
 from pxd.process.sandbox import confine
@@ -43,8 +43,6 @@ log = logging.getLogger("pxd.chat.chat_worker")
 LIMITS = Limits(header=128 << 20, body=0)
 """A request of 16 MiB can grow to a few times that size here, and large vocabularies take several
 MiB."""
-IMAGE_LIMITS = Limits(header=MAX_INPUT_BYTES + LIMITS.header, body=0)
-"""For a preprocessed image."""
 
 REASON_CHARACTERS = 2000
 
@@ -210,7 +208,7 @@ class TokenizerWorker:
             self.tokenizer.encode_chat([Message("user", "Hello")])
 
     def work(self, connection: socket.socket) -> None:
-        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), IMAGE_LIMITS)
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
         while True:
             job, _ = frames.receive()
             kill_after(job.seconds + 2)

@@ -17,7 +17,7 @@ from pxd.chat.tokenizer import PromptTooLong
 from pxd.models.errors import ModelError
 from pxd.wire import MAX_IMAGES
 
-MAX_FILE_BYTES = 32 << 20
+MAX_FILE_BYTES = 64 << 20
 MAX_KEPT = 4096
 """Layouts and refusals, of a few hundred bytes each."""
 

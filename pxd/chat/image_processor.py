@@ -20,11 +20,14 @@ from pxd.chat.image_files import MAX_PIXELS, decode_image, image_size
 from pxd.chat.image_tokens import ImageLayout
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.errors import ModelError
-from pxd.models.image_inputs import MAX_INPUT_BYTES, ImageArray, ImageInputs
+from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_of
+from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 
 MAX_SETTING = 1 << 14
 """For a length in pixels, or a number of tokens."""
+MAX_ARRAY_BYTES = 120 << 20
+"""Of one image, so that they fit a worker's reply. Qwen3-VL's largest take 96 MiB."""
 
 _SAME_FOR_IMAGES = {"smolvlm": "idefics3"}
 """SmolVLM's own processor differs only for videos, and needs num2words for them."""
@@ -96,7 +99,8 @@ class ModelImageProcessor:
         tokens = tokens[places[0] : places[-1] + 1] if places else []
         if not tokens or ((vision.mrope or vision.bidirectional) and len(places) < len(tokens)):
             raise ModelError("the model's processor does not fit its config.json; fetch it again")
-        if 4 * arrays["pixel_values"].size > MAX_INPUT_BYTES:
+        # Pixels are still single bytes if they were not rescaled.
+        if sum(max(each.itemsize, 4) * each.size for each in arrays.values()) > MAX_ARRAY_BYTES:
             raise ModelError(
                 f"the model's processor makes {len(tokens)} tokens of this image, too many for "
                 "one; scale it down"
@@ -126,12 +130,21 @@ class ModelImageProcessor:
         lenient = type(whole.__name__, (whole,), {"check_argument_for_proper_class": _any_class})
         try:
             image_processor = for_images.from_dict(self._image_settings)
+            if self._vision.mrope:
+                _limit_area(image_processor)
             parts = {"image_processor": image_processor, "tokenizer": self._tokenizer}
             return lenient(**settings | dict.fromkeys(whole.get_attributes()) | parts)
         except Exception as error:
             raise ModelError(
                 f"the model's processor cannot be loaded; fetch it again: {error!s:.200}"
             ) from error
+
+
+def _limit_area(qwen: Any) -> None:
+    """Have Qwen's processor scale images down to the size for which plans reserve memory."""
+    pixels = MAX_IMAGE_TOKENS * (qwen.patch_size * qwen.merge_size) ** 2
+    qwen.size.shortest_edge = min(qwen.size.shortest_edge, pixels)
+    qwen.size.longest_edge = min(qwen.size.longest_edge, pixels)
 
 
 def _any_class(*_: object) -> None:
@@ -144,9 +157,9 @@ def _classes(architecture: str) -> tuple[Any, Any]:
     from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
 
     for_images = _class(IMAGE_PROCESSOR_MAPPING_NAMES[architecture]["pil"], "image_processing_pil")
-    # Pixtral's processor imports one function from the twin that needs torchvision.
+    # Some processors import a function from the twin that needs torchvision; both have it.
     twin = for_images.__module__.replace("_pil_", "_")
-    borrows = architecture == "mistral3" and twin not in sys.modules
+    borrows = architecture in ("mistral3", "gemma4") and twin not in sys.modules
     if borrows:
         sys.modules[twin] = sys.modules[for_images.__module__]
     try:

@@ -101,9 +101,12 @@ class ChatTokenizer:
         render: Render | None = None,
         modelfile: Modelfile | None = None,
         infill: str = "",
+        image_template: str = "",
     ) -> None:
         """`eos` and `more` are fields of `Vocabulary`. `infill` is the template for
-        fill-in-the-middle. Raises `ModelError`."""
+        fill-in-the-middle, and `image_template` that for chats with images, if it is another one.
+        Raises `ModelError`."""
+        self._image_source = image_template
         self._tokenizer = tokenizer
         self._modelfile = modelfile or Modelfile()
         self._is_plain = render is None and not tokenizer.chat_template
@@ -145,7 +148,16 @@ class ChatTokenizer:
         added, size = tokenizer.added_tokens_decoder.items(), config.vocabulary or MAX_TOKENS
         usable = {each.content for token, each in added if token < size}
         infill = infill_template(usable, config.infill_template)
-        ours = cls(tokenizer, tuple(eos), *more, render=render, modelfile=modelfile, infill=infill)
+        seeing = read_templates(path, for_images=True) if "vision_config" in config.raw else {}
+        ours = cls(
+            tokenizer,
+            tuple(eos),
+            *more,
+            render=render,
+            modelfile=modelfile,
+            infill=infill,
+            image_template="" if seeing == templates else seeing.get(DEFAULT, ""),
+        )
         if ours._is_plain and not embedding.encoder:
             log.warning(
                 "%s has no chat template: chats are written as plain dialogues; if it is a chat "
@@ -184,7 +196,7 @@ class ChatTokenizer:
         allowed, `PromptTooLong` for more than `max_tokens` tokens, and `ModelError` if the template
         refuses the messages.
         """
-        text = self._write(messages, options or {}, tools)
+        text = self._write(self._template, messages, options or {}, tools)
         # Templates write special tokens at the beginning themselves.
         return (
             self.encode_text(text, max_tokens) if self._is_plain else self._encode(text, max_tokens)
@@ -204,8 +216,9 @@ class ChatTokenizer:
                 "images need the Jinja chat template of the model's makers; put its "
                 "chat_template.jinja beside config.json, and use no other template"
             )
-        self._template.placeholder = images[0][1].placeholder
-        text = self._write(with_marks(messages), options, tools)
+        template = self._image_template
+        template.placeholder = images[0][1].placeholder
+        text = self._write(template, with_marks(messages), options, tools)
         return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
 
     def image_processor(self, path: Path) -> "ModelImageProcessor":
@@ -216,7 +229,11 @@ class ChatTokenizer:
         return ModelImageProcessor(path, self._tokenizer)
 
     def _write(
-        self, messages: Sequence[Message], options: Mapping[str, Any], tools: Sequence[Tool]
+        self,
+        template: ChatTemplate,
+        messages: Sequence[Message],
+        options: Mapping[str, Any],
+        tools: Sequence[Tool],
     ) -> str:
         begun = ""
         self._check_options(options)
@@ -232,7 +249,7 @@ class ChatTokenizer:
         from jinja2 import TemplateError
 
         try:
-            text = self._template.write(_with_modelfile(self._modelfile, messages), options, tools)
+            text = template.write(_with_modelfile(self._modelfile, messages), options, tools)
         except ModelError:
             raise
         except Exception as error:
@@ -296,8 +313,16 @@ class ChatTokenizer:
     def _template(self) -> ChatTemplate:
         if self._render is not None:
             return ChatTemplate(self._render)
-        render = partial(self._tokenizer.apply_chat_template, tokenize=False)
-        names_developers = "developer" in str(self._tokenizer.chat_template)
+        return self._jinja(None)
+
+    @cached_property
+    def _image_template(self) -> ChatTemplate:
+        return self._jinja(self._image_source) if self._image_source else self._template
+
+    def _jinja(self, source: str | None) -> ChatTemplate:
+        """None is the tokenizer's own."""
+        render = partial(self._tokenizer.apply_chat_template, tokenize=False, chat_template=source)
+        names_developers = "developer" in str(source or self._tokenizer.chat_template)
         return ChatTemplate(render, names_developers=names_developers)
 
     def _check_options(self, options: Mapping[str, Any]) -> None:

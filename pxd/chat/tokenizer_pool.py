@@ -14,7 +14,7 @@ from typing import Literal
 import psutil
 import trio
 
-from pxd.chat.chat_worker import IMAGE_LIMITS, LIMITS, Job, JobResult, reply_decoder
+from pxd.chat.chat_worker import LIMITS, Job, JobResult, reply_decoder
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.process.worker_socket import socket_pair
 from pxd.wire import WireError, encode, read_frame
@@ -78,7 +78,6 @@ class _Queue:
         self._burst_s = burst * CPU_BURST_S
         self._budget = TokenBucket(CPU_SHARE, self._burst_s)
         self._bytes = TokenBucket(BYTES_PER_S, burst * BYTES_PER_S)
-        self._limits = IMAGE_LIMITS if kind == "image" else LIMITS
         self._worker: _Worker | None = None
 
     def close(self) -> None:
@@ -155,7 +154,7 @@ class _Queue:
             nursery.start_soon(watch)
             with suppress(EOFError, trio.BrokenResourceError, trio.ClosedResourceError, WireError):
                 await worker.stream.send_all(frame)
-                reply, _ = await read_frame(worker.read_exactly, reply_decoder, self._limits)
+                reply, _ = await read_frame(worker.read_exactly, reply_decoder, LIMITS)
             nursery.cancel_scope.cancel()
         if reply is None:
             raise LimitExceeded(exceeded) if exceeded else WorkerEnded()

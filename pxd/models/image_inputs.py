@@ -7,9 +7,6 @@ import numpy as np
 
 from pxd.wire import Count, TokenId
 
-MAX_INPUT_BYTES = 400 << 20
-"""The max size of an image's pixel values as float32. Qwen3-VL's largest images take 384 MiB."""
-
 
 class ImageArray(msgspec.Struct, frozen=True):
     """A NumPy array that can cross a socket: row-major and little-endian."""

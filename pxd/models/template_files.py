@@ -21,10 +21,13 @@ _CONFIGS = (
 """A later one overrides an earlier one. transformers' tokenizers read only the last."""
 
 
-def read_templates(directory: Path) -> dict[str, str]:
-    """The Jinja templates by name, with a `DEFAULT` if there are any. Raises `ModelError`."""
+def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, str]:
+    """The Jinja templates by name, with a `DEFAULT` if there are any. Raises `ModelError`.
+
+    `for_images` prefers the processor's, as transformers does: the tokenizer's may know only text.
+    """
     found: dict[str, str] = {}
-    for path in (directory / name for name in _CONFIGS):
+    for path in (directory / name for name in (_CONFIGS[::-1] if for_images else _CONFIGS)):
         if path.is_file():
             found |= _by_name(path, read_json(path).get("chat_template"))
     for path in (*sorted(directory.glob(NAMED)), *directory.glob(JINJA)):

@@ -21,6 +21,7 @@ from tests.chat.test_image_processor import ONE, THREE, TWO, said
 from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
 
 
+@pytest.mark.slow
 async def test_images_in_the_limited_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

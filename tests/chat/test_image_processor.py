@@ -12,6 +12,7 @@ import pytest
 from pxd.chat.conversation import Message, MessageImage, Tool, ToolCall
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
+from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 from pxd.wire import ImageSpan
 from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
 
@@ -61,6 +62,7 @@ def model_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Model]
     return cache(lambda family: Model(make_processor_files(family, tmp_path_factory.mktemp("m"))))
 
 
+@pytest.mark.extended("idefics3", "qwen3_5", "gemma3", "gemma4")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_tokens_spans_and_arrays_are_those_of_transformers(
     model_of: Callable[[str], Model], family: str
@@ -74,6 +76,7 @@ def test_tokens_spans_and_arrays_are_those_of_transformers(
         assert span.count <= model.processor.estimate(file) <= span.count + 3
 
 
+@pytest.mark.extended("qwen3_5", "gemma3")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_images_of_every_role_are_in_the_prompt(
     model_of: Callable[[str], Model], family: str
@@ -102,6 +105,22 @@ def test_an_image_stays_in_a_result_if_it_can(
     result = said("tool", "Taken.", ONE, tool_call_id=CALL.id)
     chat = [said("user", "Look."), said("assistant", calls=(CALL,)), result]
     assert end in model_of(family).read(chat, [LOOK])
+
+
+def test_images_get_the_processors_template_and_texts_the_tokenizers(tmp_path: Path) -> None:
+    path = make_processor_files("qwen2_5_vl", tmp_path) / "tokenizer_config.json"
+    own = {"chat_template": "{% for m in messages %}{{ '>' + m.content }}{% endfor %}"}
+    path.write_text(json.dumps(json.loads(path.read_text()) | own))
+    model = Model(tmp_path)
+    assert model.encode([said("user", *TWO_IMAGES)])[0] == reference_prompt(tmp_path).tokens
+    assert len(model.tokenizer.encode_chat([said("user", "a")])) == 2
+
+
+def test_qwen_scales_down_to_what_plans_reserve(tmp_path: Path) -> None:
+    path = make_processor_files("qwen2_5_vl", tmp_path) / "preprocessor_config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"max_pixels": 12_845_056}))
+    processor, file = Model(tmp_path).processor, noise_png(600, 600)
+    assert processor.lay_out(file).count == processor.estimate(file) == MAX_IMAGE_TOKENS
 
 
 def with_template(family: str, directory: Path, template: str) -> Model:
@@ -147,6 +166,7 @@ def test_a_template_that_drops_or_swaps_images_is_refused(tmp_path: Path, templa
         with_template("mistral3", tmp_path, template).read(chat)
 
 
+@pytest.mark.extended("qwen3_5", "gemma3")
 @pytest.mark.parametrize(
     ("family", "typed"),
     [

@@ -6,10 +6,10 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.chat.image_cache import MAX_FILE_BYTES
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.wire import Count, Identifier, ImageDigest
 
-MAX_FILE_BYTES = 64 << 20
 PIECE_BYTES = 256 << 10
 """Small, since pings share the connection."""
 PIECE_TIMEOUT_S, FILE_TIMEOUT_S = 20.0, 300.0
