@@ -2,9 +2,11 @@
 
 The model is made so that every stage must have run, on gapless positions, for the answer to be
 right: a stage passes each value on plus one, and the next token depends on all values so far.
+The bytes of an image's file are the values of its tokens, which are only placeholders in a prompt.
 """
 
 import contextlib
+import hashlib
 import math
 from array import array
 from collections.abc import AsyncIterator, Callable
@@ -34,9 +36,10 @@ from pxd.executors.protocol import (
     StageInfo,
     StepResult,
 )
-from pxd.executors.worker_messages import Checked
+from pxd.executors.worker_messages import Checked, ImageEncoded
 from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
+from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.models.pooling import EmbeddingConfig
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
@@ -46,6 +49,7 @@ from pxd.wire import (
     Buffer,
     CopyDone,
     Frame,
+    ImageSpan,
     Logprobs,
     Nack,
     OffloadedBlocks,
@@ -64,6 +68,7 @@ CONTEXT = 512
 VOCABULARY = 97
 EOS = 96
 LAYERS = 6
+PLACEHOLDER = 95
 
 
 def next_token(tokens: list[int], stages: int) -> int:
@@ -118,7 +123,23 @@ class FakeTokenizer:
         tools: object = (),
         **_: object,
     ) -> EncodedPrompt:
-        return EncodedPrompt(self.encode_chat(messages, options, most))
+        if not any(message.images for message in messages):
+            return EncodedPrompt(self.encode_chat(messages, options, most))
+        tokens, spans, files = [], [], {}
+        for message in messages:
+            text, done = self.encode_chat((message,)), 0
+            for image in message.images:
+                tokens += text[done : image.at]
+                digest, done = hashlib.sha256(image.file).digest(), image.at
+                spans.append(ImageSpan(len(tokens), len(image.file), digest))
+                tokens += [PLACEHOLDER] * len(image.file)
+                files[digest] = image.file
+            tokens += text[done:]
+        return EncodedPrompt(tokens, tuple(spans), files)
+
+    async def preprocess_image(self, file: bytes, *, tenant: str) -> ImageInputs:
+        await trio.lowlevel.checkpoint()
+        return ImageInputs((PLACEHOLDER,) * len(file), {"": ImageArray("bool", (len(file),), file)})
 
     def encode_chat(
         self, messages: tuple[Message, ...], options: object = None, most: int = 1 << 30
@@ -215,6 +236,8 @@ class ArithmeticExecutor:
         self.pid = self.device = 0
         self.hung, self.kind = False, ""
         self.encoding_until = -math.inf
+        self.images: dict[int, tuple[ImageSpan, ...]] = {}
+        self.encoded: dict[bytes, bytes] = {}
         self.node = node
         self.caches: dict[int, list[float]] = {}
         self.num_draft_tokens: dict[int, int] = {}
@@ -250,6 +273,7 @@ class ArithmeticExecutor:
             kv_tokens=node.kv_tokens,
             can_rollback=node.can_rollback,
             hidden_bytes=4,
+            takes_images=node.takes_images,
             baseline=node.baseline,
         )
 
@@ -265,6 +289,17 @@ class ArithmeticExecutor:
 
     def submit(self, step: Step, body: Buffer, take: Callable[[StepResult], None]) -> None:
         self._send_step.send_nowait((step, body, self._next_coding, take))
+
+    async def encode_image(
+        self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
+    ) -> ImageEncoded:
+        self.encoded = {each: self.encoded[each] for each in keep}
+        self.encoding_until = math.inf
+        with trio.move_on_after(self.node.encoding_s):
+            raise ExecutorDied(await self.wait_died())
+        self.encoding_until = trio.current_time()
+        self.encoded[key] = inputs.arrays[""].data
+        return ImageEncoded(len(inputs.tokens))
 
     def check(self, take: Callable[[Checked], None]) -> None:
         self.checks += 1
@@ -298,6 +333,7 @@ class ArithmeticExecutor:
         for new_request in step.new_requests:
             self.caches[new_request.request] = []
             self.samplings[new_request.request] = new_request.sampling
+            self.images[new_request.request] = new_request.images
             self.scored[new_request.request] = scored_tokens(new_request.task)
             self.drafts |= {new_request.request} if new_request.drafts else set()
 
@@ -335,6 +371,11 @@ class ArithmeticExecutor:
                 or (back > 0 and row.request in self.drafts)
             )
             del cache[row.position :]
+            for span in self.images[row.request] if self.start == 0 else ():
+                for at in range(
+                    max(span.start, row.position), min(span.end, row.position + row.count)
+                ):
+                    values[offset + at - row.position] = self.encoded[span.digest][at - span.start]
             cache.extend(value + 1 for value in values[offset : offset + row.count])
             offset += row.count
             self.num_draft_tokens[row.request] = max(row.num_samples - 1, 0)
@@ -381,8 +422,8 @@ class ServingNode:
         self.refuse_load = ""
         self.baseline = Baseline()
         self.executor_type: Callable[[ServingNode], ArithmeticExecutor] = ArithmeticExecutor
-        self.pace = self.delay = 0.0
-        self.can_rollback = True
+        self.pace = self.delay = self.encoding_s = 0.0
+        self.can_rollback = self.takes_images = True
         self.kv_tokens = 4096
         self.scope = trio.CancelScope()
         self.view = view(peer_id, gossip=_Told(cluster, peer_id))
@@ -477,7 +518,9 @@ class ServingCluster:
             for i, name in enumerate(names)
         )
         pipeline = PipelinePlan(pipeline_id("sums", "", stages), stages)
-        model = ModelPlan(name="sums", layers=LAYERS, context=CONTEXT, pipelines=(pipeline,))
+        model = ModelPlan(
+            name="sums", layers=LAYERS, context=CONTEXT, pipelines=(pipeline,), why_no_images=""
+        )
         self.version += 1
         return Plan(Epoch(1, names[0], self.version), (model,))
 

@@ -112,6 +112,10 @@ class StageContext(ABC):
     def report_changed(self) -> None:
         """Publish the reports of all stages."""
 
+    @abstractmethod
+    def has_encoded_since(self, when: float) -> bool:
+        """Whether a vision encoder has run on this node, which slows its stages down."""
+
     async def nack(
         self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
     ) -> None:
@@ -369,13 +373,10 @@ class StageRunner:
             if result.code in ("executor-failed", "not-finite"):
                 # The request may be the cause. Only a failed check restarts the executor.
                 self._checks.step_failed()
-        elif not isinstance(result, ExecutorError) and not self._has_encoded_since(arrived):
+        elif not isinstance(result, ExecutorError) and not self._host.has_encoded_since(arrived):
             self.timings.add(step.rows, now - max(arrived, self._idle_since))
         self._idle_since = now
         self._send_result.send_nowait((step, result))
-
-    def _has_encoded_since(self, when: float) -> bool:
-        return self._executor is not None and self._executor.encoding_until > when
 
     async def run(self) -> None:
         """Serve until `cancel_scope` is cancelled."""

@@ -98,6 +98,10 @@ class StageHost(StageContext):
                 return True
         return any(trio.current_time() - each.used_at < BUSY_S for each in self._runners.values())
 
+    def has_encoded_since(self, when: float) -> bool:
+        executors = (runner.executor for runner in self._runners.values())
+        return any(each is not None and each.encoding_until > when for each in executors)
+
     def report_changed(self) -> None:
         stages = tuple(runner.report for runner in self._runners.values())
         self.cluster.update(stages=stages, downgrades=self.selector.downgrades)

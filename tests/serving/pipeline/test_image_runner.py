@@ -1,0 +1,203 @@
+"""Images from the ingress to the first stage: what is encoded, and what happens if that fails."""
+
+import hashlib
+import random
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.chat.conversation import MessageImage
+from pxd.executors.protocol import ExecutorError
+from pxd.models.errors import ModelError
+from pxd.models.image_inputs import ImageInputs
+from pxd.p2p.network import CallFailed
+from pxd.serving.pipeline.image_files import PIECE_BYTES, fetch_image
+from pxd.serving.requests.generation import (
+    Generation,
+    GenerationFailed,
+    InvalidRequest,
+    Message,
+)
+from pxd.serving.requests.notice import WaitNotice
+from tests.serving.harness import (
+    ArithmeticExecutor,
+    FakeTokenizer,
+    ServingCluster,
+    ServingNode,
+    reference,
+)
+from tests.serving.pipeline.test_draft_runner import draft_of, serve
+from tests.serving.pipeline.test_kv_offload import OffloadExecutor, copy_all_the_time
+from tests.serving.test_serving import NAMES, ask, expected
+
+RED, BLUE, GREEN = (random.Random(seed).randbytes(70) for seed in range(3))
+COUNT = 40
+
+
+def chat(*parts: str | bytes) -> tuple[Message, ...]:
+    return tuple(
+        Message("user", part)
+        if isinstance(part, str)
+        else Message("user", "", images=(MessageImage(part, 0),))
+        for part in parts
+    )
+
+
+def wanted(*parts: str | bytes, stages: int) -> str:
+    tokens = [ord(c) % 90 if isinstance(c, str) else c for part in parts for c in part]
+    return FakeTokenizer().add(reference(tokens, COUNT, stages))
+
+
+async def show(node: ServingNode, *parts: str | bytes, notice: WaitNotice | None = None) -> str:
+    generation = Generation(max_tokens=COUNT, temperature=0)
+    async with await node.ingress.generate("sums", chat(*parts), generation, notice=notice) as got:
+        return "".join([delta.text async for delta in got])
+
+
+def encoded(node: ServingNode) -> float:
+    lines = node.plane.metrics().decode().splitlines()
+    return sum(float(x.split()[-1]) for x in lines if x.startswith("pxd_images_encoded_total"))
+
+
+async def test_images_are_encoded_once_and_share_no_prefix(clock: MockClock) -> None:
+    async with ServingCluster(*NAMES).running() as cluster, trio.open_nursery() as nursery:
+        for node in cluster.nodes.values():
+            node.executor_type = OffloadExecutor
+        await cluster.ready(cluster.publish("a", "b"))
+        nursery.start_soon(copy_all_the_time, cluster, 2)
+        for ingress, parts, count in [
+            ("c", ("see", RED, "?"), 1),
+            ("a", ("see", BLUE, "?"), 2),
+            ("b", ("see", RED, "? and", GREEN, "?"), 3),
+            ("c", ("a text that pushes them out of the KV cache" * 9,), 3),
+            ("c", ("see", BLUE, "!"), 3),
+        ]:
+            assert await show(cluster.nodes[ingress], *parts) == wanted(*parts, stages=2)
+            assert encoded(cluster.nodes["a"]) == count
+        assert cluster.nodes["b"].executors[0].loaded, "the last prefix had been offloaded"
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_draft_model_gets_only_placeholders(clock: MockClock) -> None:
+    async with ServingCluster("a", "b").running() as cluster:
+        await serve(cluster, "ab", right=1.0, delay=0.05)
+        head = cluster.nodes["a"]
+        assert await show(head, "see", RED, "?") == wanted("see", RED, "?", stages=2)
+        assert any(draft_of(head).caches.values())
+
+
+async def test_a_slow_encoder_stalls_nobody_and_is_no_slow_node(clock: MockClock) -> None:
+    async with ServingCluster("a", "b").running() as cluster, trio.open_nursery() as nursery:
+        await cluster.ready(cluster.publish("a"))
+        head, ingress, notice = cluster.nodes["a"], cluster.nodes["b"], WaitNotice()
+        head.pace, head.encoding_s = 0.01, 400
+        await ask(ingress, "x", 40)
+
+        async def look() -> None:
+            assert await show(ingress, "see", RED, "?", notice=notice) == wanted(
+                "see", RED, "?", stages=1
+            )
+
+        nursery.start_soon(look)
+        await trio.sleep(6)
+        before = cluster.members["a"].record.stages[0]
+        head.pace = 4.0
+        assert (await ask(ingress, "x", 40))[0] == expected("x", 40, 1)
+        after = cluster.members["a"].record.stages[0]
+        assert (after.slow, after.decode_s, after.token_s) == (0, before.decode_s, before.token_s)
+        assert notice.text == "image 1 is being encoded"
+        head.pace = 0.01
+        await trio.sleep(240)
+        assert (notice.text, encoded(head)) == ("", 1)
+        assert cluster.members["b"].record.resumed_answers == 0
+
+
+@pytest.mark.parametrize("when", ["encoding", "answer"])
+@pytest.mark.parametrize("victim", ["first executor", "last executor", "head"])
+async def test_an_answer_survives_a_death(victim: str, when: str, clock: MockClock) -> None:
+    async with ServingCluster(*NAMES, "d").running() as cluster:
+        await cluster.ready(cluster.publish("a", "b"))
+        first, parts = cluster.nodes["a"], ("see", RED, "and", BLUE, "?")
+        first.pace, first.encoding_s = 0.002, 0.5
+
+        def is_due() -> bool:
+            executor = first.executors[0]
+            if when == "encoding":
+                return len(executor.encoded) == 1 and executor.encoding_until > trio.current_time()
+            return any(len(cache) > 150 for cache in executor.caches.values())
+
+        async def kill() -> None:
+            await cluster.until(is_due)
+            if victim == "head":
+                await cluster.kill("a")
+                cluster.publish("c", "b")
+            else:
+                cluster.nodes["a" if victim == "first executor" else "b"].executors[0].die("killed")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill)
+            assert await show(cluster.nodes["d"], *parts) == wanted(*parts, stages=2)
+        assert cluster.members["d"].record.resumed_answers == 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "error", "message"),
+    [
+        (ModelError("it is truncated"), InvalidRequest, "image 2: it is truncated"),
+        (ExecutorError("no memory"), GenerationFailed, "a cannot encode image 2: no memory"),
+        (None, GenerationFailed, "makes other tokens of it than that of b"),
+    ],
+)
+async def test_an_image_that_fails_ends_only_its_request(
+    fault: Exception | None,
+    error: type[Exception],
+    message: str,
+    clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    preprocess, encode = FakeTokenizer.preprocess_image, ArithmeticExecutor.encode_image
+
+    async def preprocess_image(self: FakeTokenizer, file: bytes, *, tenant: str) -> ImageInputs:
+        inputs = await preprocess(self, file, tenant=tenant)
+        if file == BLUE and isinstance(fault, ModelError):
+            raise fault
+        return replace(inputs, tokens=inputs.tokens[1:]) if file == BLUE and not fault else inputs
+
+    async def encode_image(self, key, inputs: ImageInputs, keep):
+        if inputs.arrays[""].data == BLUE:
+            raise fault
+        return await encode(self, key, inputs, keep)
+
+    monkeypatch.setattr(FakeTokenizer, "preprocess_image", preprocess_image)
+    monkeypatch.setattr(ArithmeticExecutor, "encode_image", encode_image)
+    async with ServingCluster("a", "b").running() as cluster:
+        await cluster.ready(cluster.publish("a"))
+
+        async def fail() -> None:
+            with pytest.raises(error, match=message):
+                await show(cluster.nodes["b"], RED, BLUE, "?")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            parts = RED, GREEN, RED, "?"
+            assert await show(cluster.nodes["b"], *parts) == wanted(*parts, stages=1)
+        await cluster.until(lambda: not cluster.nodes["a"].executors[0].caches)
+
+
+async def test_a_file_goes_whole_and_only_to_the_head_of_its_request(clock: MockClock) -> None:
+    async with ServingCluster(*NAMES).running() as cluster:
+        [pipeline] = cluster.make_plan("a").models[0].pipelines
+        attempt = cluster.nodes["b"].ingress.dispatch.open("r", "sums", pipeline, 1)
+        head, other = cluster.nodes["a"].network, cluster.nodes["c"].network
+        for size in (2 * PIECE_BYTES, PIECE_BYTES + 1):
+            file = random.Random(size).randbytes(size)
+            digest = hashlib.sha256(file).digest()
+            attempt.files = {digest: file, bytes(32): file}
+            assert await fetch_image(head, "b", "r", digest) == file
+        with pytest.raises(CallFailed, match="damaged"):
+            await fetch_image(head, "b", "r", bytes(32))
+        for network, request in ((other, "r"), (head, "another")):
+            with pytest.raises(CallFailed, match="no request"):
+                await fetch_image(network, "b", request, digest)
