@@ -177,7 +177,7 @@ class Node:
         )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
         self.served_models = ServedModels(
-            cluster, self._model_manager, settings.model, self.model_settings.store
+            cluster, self._model_manager, settings.model, self.model_settings.store, settings.vision
         )
         self.former_members = FormerMembers(cluster, self.access, settings.files.former_members)
         self.api_keys = ApiKeys(self.network, cluster, self.access)
@@ -404,7 +404,7 @@ class Node:
                 uptime=uptime,
                 now=time.time(),
             ),
-            stored=stored_models(live),
+            stored=stored_models(live, self.cluster.model_settings),
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
             added=self.downloads.views(),

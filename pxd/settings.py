@@ -123,6 +123,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         str | None,
         Option("Load and pin this model; takes the same names as `pxd models use`.", "M"),
     ] = None
+    vision: Annotated[
+        bool | None,
+        Option("With --model, as in `pxd models use`.", flag="--vision/--no-vision"),
+    ] = None
     join: Annotated[
         str | None,
         Option("Join the cluster of this ticket; see `pxd ticket`.", "TICKET", env="PXD_JOIN"),

@@ -36,7 +36,13 @@ Config = dict[str, Any]
 PATH = Path(catalogue.__file__).with_suffix(".json")
 EXECUTORS = ("mlx", "sglang", "torch")
 QUANTIZATION = ("quantization", "quantization_config")
-UNUSED = ("vision_config", "audio_config", "auto_map", "transformers_version", "_name_or_path")
+UNUSED = ("audio_config", "auto_map", "transformers_version", "_name_or_path")
+VISION = (
+    "deepstack_visual_indexes", "depth", "hidden_size", "image_size", "intermediate_size",
+    "num_hidden_layers", "patch_size", "pooling_kernel_size", "spatial_merge_size",
+    "temporal_patch_size",
+)  # fmt: skip
+"""What plans need of a vision encoder's settings."""
 MAX_RULES = 16
 LAYERS = 6
 SMALL = {
@@ -52,6 +58,8 @@ def split_config(config: Config) -> tuple[Config, Config]:
     rules for single tensors are left out: they change a model's size little."""
     found = {name: value for name, value in config.items() if name not in UNUSED + QUANTIZATION}
     quantization: Config = {}
+    if "vision_config" in config:
+        found["vision_config"] = {k: v for k, v in config["vision_config"].items() if k in VISION}
     if "text_config" in config:
         found["text_config"], quantization = split_config(config["text_config"])
     for name in QUANTIZATION:

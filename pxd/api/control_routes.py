@@ -4,7 +4,7 @@ All of them need the control token, or a browser that is signed in.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -98,8 +98,9 @@ class UseBody(NamedBody):
     draft: Annotated[str, Meta(max_length=256)] = ""
     """Its draft model for speculative decoding, `auto` or `off`; empty changes nothing."""
     context: Annotated[int, Meta(ge=0, le=MAX_CONTEXT)] | None = None
-    """As in `ModelSettings`, like `kv_bits`. 0 unsets it, and None changes nothing."""
+    """As in `ModelSettings`, like the next two. 0 unsets it, and None changes nothing."""
     kv_bits: KvBits | None = None
+    vision: Literal["on", "off"] | None = None
 
 
 class SettingsBody(ModelBody):
@@ -204,7 +205,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         return daemon.sharing.status()
 
     async def use(body: UseBody) -> object:
-        options = {"context": body.context, "kv_bits": body.kv_bits}
+        options = {"context": body.context, "kv_bits": body.kv_bits, "vision": body.vision}
         changes = {field: value or None for field, value in options.items() if value is not None}
         return await daemon.served_models.use(
             resolve(body.model),

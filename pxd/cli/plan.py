@@ -7,6 +7,7 @@ import typer
 
 from pxd.cli.context_option import context_tokens
 from pxd.cli.http_client import Client
+from pxd.cli.models.options import WithVision
 from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, with_examples
 from pxd.cli.output import screen_width, show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
@@ -64,6 +65,7 @@ def plan(
             "the model's own context, or the longest that fits.",
         ),
     ] = "auto",
+    vision: WithVision = None,
     param_ratio: Annotated[
         float | None,
         typer.Option(
@@ -90,7 +92,13 @@ def plan(
     if machines:
         _list_machines(as_json=as_json)
         return
-    from pxd.cli.plan_inputs import in_bytes, query_from_daemon, query_from_file, with_shares
+    from pxd.cli.plan_inputs import (
+        in_bytes,
+        query_from_daemon,
+        query_from_file,
+        with_shares,
+        with_vision_choice,
+    )
     from pxd.views.plan import PlanView
     from pxd.views.plan_report import make_report, to_json
 
@@ -105,7 +113,7 @@ def plan(
         query = with_shares(query, param_ratio, kv_ratio)
     else:
         raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
-    report = make_report(query, strategy, wanted)
+    report = make_report(with_vision_choice(query, vision), strategy, wanted)
     if as_json:
         print_json(to_json(report))
     else:

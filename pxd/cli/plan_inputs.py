@@ -8,12 +8,15 @@ import msgspec
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
+from pxd.cluster.plans import ENCODER_NOT_HERE, TEXT_ONLY
+from pxd.models.errors import ModelError
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, decode_json, parse_cluster
 from pxd.planning.context import settings_for
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost, offer_id
 from pxd.planning.result import PlanInputs
+from pxd.planning.service_level import affords_vision
 from pxd.serving.status.view import Planning
-from pxd.views.formats import unique_names
+from pxd.views.formats import gib, unique_names
 from pxd.views.plan_report import PlanQuery
 from pxd.wire import MAX_DEVICES
 
@@ -26,11 +29,12 @@ def query_from_file(path: Path, model: str | None) -> PlanQuery:
         cluster = parse_cluster(_read(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
-    cost = _model(model, all_mlx=cluster.all_mlx)
+    cost, seeing = _model(model, all_mlx=cluster.all_mlx)
     inputs = PlanInputs(
         model=cost, offers=cluster.offers, settings=settings_for(cost), links=cluster.links
     )
-    return PlanQuery(model, inputs, {}, cluster.machines, cluster.order, gpus=cluster.gpus)
+    query = PlanQuery(model, inputs, {}, cluster.machines, cluster.order, gpus=cluster.gpus)
+    return _with_other(query, seeing)
 
 
 def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
@@ -41,15 +45,53 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
         raise UsageError("no model is loaded: name one to plan for, as in `--model qwen3:8b`")
     if model is None:
         return PlanQuery(
-            live.model, live.inputs, names, labels=live.labels, measured=dict(live.measured)
+            live.model,
+            live.inputs,
+            names,
+            labels=live.labels,
+            measured=dict(live.measured),
+            other_cost=live.other_cost,
+            why_no_images=live.why_no_images,
+            vision=live.options.vision,
         )
     # A node's measured speed depends on the model that it ran.
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)
-    cost = _model(model, all_mlx=False)
+    cost, seeing = _model(model, all_mlx=False)
     inputs = msgspec.structs.replace(
         live.inputs, model=cost, offers=offers, settings=settings_for(cost)
     )
-    return PlanQuery(model, inputs, names, labels=live.labels, measured={})
+    return _with_other(PlanQuery(model, inputs, names, labels=live.labels, measured={}), seeing)
+
+
+def _with_other(query: PlanQuery, seeing: ModelCost | str) -> PlanQuery:
+    if isinstance(seeing, str):
+        return msgspec.structs.replace(query, why_no_images=seeing)
+    return msgspec.structs.replace(query, other_cost=seeing)
+
+
+def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
+    """Plan with or without the vision encoder; None decides as a leader does. Raises
+    `UsageError`."""
+    replace, own, other = msgspec.structs.replace, query.inputs.model, query.other_cost
+    if other is None:
+        if wanted:
+            raise UsageError(f"--vision is not possible: {query.why_no_images or TEXT_ONLY}")
+        return query
+    text, seeing = (other, own) if own.vision else (own, other)
+    if wanted is None and query.why_no_images == ENCODER_NOT_HERE:
+        return query
+    if wanted is None and query.vision != "auto":
+        wanted = query.vision == "on"
+    inputs = replace(query.inputs, model=text)
+    if wanted or (wanted is None and affords_vision(inputs, seeing)):
+        return replace(
+            query, inputs=replace(inputs, model=seeing), other_cost=text, why_no_images=""
+        )
+    saved = f"that saves {gib(seeing.vision_bytes)}"
+    why = f"its vision encoder is switched off, and {saved}"
+    if wanted is None:
+        why = f"its vision encoder is left out to make room, and {saved}; --vision keeps it"
+    return replace(query, inputs=inputs, other_cost=seeing, why_no_images=why)
 
 
 def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
@@ -60,7 +102,8 @@ def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
     if context:
         settings = settings_for(cost, context)
     inputs = msgspec.structs.replace(query.inputs, model=cost, settings=settings)
-    return _by_gpu(msgspec.structs.replace(query, inputs=inputs))
+    other = query.other_cost and with_windows_as_state(query.other_cost)
+    return _by_gpu(msgspec.structs.replace(query, inputs=inputs, other_cost=other))
 
 
 def _by_gpu(query: PlanQuery) -> PlanQuery:
@@ -112,40 +155,45 @@ def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> Pl
     return msgspec.structs.replace(query, inputs=inputs)
 
 
-def _model(name: str, *, all_mlx: bool) -> ModelCost:
+def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
+    """Its cost as a text model, and what `read_cost_with_vision` says."""
     path = Path(name)
     try:
-        cost = _file_cost(path, all_mlx) if path.suffix == ".json" else _catalog_cost(name)
-    except ValueError as error:
+        cost, seeing = _file_cost(path, all_mlx) if path.suffix == ".json" else _catalog_cost(name)
+    except (ValueError, ModelError) as error:
         raise UsageError(f"{name}: {error}") from error
     if not cost.layers:
         raise UsageError(f"{name}: the model has no layers")
-    return cost
+    return cost, seeing
 
 
-def _catalog_cost(name: str) -> ModelCost:
+def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
     from pxd.models.catalogue import catalogue
-    from pxd.models.errors import ModelError
     from pxd.models.hugging_face import fetch_metadata
-    from pxd.models.read_cost import read_cost
+    from pxd.models.read_cost import read_cost, read_cost_with_vision
 
     if known := next((each for each in catalogue() if each.name == name.lower()), None):
-        return known.cost(known.repositories[0])
+        smallest = known.repositories[0]
+        return known.cost(smallest), known.cost_with_vision(smallest) or ""
     try:
-        return read_cost(fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name))
+        directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
+        cost = read_cost(directory)
+        return cost, read_cost_with_vision(directory, cost)
     except ModelError as error:
         raise UsageError(str(error)) from error
 
 
-def _file_cost(path: Path, all_mlx: bool) -> ModelCost:
+def _file_cost(path: Path, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     """Read a Hugging Face config.json or plain cost fields."""
+    from pxd.models.vision import with_vision
     from pxd.planning.cost.config import cost_from_config
     from pxd.planning.cost.reference import read_cost_fields, to_model_cost
 
     content = decode_json(_read(path), dict[str, Any])
     if "model_type" in content:
-        return cost_from_config(content)
-    return to_model_cost(read_cost_fields(content), mlx=all_mlx)
+        cost = cost_from_config(content)
+        return cost, with_vision(cost, content) or ""
+    return to_model_cost(read_cost_fields(content), mlx=all_mlx), ""
 
 
 def _read(path: Path) -> bytes:

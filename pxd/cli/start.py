@@ -106,16 +106,16 @@ def config_options() -> dict[str, tuple[str, Any, Option]]:
             hint.__metadata__[0],
         )
         for field, hint in get_type_hints(Settings, include_extras=True).items()
-        if field not in ("data_dir", "join", "model")
+        if field not in ("data_dir", "join", "model", "vision")
     }
 
 
 def config_option(name: str) -> tuple[str, Any, Option]:
     """Raises `UsageError` for an unknown name."""
     known = config_options()
-    if name == "model":
+    if name in ("model", "vision"):
         raise UsageError(
-            "model is not a saved option, as all nodes remember it: `pxd models use` chooses one"
+            f"{name} is not a saved option, as all nodes remember it: `pxd models use` chooses one"
         )
     if name not in known:
         [near] = difflib.get_close_matches(name, known, 1, 0.0)
@@ -234,6 +234,8 @@ def build_settings(**options: Any) -> Settings:
             "--admission reserve was removed: a request is always admitted once its prompt fits. "
             "Leave the option out, and if it is saved, run `pxd config admission --unset`"
         )
+    if options.get("vision") is not None and not options.get("model"):
+        raise UsageError("--vision and --no-vision go with --model; `pxd models set` has them, too")
     if options.get("tls_key") and not options.get("tls_cert"):
         raise UsageError("--tls-key: the certificate is missing, which --tls-cert names")
     settings = Settings(
@@ -298,7 +300,7 @@ def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
     purpose = os.environ.pop(self_restart.PURPOSE, None)
     if purpose:
         # The cluster remembers its models, and people may have chosen others since.
-        options["model"] = None
+        options["model"] = options["vision"] = None
     given = explicit_options(context, options)
     kept = read_config(expand_home(options["data_dir"] or data_dir_of_environment()))
     settings = build_settings(**options | {name: kept[name] for name in kept.keys() - given})

@@ -49,6 +49,11 @@ def may_be_gguf(asked: str) -> bool:
     return ":" in asked or GGUF[1:] in asked.lower()
 
 
+def is_gguf_source(source: str) -> bool:
+    """Whether a model is made of a GGUF file, also of one in Ollama's store."""
+    return source.endswith(GGUF) or bool(_OLLAMA.fullmatch(source))
+
+
 def full_name(source: str) -> str:
     """What the hub's client and Ollama call a file in their stores; for others, the last part."""
     stored = any(form.fullmatch(source) for form in (_SNAPSHOT, _GGUF, _OLLAMA))

@@ -56,11 +56,14 @@ class ModelSettings(
     reasoning: Reasoning | None = None
     context: Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)] | None = None
     kv_bits: KvBits | None = None
+    vision: Literal["on", "off"] | None = None
 
     @property
     def options(self) -> ModelOptions:
         """The part that plans depend on."""
-        return ModelOptions(context=self.context or 0, kv_bits=self.kv_bits or 16)
+        return ModelOptions(
+            context=self.context or 0, kv_bits=self.kv_bits or 16, vision=self.vision or "auto"
+        )
 
 
 FIELDS = ModelSettings.__struct_fields__
@@ -76,6 +79,7 @@ _ALLOWED = {
     "reasoning": "off, on, low, medium or high",
     "context": f"{MIN_CONTEXT} to {MAX_CONTEXT} tokens",
     "kv_bits": "8 or 16",
+    "vision": "on or off",
     **dict.fromkeys(("top_p", "min_p"), "a number from 0 to 1"),
     **dict.fromkeys(("presence_penalty", "frequency_penalty"), "a number from -2 to 2"),
 }

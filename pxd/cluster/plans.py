@@ -31,9 +31,17 @@ MAX_REFUSALS = 32
 
 NOT_EXAMINED = "pxd has not examined it yet"
 TEXT_ONLY = "it has no vision encoder"
-VISION_OFF = "`--no-vision` has switched off its vision encoder, which `--vision` undoes"
+FROM_GGUF = (
+    "pxd loads no vision encoder (mmproj) for a GGUF file or a model of Ollama; if its original on "
+    "Hugging Face can see, use that or an MLX copy of it"
+)
+VISION_OFF = "its vision encoder is switched off; `pxd models unset NAME vision` undoes that"
 NO_MEMORY_FOR_VISION = (
-    "memory is short, so its vision encoder is left out; `--vision` loads it all the same"
+    "its vision encoder is left out to make room for its layers and context; add a machine, or put "
+    "images first with `pxd models set NAME --vision`"
+)
+ENCODER_NOT_HERE = (
+    "no online machine has the weights of its vision encoder; `pxd models add NAME` fetches them"
 )
 """Common values of `ModelPlan.why_no_images`."""
 

@@ -256,6 +256,8 @@ class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
     external: Count = 0
     """The bytes on this disk that a user or another program put there."""
     details: ModelDetails = ModelDetails()
+    lacks_vision: bool = False
+    """Whether it has a vision encoder whose weights are not here."""
 
     @property
     def whole(self) -> bool:

@@ -1,6 +1,6 @@
 """Lists well-known models with their short names, strengths and repositories.
 
-catalogue.json lists them, the most capable first, each with the language model's part of its
+catalogue.json lists them, the most capable first, each with the sizes from its
 config.json. So nothing is fetched to compare them. `python -m scripts.catalogue` writes that part,
 and finds out which executors run each repository.
 """
@@ -16,6 +16,7 @@ import msgspec
 from pxd.cluster.model_names import called, nearest, others, without_affixes
 from pxd.cluster.plan_memory import usable_bytes
 from pxd.cluster.records import NodeRecord
+from pxd.models.vision import with_vision
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import AGENT_CONTEXT
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
@@ -63,6 +64,10 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
             context = self.max_tokens or max_positions(self.config)
             return encoder_cost(self.config, self.parameters, context)
         return with_windows_as_state(cost_from_config(self.config | repository.quantization))
+
+    def cost_with_vision(self, repository: Repository) -> ModelCost | None:
+        """None if it cannot see."""
+        return with_vision(self.cost(repository), self.config)
 
     def repository_for(self, nodes: Collection[NodeRecord]) -> Repository:
         """Choose the repository that most of `nodes` run, of those that fit their memory. If none

@@ -24,11 +24,13 @@ from pxd.planning.cost.tensors import (
     EMBEDDING,
     IGNORED,
     LM_HEAD,
+    VISION,
     TensorSizes,
     find_layers,
     layer_number,
     sort_tensors,
 )
+from pxd.planning.cost.vision import vision_weights
 from pxd.weights.safetensors import TensorInfo, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
@@ -115,13 +117,24 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         beyond = number is not None and number >= self.layers
         return beyond or bool(IGNORED.search(tensor) or _COMPUTED.search(tensor))
 
-    def files_for(self, start: int, end: int) -> tuple[str, ...]:
-        """Names of the files that a stage of layers [start, end) needs.
+    @property
+    def vision_tensors(self) -> frozenset[str]:
+        """Names of the tensors of the vision encoder and its projector."""
+        return frozenset(filter(VISION.search, self.shards))
+
+    def has_data(self, tensors: frozenset[str]) -> bool:
+        """Whether all of these tensors are here."""
+        files = {self.shards[tensor] for tensor in tensors}
+        return not tensors & self.absent and files.isdisjoint(self.missing)
+
+    def files_for(self, start: int, end: int, *, vision: bool = False) -> tuple[str, ...]:
+        """Names of the files that a stage of layers [start, end) needs, with the `vision` encoder
+        if it is the first.
 
         The first and the last stage get the files of both ends of the model.
         """
         ends = start == 0 or end == self.layers
-        wanted = set()
+        wanted = {self.shards[each] for each in self.vision_tensors if vision and start == 0}
         for tensor, file in self.shards.items():
             layer = self.layer_of(tensor)
             if layer is None:
@@ -131,14 +144,16 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
                 wanted.add(file)
         return tuple(sorted(wanted))
 
-    def tensors_for(self, start: int, end: int) -> frozenset[str]:
-        """Names of the tensors that a stage of layers [start, end) needs.
+    def tensors_for(self, start: int, end: int | None, *, vision: bool = False) -> frozenset[str]:
+        """Names of the tensors that a stage of layers [start, end) needs, with the `vision` encoder
+        if it is the first. None as `end` means to the last layer.
 
         Outside the layers, only the embedding and `lm_head` belong to one end; every stage gets the
         rest.
         """
+        end = self.layers if end is None else end
         first, last = start == 0, end == self.layers
-        wanted = set()
+        wanted = set(self.vision_tensors if vision and first else ())
         for tensor in self.shards:
             number = layer_number(tensor, self.layer_prefix)
             if number is not None:
@@ -367,13 +382,25 @@ def _estimated_sizes(
     config: ModelConfig, index: _Index | None, layers: int, tied: bool
 ) -> TensorSizes:
     total = index.total_size if index else None
-    if total is None:
+    if index is None or total is None:
         raise ModelError(f"{INDEX_NAME} has no total_size; fetch the whole model first")
+    total -= min(_vision_bytes(config, index.weight_map), total * 3 // 4)
     elements = (config.vocabulary or 0) * (config.hidden_size or 0)
     matrix = min(int(elements * config.element_bytes), total // 3)
     inside = total - matrix * (1 if tied else 2)
     layer_bytes = (-(-inside // layers),) * layers
     return TensorSizes(layer_bytes, (0,) * layers, matrix, matrix, tied)
+
+
+def _vision_bytes(config: ModelConfig, tensors: Iterable[str]) -> int:
+    """About how much of the files is the vision encoder; 0 if its configuration is unusual."""
+    names, encoder = [*filter(VISION.search, tensors)], config.raw.get("vision_config")
+    if not names or not isinstance(encoder, dict) or "hidden_size" not in encoder:
+        return 0
+    is_packed = any(re.search(r"\.(scales|qweight|weight_scale)", name) for name in names)
+    plain = 4 if config.dtype == "float32" else 2
+    element_bytes = min(config.element_bytes, 1) if is_packed else plain
+    return int(vision_weights(config.raw, config.hidden_size or 0) * element_bytes)
 
 
 def _layout(config: ModelConfig, index: _Index | None, tensors: Mapping[str, TensorInfo]) -> str:

@@ -17,10 +17,11 @@ import msgspec
 
 from pxd.cluster.model_names import quantization_of
 from pxd.models.catalogue import catalogue
-from pxd.models.config import MAX_CONFIG_BYTES, Config
+from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import choose_gguf, is_hub_id, without_secrets
 from pxd.models.local_models import is_model, part_names
+from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_of
 from pxd.planning.cost.encoders import FAMILIES, encoder_task
 from pxd.weights.quant_config import hub_config
 from pxd.wire import DECODE_ERRORS, Count
@@ -68,6 +69,8 @@ class HubModel(msgspec.Struct, frozen=True):
     """Why pxd cannot run it."""
     tested: bool = False
     """Whether pxd is known to run its family. If neither is set, only loading it will tell."""
+    vision: bool = False
+    """Whether it has a vision encoder that pxd runs, and the settings of its processor."""
 
 
 def search_hub(words: str, limit: int) -> list[HubModel]:
@@ -91,7 +94,11 @@ def _examined(listed: _Listed) -> HubModel:
             found = msgspec.structs.replace(
                 found, size=sum(sizes[name] for name in weights), config=_config(listed.id)
             )
-            return msgspec.structs.replace(found, tested=_check(found.config or info.config or {}))
+            tested = _check(found.config or info.config or {})
+            vision = vision_of(ModelConfig(found.config))
+            has_processor = bool(sizes.keys() & {IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG})
+            sees = vision is not None and not vision.refusal and has_processor
+            return msgspec.structs.replace(found, tested=tested or sees, vision=sees)
         if files := [name for name in sizes if is_model(name)]:
             return _gguf(found, _usual(listed.id, files, sizes), sizes, info.gguf or _Gguf())
         raise ModelError("it has neither model*.safetensors nor a GGUF file")

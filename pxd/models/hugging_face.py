@@ -114,9 +114,10 @@ def fetch_layers(
     end: int | None,
     progress: Progress = lambda _: None,
     revision: str = "",
+    vision: bool = False,
 ) -> Path:
-    """Return a directory with at least the files for a stage of layers [start, end); None as `end`
-    means the last layer.
+    """Return a directory with at least the files for a stage of layers [start, end), and those of
+    the `vision` encoder for a first one. None as `end` means the last layer.
 
     `progress` gets the fraction done, 0 to 1. If it raises, fetching stops. Raises
     `ModelError`.
@@ -124,7 +125,8 @@ def fetch_layers(
     directory = fetch_metadata(name, progress, revision)
     checkpoint = describe_checkpoint(directory)
     last = checkpoint.layers if end is None else end
-    wanted = [file for file in checkpoint.files_for(start, last) if file in checkpoint.missing]
+    needed = checkpoint.files_for(start, last, vision=vision)
+    wanted = [file for file in needed if file in checkpoint.missing]
     if wanted:
         with _hub_errors(name):
             _fetch_files(name, directory.name, wanted, progress)

@@ -95,16 +95,21 @@ def discard_blob(path: Path) -> None:
 
 
 def verify_weights(
-    directory: Path, start: int, end: int | None, digests: Path, progress: Callable[[float], None]
+    directory: Path,
+    start: int,
+    end: int | None,
+    digests: Path,
+    progress: Callable[[float], None],
+    vision: bool = False,
 ) -> str:
-    """Check what layers [start, end) need, in the hub's cache by whole files. Returns what is
+    """Check what `Checkpoint.tensors_for` names, in the hub's cache by whole files. Returns what is
     damaged; empty if nothing is. In a copy and in the hub's cache, that is missing from now on.
 
     `digests` is as for `ChunkedFile`. `progress` gets the fraction done, from any thread; if
     it raises, the check stops. Raises `ModelError`, also for damage that no fetching repairs.
     """
     checkpoint = describe_checkpoint(directory)
-    tensors = checkpoint.tensors_for(start, checkpoint.layers if end is None else end)
+    tensors = checkpoint.tensors_for(start, end, vision=vision)
     paths = sorted({directory / checkpoint.shards[tensor] for tensor in tensors})
     lock, done, total = threading.Lock(), 0, 1
 

@@ -81,16 +81,23 @@ class ModelLibrary:
         return next((Path(file) for file in files if os.path.isfile(file)), None)
 
     def find_layers(
-        self, name: str, fingerprint: str, start: int, end: int | None, revision: str = ""
+        self,
+        name: str,
+        fingerprint: str,
+        start: int,
+        end: int | None,
+        revision: str = "",
+        vision: bool = False,
     ) -> Path | None:
-        """A directory with all that a stage of layers [start, end) needs; None is the last."""
+        """A directory with all that a stage needs; see `Checkpoint.tensors_for`."""
         for directory in self._candidates(name, fingerprint, revision):
             checkpoint = _checkpoint(directory, fingerprint)
-            if self._is_intact(name, directory) and checkpoint is not None:
-                tensors = checkpoint.tensors_for(start, checkpoint.layers if end is None else end)
-                files = {checkpoint.shards[tensor] for tensor in tensors}
-                if not tensors & checkpoint.absent and not files & set(checkpoint.missing):
-                    return directory
+            if (
+                self._is_intact(name, directory)
+                and checkpoint is not None
+                and checkpoint.has_data(checkpoint.tensors_for(start, end, vision=vision))
+            ):
+                return directory
         return None
 
     def _is_intact(self, name: str, directory: Path) -> bool:

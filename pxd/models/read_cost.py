@@ -4,11 +4,12 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.models.config import read_json
+from pxd.models.config import ModelConfig, read_json
 from pxd.models.containment import check_directory
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
+from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.model import Experts, ModelCost
@@ -37,6 +38,16 @@ def read_cost(directory: Path) -> ModelCost:
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
     return scaled_cost(msgspec.structs.replace(cost, tied=checkpoint.tied), checkpoint.total_bytes)
+
+
+def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
+    """The cost of the same model with its vision encoder, or why it has none; that is empty for a
+    text model. Raises `ModelError`."""
+    config, has_layout = ModelConfig.read(directory), _has_layout(directory)
+    vision = read_vision(directory) if has_layout else vision_of(config)
+    if vision is None or vision.refusal:
+        return vision.refusal if vision else ""
+    return with_vision(text, config.raw, read_vision_cost(directory, vision)) or ""
 
 
 def _has_layout(directory: Path) -> bool:

@@ -12,7 +12,7 @@ from pxd.models.describe import tensor_names
 from pxd.models.errors import ModelError
 from pxd.planning.cost.tensors import VISION
 from pxd.planning.cost.vision import vision_cost
-from pxd.planning.model import VisionCost
+from pxd.planning.model import ModelCost, VisionCost
 from pxd.weights.safetensors import read_header
 
 IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG = "preprocessor_config.json", "processor_config.json"
@@ -106,12 +106,27 @@ def vision_of(config: ModelConfig) -> Vision | None:
 
 
 def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
-    """The memory of an encoder that pxd can run. Needs only config.json. Raises `ModelError`."""
+    """The memory of an encoder that pxd can run. Raises `ModelError`."""
     config, processor = ModelConfig.read(directory).raw, read_image_processor(directory) or {}
     try:
         return vision_cost(config, processor, _plain_bytes(directory), vision.deepstack_layers)
     except ValueError as error:
         raise ModelError(f"{directory / 'config.json'}: {error}") from error
+
+
+def with_vision(
+    text: ModelCost, config: Config, encoder: VisionCost | None = None
+) -> ModelCost | None:
+    """The cost of a model with its `encoder`, which is estimated unless it is given; None if by its
+    config.json it cannot see. Raises `ModelError` and ValueError."""
+    vision = vision_of(ModelConfig(config))
+    if vision is None or vision.refusal:
+        return None
+    return msgspec.structs.replace(
+        text,
+        vision=encoder or vision_cost(config, {}, deepstack=vision.deepstack_layers),
+        splits=tuple(cut for cut in text.splits if cut >= vision.deepstack_layers),
+    )
 
 
 def _plain_bytes(directory: Path) -> int:

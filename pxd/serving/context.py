@@ -8,6 +8,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.planning.context import AGENT_CONTEXT
+from pxd.planning.shortage import in_gib
 from pxd.serving.cluster import Cluster
 from pxd.serving.readiness import Members, is_loaded, readiness, stage_report
 from pxd.wire import MAX_CONTEXT
@@ -101,12 +102,15 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
         if names
     )
     has = f"The plan has memory for {tokens:,} tokens of context{was}{causes}"
+    vision = ""
+    if model.basis and (saved := model.basis.inputs.model.vision_bytes):
+        vision = f" `--no-vision` frees {in_gib(saved)[0]} on the first stage."
     if model.options.context:
-        return f"{has}, not for the {model.options.context:,} of `--context`.{agents}"
+        return f"{has}, not for the {model.options.context:,} of `--context`.{agents}{vision}"
     remedies = "Add a machine or stop another model" if others else "Add a machine"
     return (
         f"{has}; the model allows {model.max_context:,}.{agents} "
-        f"{remedies}; `{use} N` says how much memory is missing."
+        f"{remedies}; `{use} N` says how much memory is missing.{vision}"
     )
 
 

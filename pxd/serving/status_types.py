@@ -198,6 +198,10 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes of its weights."""
     capabilities: list[str] = []
     """As Ollama names them."""
+    why_no_images: str = ""
+    """Why `vision` is not among them."""
+    vision_memory: int = 0
+    """Bytes that its vision encoder takes on each first stage, with its working memory."""
     lacks: list[str] = []
     """Sentences on which nodes cannot run it and why, and on what it is served without."""
     on_demand: bool = False
@@ -396,6 +400,8 @@ class Recommendation(msgspec.Struct, frozen=True):
     """For one request alone, if the cluster serves it now; else 0."""
     encoder: EncoderTask = ""
     """What it is for, if it is no chat model."""
+    vision: bool = False
+    """Whether it sees images. Not if it would fit only without its vision encoder."""
 
 
 MAX_FOUND = 50
@@ -416,6 +422,8 @@ class FoundModel(msgspec.Struct, frozen=True, kw_only=True):
     downloads: int | None = None
     """In the last month, by the hub's count; None for a model of the catalogue."""
     gated: bool = False
+    vision: bool = False
+    """Whether it sees images."""
 
 
 class SearchResult(msgspec.Struct, frozen=True):

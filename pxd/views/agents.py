@@ -180,6 +180,7 @@ def context_warning(agent: Agent, model: ModelView) -> str:
             f"{more} makes room for that, or says how much memory is missing; "
             "`--kv-bits 8` with it needs about half as much."
         )
+        remedy += " `--no-vision` frees memory, too." * bool(model.vision_memory)
     return (
         f"{model.name} has a context of {model.context:,} tokens, and {agent.title} needs "
         f"{agent.min_context:,} to work well. {remedy}"

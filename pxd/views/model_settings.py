@@ -27,6 +27,7 @@ _DEFAULTS = {
     "reasoning": "as its template has it",
     "context": "as much as fits",
     "kv_bits": "16",
+    "vision": "on if it can see and memory allows",
 }
 
 

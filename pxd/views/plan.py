@@ -46,6 +46,14 @@ class PlanView:
             f"{self._inputs.workload.prompt} tokens",
             GREY,
         )
+        if model.vision:
+            weights, working = gib(model.vision.weight_bytes), gib(model.vision.working_bytes)
+            yield Text(
+                f"vision encoder on the first stage: {weights} of weights, {working} for images",
+                GREY,
+            )
+        elif self._query.why_no_images:
+            yield Text(f"no images: {clean(self._query.why_no_images)}", AMBER)
         if exceeds_own_context(self._inputs):
             yield Text(
                 f"the model's own context is {model.context:,} tokens; more is served only if pxd "

@@ -6,12 +6,14 @@ from typing import Any
 
 import msgspec
 
+from pxd.cluster.plans import TEXT_ONLY
 from pxd.engine.blocks import blocks_for
 from pxd.planning.capacity import budget_of, layer_capacity
 from pxd.planning.machines import MachineSpec
-from pxd.planning.model import Allocation, Chain, NodeOffer, node_and_device
+from pxd.planning.model import Allocation, Chain, ModelCost, NodeOffer, node_and_device
 from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
+from pxd.planning.shortage import advise_no_vision
 from pxd.serving.status_types import SpeedMetrics
 from pxd.views.formats import GIB
 from pxd.views.one_more_machine import WhatIfResult, one_more, tokens_per_s
@@ -33,6 +35,10 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """How many GPUs each offer of a cluster file adds up."""
     measured: Mapping[Chain, SpeedMetrics] | None = None
     """The speeds of a live cluster's pipelines. None if the machines are those of a file."""
+    other_cost: ModelCost | None = None
+    why_no_images: str = ""
+    vision: str = "auto"
+    """These three are as in `Planning`."""
 
     def place(self, offer: str) -> dict[str, str]:
         """The offer's `node` and, if that has several, its `device`."""
@@ -57,6 +63,11 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
         return PlanReport(query, chosen, more, "water_fill_only")
     planner = partial(plan_cluster, strategy=strategy)
     found = planner(query.inputs)
+    text = query.other_cost
+    if found.shortage and text and (advice := advise_no_vision(query.inputs, text)):
+        reason = f"{found.shortage.reason}; {advice}"
+        shortage = msgspec.structs.replace(found.shortage, reason=reason)
+        found = msgspec.structs.replace(found, shortage=shortage)
     more = one_more(query.inputs, query.machines, found, planner, wanted)
     return PlanReport(query, found, more, strategy)
 
@@ -99,7 +110,7 @@ def exceeds_own_context(inputs: PlanInputs) -> bool:
 def to_json(report: PlanReport) -> dict[str, Any]:
     """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
     inputs, plan, place = report.query.inputs, report.plan, report.query.place
-    by_ratios = inputs.settings.has_ratios
+    by_ratios, vision = inputs.settings.has_ratios, inputs.model.vision
     used = {
         stage.node: stage.weight_bytes + stage.kv_bytes
         for pipeline in plan.pipelines
@@ -110,6 +121,12 @@ def to_json(report: PlanReport) -> dict[str, Any]:
             "name": report.query.model,
             "layers": inputs.model.layers,
             "weight_gib": inputs.model.total_bytes / GIB,
+            "vision": vision
+            and {
+                "weight_gib": vision.weight_bytes / GIB,
+                "working_gib": vision.working_bytes / GIB,
+            },
+            "why_no_images": "" if vision else report.query.why_no_images or TEXT_ONLY,
         },
         "settings": {
             "strategy": report.strategy,

@@ -231,7 +231,8 @@ def context_words(model: ModelView) -> str:
     if model.encoder:
         return f"{model.context:,} tokens of context, for {_USES[model.encoder]}"
     bits = f", KV in {model.options.kv_bits} bits" if model.options.kv_bits != 16 else ""
-    return f"{model.context:,} tokens of context{bits}"
+    sees = ", sees images" if "vision" in model.capabilities else ""
+    return f"{model.context:,} tokens of context{bits}{sees}"
 
 
 def short_name(model: str) -> str:

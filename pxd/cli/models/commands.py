@@ -14,9 +14,11 @@ from pxd.cli.models.options import (
     Called,
     Model,
     Quantize,
+    WithVision,
     checked_bits,
     known_model,
     resolved_model,
+    vision_setting,
 )
 from pxd.cli.models.recommendations import recommend
 from pxd.cli.options import (
@@ -47,6 +49,7 @@ USE_HELP = with_examples(
     ("pxd models use Qwen/Qwen3-8B --adapter ./sql", "merges them as sql and pins that"),
     ("pxd models use Qwen/Qwen3-8B --draft Qwen/Qwen3-0.6B", "speculative decoding"),
     ("pxd models use Qwen/Qwen3-8B --context 32k", "or says how much memory is missing"),
+    ("pxd models use qwen3.5:9b --no-vision", "text only, in less memory"),
 )
 STOP_HELP = with_examples(
     "Unload a model, and no longer pin it. Running requests may finish; for a pinned model they "
@@ -97,6 +100,7 @@ def use(
             "little. 16 is the default.",
         ),
     ] = None,
+    vision: WithVision = None,
     no_wait: progress.NoWait = False,
     node: Node = None,
     data_dir: DataDir = None,
@@ -122,6 +126,7 @@ def use(
         "quantize": checked_bits(quantize),
         "context": None if context is None else context_tokens(context),
         "kv_bits": _kv_bits(kv_bits),
+        "vision": vision_setting(vision),
     }
     result = add_remove.call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
     say(result, _chosen(result), as_json=as_json)
@@ -136,6 +141,8 @@ def use(
     [view] = (each for each in status.models if each.name == result.model)
     if view.context < view.options.context:
         fail(f"{clean(view.name)} lacks the context asked for. {clean(view.context_note)}")
+    if vision and view.why_no_images:
+        fail(f"{clean(view.name)} takes no images: {clean(view.why_no_images)}")
     if not as_json:
         _print_served(view)
 

@@ -38,6 +38,15 @@ Adapter = Annotated[
         "is named after the adapter.",
     ),
 ]
+WithVision = Annotated[
+    bool | None,
+    typer.Option(
+        "--vision/--no-vision",
+        help="--no-vision saves the memory of the vision encoder, and the model takes no images. "
+        "By default the encoder is left out only if the model needs the room; --vision keeps it.",
+        show_default=False,
+    ),
+]
 Called = Annotated[
     str,
     typer.Option(
@@ -68,6 +77,10 @@ def known_model(name: str) -> str:
         with suppress(ValueError):
             return resolve_model(name)
     return name
+
+
+def vision_setting(flag: bool | None) -> str | None:
+    return None if flag is None else "on" if flag else "off"
 
 
 def checked_bits(bits: int | None) -> int | None:

@@ -34,7 +34,7 @@ def recommend(
             Column("size", [gib(each.size) for each in found], rank=1, right=True),
             Column("memory", [gib(each.memory) for each in found], right=True),
             Column("here", [_speed(each) + _context(each) for each in found]),
-            Column("good at", [each.good_at for each in found], min_width=8),
+            Column("good at", [_good_at(each) for each in found], min_width=8),
             width=screen_width(),
         ),
         "",
@@ -58,6 +58,11 @@ def _encoder_table(found: list[Recommendation]) -> RenderableType:
         Column("good at", [each.good_at for each in found], min_width=8),
         width=screen_width(),
     )
+
+
+def _good_at(recommendation: Recommendation) -> str:
+    # In front, since narrow screens cut the end.
+    return "images, " * recommendation.vision + recommendation.good_at
 
 
 def _context(recommendation: Recommendation) -> str:

@@ -57,6 +57,8 @@ def _facts(model: FoundModel) -> Text:
         context = f"{model.context // 1024}k" if model.context >= 1024 else model.context
         parts.append((f"fits, {context} context" if model.context else "weights fit", GREEN))
     parts.append(("runs", GREEN) if model.runs == "yes" else ("may run", AMBER))
+    if model.vision:
+        parts.append(("sees images", GREEN))
     if model.gated:
         parts.append(("needs HF_TOKEN", AMBER))
     parts.append(("pxd's list" if model.downloads is None else _downloads(model.downloads), GREY))

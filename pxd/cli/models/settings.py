@@ -10,6 +10,7 @@ import typer
 from pxd.cli.access import confirmed_by
 from pxd.cli.context_option import context_tokens
 from pxd.cli.http_client import Client
+from pxd.cli.models.options import WithVision, vision_setting
 from pxd.cli.options import (
     DataDir,
     Json,
@@ -93,6 +94,7 @@ def set_settings(
     kv_bits: Annotated[
         int | None, typer.Option(metavar="8|16", help="Bits per value in the KV cache.")
     ] = None,
+    vision: WithVision = None,
     alias: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME", help="Another name for it. Repeat the option for several."),
@@ -117,6 +119,7 @@ def set_settings(
         "stop": stop or None,
         "reasoning": reasoning,
         "kv_bits": kv_bits,
+        "vision": vision_setting(vision),
     }
     values: dict[str, Any] = {field: value for field, value in given.items() if value is not None}
     if context is not None:
@@ -195,7 +198,9 @@ def _change(client: Client, body: dict[str, Any], *, as_json: bool) -> None:
     lines += (f"{clean(alias)} no longer means {clean(old)}." for alias, old in done.moved.items())
     if body.get("add_aliases"):
         lines.append(f"Clients can also call it{_aliases(done.aliases, ' ')}.")
-    if {"context", "kv_bits"} & {field for field, value in body["settings"].items() if value}:
+    if {"context", "kv_bits", "vision"} & {
+        field for field, value in body["settings"].items() if value
+    }:
         lines.append("`pxd status` shows the context that it has while it is loaded.")
     lines.append(f"`pxd models show {shlex.quote(model)}` shows all its settings.")
     say(done, "\n".join(lines), as_json=as_json)

@@ -28,28 +28,40 @@ def vision_cost(
     `deepstack` is the number of its DeepStack embeddings. Raises ValueError."""
     fields, encoder = ConfigFields(config), config["vision_config"]
     element, text = fields.element_bytes, fields.count("hidden_size")
-    hidden = _number(encoder, "embed_dim", _number(encoder, "hidden_size", 1152))
-    inner = _number(encoder, "intermediate_size", 4 * hidden)
+    hidden, inner = _widths(encoder)
     patch = _number(encoder, "patch_size", 16)
     pixels = 3 * patch**2 * _number(encoder, "temporal_patch_size", 1)
     tiles, patches, tokens = _largest_image(config, processor, patch)
-    merged = hidden * max(1, tiles * patches // tokens)
-
-    family = str(config.get("model_type"))
-    matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
-    layers = _number(encoder, "depth", _number(encoder, "num_hidden_layers", 27))
-    projector = merged * (merged + text) if family.startswith("qwen") else merged * text
-    weights = layers * hidden * (4 * hidden + matrices * inner) + (1 + deepstack) * projector
-
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
     activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element
     embeddings = (1 + deepstack) * tokens * text * _FLOAT32
     cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
     return VisionCost(
-        weight_bytes=min(stored or weights * element, MAX_SIZE),
+        weight_bytes=min(stored or vision_weights(config, text, deepstack) * element, MAX_SIZE),
         working_bytes=min(inputs + activations + embeddings + cache, MAX_SIZE),
         cache_bytes=min(cache, MAX_SIZE),
     )
+
+
+def vision_weights(config: Mapping[str, Any], text_hidden: int, deepstack: int = 0) -> int:
+    """The number of weights in the matrices of the encoder and its projector."""
+    encoder, family = config["vision_config"], str(config.get("model_type"))
+    hidden, inner = _widths(encoder)
+    matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
+    layers = _number(encoder, "depth", _number(encoder, "num_hidden_layers", 27))
+    projector = hidden * text_hidden * _number(config, "scale_factor", 1) ** 2
+    if family.startswith("qwen"):
+        merged = hidden * _number(encoder, "spatial_merge_size", 2) ** 2
+        projector = merged * (merged + text_hidden)
+    elif family == "mistral3":
+        projector += text_hidden**2
+    return layers * hidden * (4 * hidden + matrices * inner) + (1 + deepstack) * projector
+
+
+def _widths(encoder: Mapping[str, Any]) -> tuple[int, int]:
+    """Of a patch's hidden state, and inside the MLP."""
+    hidden = _number(encoder, "embed_dim", _number(encoder, "hidden_size", 1152))
+    return hidden, _number(encoder, "intermediate_size", 4 * hidden)
 
 
 def _largest_image(

@@ -11,6 +11,7 @@ from pxd.models.files_digest import MAX_FILE_BYTES
 from pxd.models.infill_templates import infill_template
 from pxd.models.pooling import read_embedding
 from pxd.models.template_files import DEFAULT, read_templates
+from pxd.models.vision import read_vision
 from pxd.wire import DECODE_ERRORS
 
 
@@ -30,7 +31,13 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
     added = _added_tokens(directory)
     thinks = markers_of(SimpleNamespace(get_vocab=lambda: added, chat_template=template))
     inserts = infill_template(added, ModelConfig.read(directory).infill_template)
-    return "completion", "tools", *["thinking"] * (thinks is not None), *["insert"] * bool(inserts)
+    vision = read_vision(directory)
+    optional = {
+        "thinking": thinks is not None,
+        "insert": bool(inserts),
+        "vision": vision is not None and not vision.refusal,
+    }
+    return "completion", "tools", *(name for name, has in optional.items() if has)
 
 
 def _added_tokens(directory: Path) -> set[str]:

@@ -226,6 +226,7 @@ class Inventory:
             context=checkpoint.context or 0,
             capabilities=_capabilities(directory),
             details=read_details(directory, checkpoint),
+            lacks_vision=not checkpoint.has_data(checkpoint.vision_tensors),
         )
         return _Found(held, directory, stamp, directory == self._library.own(name))
 

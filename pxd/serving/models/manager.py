@@ -66,9 +66,16 @@ class ModelManager:
         """Raises what `ModelSource.check` raises, also if a model cannot have `options`."""
         description = await self.models.check(name, asked=asked)
         await self.models.check_context(name, options.context)
+        if description is None:
+            return
+        variant = options.variant(description.context)
         try:
-            if description is not None:
-                await self.models.cost(name, options.variant(description.context))
+            await self.models.cost(name, variant)
+            if options.vision == "on":
+                found = await self.models.cost_with_vision(name, variant)
+                if found.cost is None:
+                    refusal = ModelError if found.text_only else ExecutorError
+                    raise refusal(f"--vision is not possible: {found.why_no_images}")
         except ExecutorError:
             if not self.models.has_other_executors:
                 raise

@@ -16,8 +16,8 @@ from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import check_tokenizer, has_code
 from pxd.chat.tokenizer_process import TokenizerProcess
 from pxd.cluster.model_choice import served
-from pxd.cluster.model_names import called, may_be_gguf, split_adapter, with_adapter
-from pxd.cluster.plans import TEXT_ONLY
+from pxd.cluster.model_names import called, is_gguf_source, may_be_gguf, split_adapter, with_adapter
+from pxd.cluster.plans import FROM_GGUF, TEXT_ONLY
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
@@ -40,7 +40,7 @@ from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import yarn_for
 from pxd.models.template_files import read_templates
-from pxd.models.vision import Vision, read_vision, read_vision_cost
+from pxd.models.vision import Vision, read_image_processor, read_vision, read_vision_cost, vision_of
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
@@ -334,7 +334,8 @@ class ModelSource:
         await self.describe(name)
         path, vision = self._described[name][0], self._visions[name]
         if vision is None:
-            return CostWithVision()
+            is_gguf = any(map(is_gguf_source, self._cluster.sources_of(name)))
+            return CostWithVision(why_no_images=FROM_GGUF if is_gguf else TEXT_ONLY)
         try:
             if not (why := vision.refusal):
                 async with self._describing:
@@ -491,17 +492,17 @@ class ModelSource:
         return ModelError(await _in_thread(self._library.advice, name) + reason)
 
     async def _complete(self, name: str, directory: Path) -> None:
-        """Fetch the other small files of a hub snapshot without a chat template: other programs
-        fetch only those that they read, and downloads break off."""
+        """Fetch the other small files of a hub snapshot without a chat template or an image
+        processor: other programs fetch only those that they read, and downloads break off."""
         commit = revision_of(directory)
         if not commit or directory in self._completed:
             return
         source = await _in_thread(self._library.source, name)
-        if hugging_face.is_hub_id(source) and not await _in_thread(read_templates, directory):
+        if hugging_face.is_hub_id(source) and await _in_thread(_lacks_small_files, directory):
             try:
                 await _in_thread(hugging_face.fetch_files, source, METADATA, commit)
             except ModelError as error:
-                log.warning("%s may have a chat template that is not here: %s", name, error)
+                log.warning("%s may have small files that are not here: %s", name, error)
         self._completed.add(directory)
 
     async def _instead_of(self, name: str, error: ModelError) -> str:
@@ -530,7 +531,8 @@ class ModelSource:
         if not fingerprint and own is None and name in self._descriptions:
             fingerprint = self._descriptions[name].fingerprint
         find, revision = self._library.find_layers, self._pin(name).revision
-        found = await _in_thread(find, name, fingerprint, start, end, revision)
+        vision = self._needs_vision(name, end)
+        found = await _in_thread(find, name, fingerprint, start, end, revision, vision)
         if found is not None:
             progress(1.0)
             return found
@@ -542,7 +544,7 @@ class ModelSource:
         from_peers = NOBODY
         if self._fetcher.holders(name):
             try:
-                return await self._fetcher.layers(name, fingerprint, start, end, progress)
+                return await self._fetcher.layers(name, fingerprint, start, end, progress, vision)
             except ModelError as error:
                 from_peers = await self._instead_of(name, error)
         try:
@@ -551,6 +553,12 @@ class ModelSource:
             )
         except ModelError as error:
             raise await self._explained(name, f"{error}; {from_peers}") from error
+
+    def _needs_vision(self, name: str, end: int | None) -> bool:
+        """Whether layers from the first on come with the vision encoder: if the plan has it, and
+        for whoever asks for the whole model."""
+        model = self._cluster.planned(name)
+        return end is None or (model is not None and not model.why_no_images)
 
     async def verified(
         self,
@@ -564,14 +572,14 @@ class ModelSource:
     ) -> Path:
         """Like `directory`, but reads the weights and compares them with their digests. What is
         damaged is fetched again."""
-        library = self._library
+        library, vision = self._library, self._needs_vision(name, end)
         # The hub's cache may be damaged, and then a copy from other nodes, too.
         for _ in range(MAX_REPAIRS + 1):
             found = await self.directory(name, fingerprint, start, end, progress, hub=hub)
             try:
                 with _from_threads(name, progress, "checking the weights") as report:
                     damaged = await _in_thread(
-                        verify_weights, found, start, end, library.digests, report
+                        verify_weights, found, start, end, library.digests, report, vision
                     )
             except ChecksumError as error:
                 self._cluster.faults.add(name, "model-file", str(error))
@@ -594,7 +602,8 @@ class ModelSource:
         """Fetch the layers from the hub, or from local files."""
         words = FROM_HUB if hugging_face.is_hub_id(source) else ""
         with _from_threads(name, progress, words) as report:
-            return await _in_thread(hugging_face.fetch_layers, source, start, end, report, revision)
+            fetch, vision = hugging_face.fetch_layers, self._needs_vision(name, end)
+            return await _in_thread(fetch, source, start, end, report, revision, vision)
 
 
 @contextmanager
@@ -649,6 +658,11 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
     if read is None or read.layers != description.layers:
         return ModelCost(**sizes)
     return msgspec.structs.replace(read, **sizes)
+
+
+def _lacks_small_files(directory: Path) -> bool:
+    sees = vision_of(ModelConfig.read(directory)) is not None
+    return not read_templates(directory) or (sees and read_image_processor(directory) is None)
 
 
 def _is_whole(directory: Path) -> bool:

@@ -1,23 +1,44 @@
 """Joins what the nodes' records say about the models on their disks."""
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import permutations
 
 from msgspec.structs import replace
 
 from pxd.cluster.model_names import is_same_source
+from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import HeldModel, NodeRecord
 from pxd.serving.status_types import StoredCopy, StoredModel
 
 
-def stored_models(records: Iterable[NodeRecord]) -> list[StoredModel]:
-    """The models of which any of `records`, those of live nodes, has files; in order of name."""
+def stored_models(
+    records: Iterable[NodeRecord], settings: SettingsTable | None = None
+) -> list[StoredModel]:
+    """The models of which any of `records`, those of live nodes, has files; in order of name.
+    Their `settings` may switch off vision."""
+    own = settings or SettingsTable()
     by_name: defaultdict[str, dict[str, HeldModel]] = defaultdict(dict)
     for record in sorted(records, key=lambda record: (record.name, record.id)):
         for held in record.models:
             by_name[held.name][record.id] = held
-    return [_joined(by_name[name]) for name in sorted(by_name, key=lambda name: name.lower())]
+    names = sorted(by_name, key=lambda name: name.lower())
+    return [_joined(by_name[name], vision=own.of(name).vision != "off") for name in names]
+
+
+def lacks_vision_encoder(name: str, files_digest: str, records: Iterable[NodeRecord]) -> bool:
+    """Whether the nodes have all layers of a model, but none has its vision encoder. The last
+    release did not fetch that, and `--no-vision` does not."""
+    held = (each for record in records for each in record.models)
+    return _lacks_vision([e for e in held if (e.name, e.fingerprint) == (name, files_digest)])
+
+
+def _lacks_vision(copies: Sequence[HeldModel]) -> bool:
+    return (
+        bool(copies)
+        and all(each.lacks_vision for each in copies)
+        and _is_complete(copies[0], copies)
+    )
 
 
 def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
@@ -38,17 +59,18 @@ def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
     return sorted({*rivals})
 
 
-def _joined(copies: dict[str, HeldModel]) -> StoredModel:
+def _joined(copies: dict[str, HeldModel], *, vision: bool) -> StoredModel:
     complete = [held for held in copies.values() if _is_complete(held, copies.values())]
     best = max(complete or copies.values(), key=lambda held: (held.readable, held.whole))
     # Nodes that fetch it later have not modified it.
-    same = (held.details for held in copies.values() if held.fingerprint == best.fingerprint)
-    modified = min((each.modified for each in same if each.modified), default=0)
+    same = [held for held in copies.values() if held.fingerprint == best.fingerprint]
+    modified = min((each.details.modified for each in same if each.details.modified), default=0)
+    vision = vision and not _lacks_vision(same)
     return StoredModel(
         name=best.name,
         source=next((held.source for held in (best, *copies.values()) if held.source), ""),
         size=best.size,
-        capabilities=list(best.capabilities),
+        capabilities=[each for each in best.capabilities if vision or each != "vision"],
         max_context=best.context,
         complete=bool(complete),
         copies=[

@@ -70,7 +70,7 @@ class SettingsManager:
         name, values = self._named(asked), checked_settings(values)
         targets = {self._own_alias(name, alias): "" for alias in removed}
         targets |= {self._free_alias(alias): name for alias in aliases}
-        if values.get("context") or values.get("kv_bits"):
+        if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":
             options = msgspec.structs.replace(self.table.of(name), **values).options
             try:
                 await self._model_manager.check_options(name, options)

@@ -45,7 +45,8 @@ RETRY_S, MAX_RETRY_S = 30.0, 3600.0
 
 class ServedModels:
     """Changes the set of served models, and adopts other nodes' changes. `asked` is the model named
-    when this node started. `store_settings` is `SettingsManager.store`."""
+    when this node started, with or without `vision`. `store_settings` is
+    `SettingsManager.store`."""
 
     def __init__(
         self,
@@ -53,7 +54,9 @@ class ServedModels:
         manager: ModelManager,
         asked: str | None,
         store_settings: Callable[[str, Mapping[str, object]], Awaitable[object]],
+        vision: bool | None = None,
     ) -> None:
+        self._asked_vision = vision
         self._store_settings = store_settings
         self._cluster = cluster
         self._model_manager = manager
@@ -76,7 +79,8 @@ class ServedModels:
                 choice = stop(choice, own.id, DEFAULT_MODEL)
                 self._cluster.update(choice=choice)
             # Other nodes need the copy first.
-            if name is not None and not _is_copied(asked) and not may_be_gguf(asked):
+            is_plain = self._asked_vision is None and not _is_copied(asked)
+            if name is not None and is_plain and not may_be_gguf(asked):
                 self._cluster.update(choice=self._with_asked(name, asked))
                 self._forget_asked()
                 return
@@ -254,11 +258,10 @@ class ServedModels:
                 try:
                     source = await self._model_manager.models.located(asked)
                     async with named(self._cluster, source) as name:
-                        if _is_copied(source):
-                            await self._model_manager.choose(name, ModelOptions())
+                        await self._prepare(name, source)
                         self._cluster.update(choice=self._with_asked(name, source))
                     break
-                except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+                except (ModelError, ExecutorError, ExecutorDied, OSError, ChoiceError) as error:
                     problem = f"{name_for(asked)} cannot be loaded: {error}"
                 log.error("%s", problem)
                 self._cluster.report_problem("model", problem)
@@ -268,6 +271,16 @@ class ServedModels:
                     break  # People have chosen something else.
                 pause = min(2 * pause, MAX_RETRY_S)
         self._forget_asked()
+
+    async def _prepare(self, name: str, source: str) -> None:
+        """Make what must be there before the cluster plans the model that was asked for."""
+        vision = self._asked_vision
+        if _is_copied(source) or vision:
+            await self._model_manager.choose(name, ModelOptions(vision="on" if vision else "auto"))
+        if vision is not None:
+            # If the disk is full, the setting counts anyway, and `run` reports it.
+            with suppress(AccessError):
+                await self._store_settings(name, {"vision": "on" if vision else "off"})
 
     async def _save(self) -> None:
         changes: identity.StateChanges = {"asked": self._asked}

@@ -1,7 +1,7 @@
 """Decides whether a model that can see is loaded with its vision encoder.
 
-Unless people have chosen, text comes first. The encoder is left out if only without it the model
-fits, stays on the GPUs, or has the context that coding agents need.
+Unless people have chosen, text comes first. The encoder is left out if the model has a better
+`ServiceLevel` without it.
 
 A change reloads all stages. So a model keeps its encoder for as long as it fits, and one without
 gets it only when it is planned from scratch anyway.
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import Claims
 from pxd.cluster.plans import NO_MEMORY_FOR_VISION, ModelPlan
-from pxd.planning.context import AGENT_CONTEXT
+from pxd.planning.service_level import service_level
 from pxd.serving.plan.several_models import PlanRequest, kept_pipelines, plan_beside
 
 
@@ -66,12 +66,7 @@ def _stays(request: PlanRequest, reserved: Claims) -> bool:
     return _is_decided(request) and not may_gain and kept_pipelines(request, reserved) is not None
 
 
-def _rank(plans: Sequence[ModelPlan]) -> tuple[int, int, int]:
-    """How many models are served, how many of them without their GPUs' hosts, and how many with a
-    context for agents."""
-    served = [plan.basis.inputs for plan in plans if plan.pipelines and plan.basis]
-    return (
-        len(served),
-        sum(not any(o.fallback_layers or o.host_memory for o in each.offers) for each in served),
-        sum(each.settings.min_kv_tokens >= AGENT_CONTEXT for each in served),
-    )
+def _rank(plans: Sequence[ModelPlan]) -> list[int]:
+    """How many of the models have each part of a `ServiceLevel`."""
+    levels = (service_level(plan.basis.inputs) for plan in plans if plan.pipelines and plan.basis)
+    return [sum(part) for part in zip(*levels, strict=True)]

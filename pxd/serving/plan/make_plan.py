@@ -10,6 +10,7 @@ import trio
 
 from pxd.cluster.plan_memory import Claims, all_claims, draft_claims, usable_bytes
 from pxd.cluster.plans import (
+    ENCODER_NOT_HERE,
     MAX_REFUSALS,
     NO_MEMORY_FOR_VISION,
     NOT_EXAMINED,
@@ -30,6 +31,7 @@ from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.replaced_files import are_replaced
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.stored import lacks_vision_encoder
 from pxd.serving.plan.choose_vision import choose_vision
 from pxd.serving.plan.divide_kv import divide_kv
 from pxd.serving.plan.early_describer import EarlyDescriber
@@ -302,7 +304,9 @@ class Planner:
             known = await self._examine(name, options)
             if isinstance(known, Examined):
                 return known
-            log.error("the new files of %s cannot be served: %s", name, known.reason)
+            log.error(
+                "%s is served as it was, since it cannot be examined again: %s", name, known.reason
+            )
         return planned
 
     async def _with_verdicts(
@@ -364,7 +368,7 @@ class Planner:
         self, name: str, known: Examined, current: ModelPlan | None, options: ModelOptions
     ) -> PlanRequest:
         """Ask for the model with its vision encoder if possible, and say if it may go without."""
-        why = known.why_no_images or (VISION_OFF if options.vision == "off" else "")
+        why = known.why_no_images or self._why_left_out(name, known, current, options)
         plans = [known.plan(name, options, why)]
         if not why and options.vision == "auto":
             plans.append(known.plan(name, options, NO_MEMORY_FOR_VISION))
@@ -377,6 +381,17 @@ class Planner:
             for plan in plans
         )
         return msgspec.structs.replace(first, without_vision=next(iter(others), None))
+
+    def _why_left_out(
+        self, name: str, known: Examined, current: ModelPlan | None, options: ModelOptions
+    ) -> str:
+        """Why a vision encoder that could run is not loaded, however much memory there is."""
+        if options.vision != "auto":
+            return VISION_OFF if options.vision == "off" else ""
+        # A first stage may be fetching it. Otherwise the text must not wait for the hub.
+        sees = current is not None and not current.why_no_images
+        lacks = lacks_vision_encoder(name, known.files_digest, self._cluster.live_records())
+        return ENCODER_NOT_HERE if lacks and not sees else ""
 
     def _inputs(self, known: Examined, plan: ModelPlan) -> PlanInputs:
         members = self._cluster.members

@@ -133,6 +133,8 @@ def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
         return model
     if old.variant.vision == model.variant.vision:
         return msgspec.structs.replace(model, variant=old.variant)
+    if not (old.all_pipelines or old.spares):
+        return model
     return msgspec.structs.replace(model, variant=old.variant, why_no_images=old.why_no_images)
 
 

@@ -8,8 +8,10 @@ from pxd.executors.backends import KINDS
 from pxd.models.catalogue import CatalogueEntry, Repository, catalogue
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import AGENT_CONTEXT
+from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.planner import plan_cluster
+from pxd.planning.service_level import affords_vision
 from pxd.serving.plan.inputs import inputs_of, nodes_by_software
 from pxd.serving.readiness import Members
 from pxd.serving.status_types import Recommendation
@@ -43,6 +45,13 @@ def _recommendation(
     refusals = tuple(ExecutorRefusal(kind) for kind in KINDS if kind not in repository.executors)
     cost = replace(known.cost(repository), refusals=refusals)
     inputs = inputs_of(repository.id, cost, members)
+    seeing = known.cost_with_vision(repository)
+    if seeing and affords_vision(inputs, seeing):
+        with_it = replace(inputs, model=replace(seeing, refusals=refusals))
+        # A model that does not fit needs only the memory for its text.
+        inputs = with_it if holds_model(with_fallbacks(with_it)) else inputs
+    else:
+        seeing = None
     plan = plan_cluster(inputs)
     # Some executors dequantise weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
@@ -58,7 +67,7 @@ def _recommendation(
         repository=repository.id,
         good_at=known.good_at,
         size=cost.total_bytes,
-        memory=int(cost.total_bytes * expansion) + kv,
+        memory=int(cost.total_bytes * expansion) + kv + (seeing.vision_bytes if seeing else 0),
         tokens_per_s=1 / fastest if fastest else 0.0,
         missing=max(1, plan.shortage.missing_bytes) if plan.shortage else 0,
         context=min(plan.context, cost.context),
@@ -66,4 +75,5 @@ def _recommendation(
         slow=not cost.encoder and (not fastest or 1 / fastest < READABLE),
         measured_tokens_per_s=0.0 if cost.encoder else max(measured, default=0.0),
         encoder=cost.encoder,
+        vision=seeing is not None,
     )

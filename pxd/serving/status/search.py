@@ -22,7 +22,12 @@ def search_models(words: str, limit: int, members: Members) -> SearchResult:
     known = _matches(words, recommend(members))
     found = [
         FoundModel(
-            name=each.name, size=each.size, runs="yes", missing=each.missing, context=each.context
+            name=each.name,
+            size=each.size,
+            runs="yes",
+            missing=each.missing,
+            context=each.context,
+            vision=each.vision,
         )
         for each in known
     ]
@@ -38,7 +43,10 @@ def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:
         letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
         return bool(re.search(("" if word[0].isdigit() else "(?<![a-z])") + letters, text))
 
-    texts = {each.name: f"{each.name} {each.repository} {each.good_at}".lower() for each in known}
+    texts = {
+        e.name: f"{e.name} {e.repository} {e.good_at}{' vision images' * e.vision}".lower()
+        for e in known
+    }
     wanted = words.lower().split()
     names = [name for name, text in texts.items() if all(begins_a_word(w, text) for w in wanted)]
     return [each for each in known if each.name in (names or nearest(words, texts))]
@@ -55,6 +63,7 @@ def _with_fit(model: HubModel, members: Members) -> FoundModel:
         context=context,
         downloads=model.downloads,
         gated=model.gated,
+        vision=model.vision and not model.refusal,
     )
 
 

@@ -19,6 +19,7 @@ from pxd.serving.plan.drained_nodes import blocking_drain
 from pxd.serving.plan.inputs import (
     able_members,
     inputs_of,
+    nodes_by_software,
     refusals,
     verdicts_of,
     with_fixed_layers,
@@ -37,6 +38,7 @@ from pxd.serving.status_types import (
     SpeedMetrics,
 )
 from pxd.units import GIB
+from pxd.wire import ModelOptions
 
 
 def _device(record: NodeRecord) -> str:
@@ -211,6 +213,8 @@ def model_views(
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),
+                why_no_images=model.why_no_images,
+                vision_memory=model.basis.inputs.model.vision_bytes if model.basis else 0,
                 pipelines=[_stage_views(pipeline, members) for pipeline in model.pipelines],
                 kv=[_kv_view(line, members) for line in model.pipelines if not model.encoder],
                 spares=[
@@ -226,6 +230,7 @@ def model_views(
                 draft=_draft(model, members),
                 lacks=[
                     *refusals(verdicts_of(model), members),
+                    *_why_not_seeing(model, members),
                     *_missing_features(model, members),
                     *_experts_on_hosts(model, members),
                 ],
@@ -242,7 +247,23 @@ def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[st
         encoder_of(held.capabilities) for held in copies if (held.name, held.fingerprint) == files
     )
     task = model.encoder or next(filter(None, tasks), "")
-    return [task] if task else ["completion", "tools", *own]
+    return (
+        [task] if task else ["completion", "tools", *own, *["vision"] * (not model.why_no_images)]
+    )
+
+
+def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:
+    """Nothing for a text model."""
+    if model.variant.vision:
+        return []
+    found = [f"it takes no images: {model.why_no_images}"]
+    present = nodes_by_software(members) if model.other_cost else {}
+    return found + [
+        f"{', '.join(node.name for node in present[each.software])} cannot run it with images: "
+        f"{each.why_no_images}"
+        for each in model.verdicts
+        if each.why_no_images and each.software in present
+    ]
 
 
 def _size(model: ModelPlan) -> int:
@@ -341,6 +362,10 @@ class Planning(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
     measured: list[tuple[Chain, SpeedMetrics]] = []
     """The speeds of the model's pipelines that have any."""
+    other_cost: ModelCost | None = None
+    why_no_images: str = ""
+    options: ModelOptions = ModelOptions()
+    """These three are as in `ModelPlan`; the reason is empty for a text model."""
 
 
 def planning(plan: Plan | None, members: Members) -> Planning | None:
@@ -355,7 +380,11 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
         inputs = with_fixed_layers(inputs, members)
     lines = zip(model.pipelines, speeds(model, members), strict=True)
     measured = [(line.chain, each.measured) for line, each in lines if each.measured]
-    return Planning(model.name, inputs, *_names_and_labels(inputs, members), measured)
+    names, labels = _names_and_labels(inputs, members)
+    why = "" if model.variant.vision else model.why_no_images
+    return Planning(
+        model.name, inputs, names, labels, measured, model.other_cost, why, model.options
+    )
 
 
 def _machines_alone(members: Members) -> Planning:

@@ -51,7 +51,7 @@ class FakeFetcher:
         return self._give(name, fingerprint, *([files_digest] if files_digest else []))
 
     async def layers(
-        self, name: str, fingerprint: str, start: int, end: int | None, progress: Any
+        self, name: str, fingerprint: str, start: int, end: int | None, progress: Any, vision: bool
     ) -> Path:
         return self._give(name, fingerprint, start, end)
 
@@ -79,7 +79,7 @@ class Hub:
         return self.directory
 
     def fetch_layers(
-        self, name: str, start: int, end: int | None, progress: Any, revision: str
+        self, name: str, start: int, end: int | None, progress: Any, revision: str, vision: bool
     ) -> Path:
         self.asked.append((name, start, end, revision))
         progress(1.0)
@@ -256,7 +256,7 @@ async def test_what_is_not_wanted_any_more_does_not_go_on_coming(
     ended: list[bool] = []
     over = threading.Event()
 
-    def fetch_layers(_name: str, _start: int, _end: int, report: Any, _revision: str) -> Path:
+    def fetch_layers(_name: str, _start: int, _end: int, report: Any, *_: object) -> Path:
         try:
             for part in range(1000):
                 report(part / 1000)

@@ -9,7 +9,7 @@ import trio
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import Device, ModelChoice, NodeRecord, StageReport
 from pxd.executors.protocol import ModelDescription
-from pxd.planning.model import ModelCost
+from pxd.planning.model import ModelCost, VisionCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import CostWithVision, merged_cost
 from pxd.serving.plan.make_plan import Planner
@@ -47,6 +47,8 @@ class Models:
         self.answer = answer
         self.others = others
         self.calls = 0
+        self.encoders: dict[str, VisionCost] = {}
+        """The vision encoders of the models that have one."""
         self.with_files: list[str] = []
         self.takes_s: dict[str, float] = {}
 
@@ -65,7 +67,10 @@ class Models:
         return "m"
 
     async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
-        return CostWithVision()
+        if name not in self.encoders:
+            return CostWithVision()
+        cost = msgspec.structs.replace(await self.cost(name, variant), vision=self.encoders[name])
+        return CostWithVision(cost, "", text_only=False)
 
     async def cost(self, name: str, variant: ModelVariant) -> ModelCost:
         found = self.others.get(name, self.answer)()

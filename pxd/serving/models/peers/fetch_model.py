@@ -84,15 +84,21 @@ class PeerFetcher:
                 return await self._metadata(name, fingerprint, files_digest)
 
     async def layers(
-        self, name: str, fingerprint: str, start: int, end: int | None, progress: Progress
+        self,
+        name: str,
+        fingerprint: str,
+        start: int,
+        end: int | None,
+        progress: Progress,
+        vision: bool = False,
     ) -> Path:
-        """Return a directory with what layers [start, end) need; `end` None means to the last.
+        """Return a directory with what a stage needs; see `Checkpoint.tensors_for`.
 
         Fetches only what is missing here. Raises `ModelError`.
         """
         with _disk_errors(name):
             async with self._lock(name):
-                return await self._layers(name, fingerprint, start, end, progress)
+                return await self._layers(name, fingerprint, start, end, progress, vision)
 
     def _lock(self, name: str) -> trio.Lock:
         return self._locks.setdefault(name, trio.Lock())
@@ -176,20 +182,26 @@ class PeerFetcher:
         raise ModelError(f"{file.name} of {name} cannot be fetched: {why}")
 
     async def _layers(
-        self, name: str, fingerprint: str, start: int, end: int | None, progress: Progress
+        self,
+        name: str,
+        fingerprint: str,
+        start: int,
+        end: int | None,
+        progress: Progress,
+        vision: bool,
     ) -> Path:
         directory = await _in_thread(self._store.find, name, fingerprint)
         checkpoint = await _in_thread(_describe, directory) if directory else None
-        if checkpoint is None or _lacking(checkpoint, start, end):
+        if checkpoint is None or _lacking(checkpoint, start, end, vision):
             # No node had the headers of these files when the metadata was fetched.
             progress(0.0, "fetching configuration and tokenizer")
             known = checkpoint.fingerprint if checkpoint else fingerprint
             directory = await self._metadata(name, known)
             checkpoint = await _in_thread(describe_checkpoint, directory)
-            if lacking := _lacking(checkpoint, start, end):
+            if lacking := _lacking(checkpoint, start, end, vision):
                 raise ModelError(f"no node that can be reached has {min(lacking)} of {name}")
         assert directory is not None
-        tensors = checkpoint.tensors_for(start, checkpoint.layers if end is None else end)
+        tensors = checkpoint.tensors_for(start, end, vision=vision)
         await self._fill(name, directory, tensors, progress)
         self._inventory.invalidate(name)
         progress(1.0)
@@ -220,9 +232,9 @@ class PeerFetcher:
         log.info("fetched %d bytes of %s; %d came", size, name, run.received)
 
 
-def _lacking(checkpoint: Checkpoint, start: int, end: int | None) -> set[str]:
+def _lacking(checkpoint: Checkpoint, start: int, end: int | None, vision: bool) -> set[str]:
     """Files with needed tensors of which nothing is here."""
-    tensors = checkpoint.tensors_for(start, checkpoint.layers if end is None else end)
+    tensors = checkpoint.tensors_for(start, end, vision=vision)
     return {checkpoint.shards[tensor] for tensor in tensors} & {*checkpoint.missing}
 
 
