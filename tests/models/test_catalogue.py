@@ -32,6 +32,7 @@ PUBLISHED = {
     "qwen3:8b": 8.19,
     "qwen3:4b": 4.02,
     "qwen3:0.6b": 0.596,
+    "smolvlm:256m": 0.256 - 0.093,  # without its vision encoder
     "smollm2:135m": 0.135,
     "snowflake-arctic-embed2": 0.568,
     "gte-modernbert": 0.149,

@@ -55,6 +55,8 @@ def vision_weights(config: Mapping[str, Any], text_hidden: int, deepstack: int =
         projector = merged * (merged + text_hidden)
     elif family == "mistral3":
         projector += text_hidden**2
+    elif family == "gemma4":  # and a large table of positions
+        projector += 2 * hidden * _number(encoder, "position_embedding_size", 10240)
     return layers * hidden * (4 * hidden + matrices * inner) + (1 + deepstack) * projector
 
 
