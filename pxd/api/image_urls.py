@@ -15,7 +15,6 @@ import httpx
 import psutil
 import trio
 
-from pxd import __version__
 from pxd.api.attachments import UnusableAttachment
 
 MAX_URLS = 32
@@ -35,7 +34,7 @@ _SPECIAL = tuple(
 )
 """Teredo, 6to4 and other ranges of IANA's that some releases of Python take for global."""
 _HEADERS = {
-    "user-agent": f"pxd/{__version__}",
+    "user-agent": "pxd",
     "accept": "image/png, image/jpeg, image/webp, image/gif, */*;q=0.1",
     "accept-encoding": "identity",
 }

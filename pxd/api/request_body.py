@@ -20,7 +20,8 @@ def _too_large(max_body: int) -> ApiError:
     return ApiError(413, f"The request body is larger than {size}", code="request_too_large")
 
 
-def _check_headers(request: Request) -> None:
+def _announced_length(request: Request) -> int:
+    """0 if the headers do not say. Raises `ApiError` (413, 415)."""
     # A browser sends JSON to another site only after asking for permission, which pxd gives only to
     # the origins in `--cors`, so no other web page can make this cluster compute. Forms and plain
     # text need no permission. A request without an Origin comes from a program such as curl, which
@@ -35,6 +36,7 @@ def _check_headers(request: Request) -> None:
     length = request.headers.get("content-length", "")
     if length.isdecimal() and int(length) > request.state.max_body:
         raise _too_large(request.state.max_body)
+    return int(length) if length.isdecimal() else 0
 
 
 async def read_json_body(request: Request) -> bytes:
@@ -43,15 +45,16 @@ async def read_json_body(request: Request) -> bytes:
 
     Raises `ApiError` (408, 413, 415), `Overloaded`, and `ClientDisconnect` when the client leaves.
     """
-    _check_headers(request)
-    caller, received = caller_of(request), bytearray()
+    caller, received, announced = caller_of(request), bytearray(), _announced_length(request)
+    # At once: large bodies that grew side by side would all be refused halfway.
+    caller.hold(announced)
     try:
         with trio.fail_after(BODY_TIMEOUT_S):
             async for chunk in request.stream():
                 if len(received) + len(chunk) > request.state.max_body:
                     raise _too_large(request.state.max_body)
-                caller.hold(len(chunk))
                 received += chunk
+                caller.hold(min(len(chunk), len(received) - announced))
     except trio.TooSlowError:
         message = f"The request body did not arrive within {BODY_TIMEOUT_S:g} s"
         raise ApiError(408, message, code="request_timeout") from None

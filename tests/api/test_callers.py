@@ -56,6 +56,14 @@ def test_a_key_gets_its_share_of_memory(monkeypatch: pytest.MonkeyPatch) -> None
         others_get_through(server)
 
 
+def test_a_body_has_its_memory_before_it_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callers, "MAX_MEMORY", 100_000)
+    with live_server() as server, ExitStack() as stack:
+        guest = make(server, "guest")
+        running(stack, server, guest, padding=40_000)
+        read_until(begin(stack, server, guest, b"{", 40_000), b"HTTP/1.1 429")
+
+
 def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("callers", "server"):
         monkeypatch.setattr(f"pxd.api.{module}.MAX_CONNECTIONS", 16)

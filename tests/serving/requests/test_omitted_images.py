@@ -1,11 +1,21 @@
 """An image that cannot reach the model is an error only if a person has just sent it."""
 
+from functools import partial
+from typing import Any
+
 import pytest
+from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, MessageImage
-from pxd.serving.requests.generation import InvalidRequest
+from pxd.chat.image_cache import ImagesRefused
+from pxd.chat.tokenizer_process import EncodedPrompt
+from pxd.cluster.plans import VISION_OFF, ModelPlan
+from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.serving.requests.generation import Generation, InvalidRequest
 from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
 from pxd.wire import MAX_IMAGES
+from tests.serving.harness import InThisProcess
+from tests.serving.requests.http_harness import DemoModels, ScriptedExecutor, demo, serving
 
 
 def chat_of(roles: str) -> tuple[Message, ...]:
@@ -57,3 +67,42 @@ def test_the_oldest_images_go_and_later_turns_keep_the_prefix() -> None:
     assert omit_oldest(more)[: len(over)] == left
     with pytest.raises(InvalidRequest, match="send fewer"):
         omit_oldest((Message("user", "", images=tuple(images_of(over))),))
+
+
+class Refusing(InThisProcess):
+    """Refuses one image at a time."""
+
+    async def encode(self, prompt: Any, *more: Any, **options: Any) -> EncodedPrompt:
+        if images := images_of(prompt):
+            raise ImagesRefused({images[0].field: "it is damaged"})
+        return await super().encode(prompt, *more, **options)
+
+
+@pytest.mark.parametrize(
+    ("why", "takes_images", "refusal", "note"),
+    [
+        (VISION_OFF, False, "--no-vision", "this model cannot see images"),
+        ("", False, "--executor", "this model cannot see images"),
+        ("", True, "it is damaged", "it is damaged"),
+    ],
+)
+async def test_the_ingress_refuses_new_images_and_omits_old_ones(
+    monkeypatch: pytest.MonkeyPatch, why: str, takes_images: bool, refusal: str, note: str
+) -> None:
+    async def tokenizer(*_: object) -> InThisProcess:
+        return Refusing(demo())
+
+    class Executor(ScriptedExecutor):
+        async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
+            return replace(await super().load(spec, progress), takes_images=takes_images)
+
+    monkeypatch.setattr(DemoModels, "tokenizer", tokenizer)
+    monkeypatch.setattr("tests.serving.harness.ModelPlan", partial(ModelPlan, why_no_images=why))
+    async with serving("ok", executor=Executor) as client:
+        ingress = client.node.ingress
+        with pytest.raises(InvalidRequest, match=refusal):
+            await ingress.count(None, chat_of("user*"), Generation())
+        old = chat_of("user* assistant user* assistant user")
+        async with await ingress.generate(None, old, Generation()) as stream:
+            assert stream.prompt.count(f"[Attachment omitted: {note}]") == 2
+            assert stream.prompt_tokens == await ingress.count(None, old, Generation())
