@@ -315,13 +315,8 @@ def make_vision_model(
             elif name.endswith(("put_min", "put_max")):
                 buffer.fill_(2.0 if name.endswith("max") else -2.0)
     model.to(getattr(torch, dtype)).save_pretrained(directory)
-    if family == "gemma3":  # Its makers' files are from before SigLIP lost a level.
-        file = directory / "model.safetensors"
-        weights = {
-            name.replace("vision_tower.", "vision_tower.vision_model."): tensor.clone()
-            for name, tensor in load_file(file).items()
-        }
-        save_file(weights, file, {"format": "pt"})
+    weights = load_file(file := directory / "model.safetensors")
+    save_file(dict(_as_released(family, *item) for item in weights.items()), file, {"format": "pt"})
     saved = json.loads((directory / "config.json").read_text())
     # The makers' files keep settings that transformers now stores in other forms.
     saved["text_config"] |= settings["text_config"]
@@ -351,6 +346,15 @@ def _save_settings(files: VisionFamily, config: Config, directory: Path) -> Path
     for name, content in written.items():
         (directory / f"{name}.json").write_text(json.dumps(content, indent=1))
     return directory
+
+
+def _as_released(family: str, name: str, tensor: Any) -> tuple[str, Any]:
+    """A tensor as in the makers' files, where `save_pretrained` now stores it otherwise."""
+    if family == "gemma3":
+        name = name.replace("vision_tower.", "vision_tower.vision_model.")
+    if family == "qwen3_vl_moe" and ".experts." in name:
+        tensor = tensor.mT
+    return name, tensor.contiguous().clone()
 
 
 def _with_ids(value: Any, ids: dict[str, int]) -> Any:

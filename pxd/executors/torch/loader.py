@@ -151,7 +151,7 @@ def load_stage(
         for name, source in tied.items()
         if source in packed and name not in tensors.named
     }
-    if shared or end < checkpoint.layers:
+    if shared or tied.keys() & packed.keys() or end < checkpoint.layers:
         # transformers cannot share packed weights; and without the last layer, there is no
         # `lm_head` to share them with.
         config = copy.deepcopy(config)

@@ -13,13 +13,19 @@ from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.linear import KernelLinear, linear
 from pxd.executors.torch.packed import CpuPackedWeight, PackedWeight
 
-FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
+FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen2_5_VL", "Qwen3", "Qwen3VLText")
 """Their layers compute the same, but for norms of queries and keys, and for sliding windows."""
 
 
-def fuse(model: nn.Module) -> None:
+def family_of(model: nn.Module) -> str:
+    """How the names of the classes of a model's layers begin, if it is of a usual kind."""
+    kind = type(model).__name__.removesuffix("ForCausalLM").removesuffix("ForConditionalGeneration")
+    return f"{kind}Text" if kind.startswith("Qwen3VL") else kind
+
+
+def fuse(model: Any) -> None:
     """Replace the parts of all layers, if the model is of a known family."""
-    kind = type(model).__name__.removesuffix("ForCausalLM")
+    kind = family_of(model)
     if kind not in FAMILIES:
         return
     parts = {
@@ -30,14 +36,14 @@ def fuse(model: nn.Module) -> None:
     }
     replacements = {f"{kind}{part}": make for part, make in parts.items()}
     replaced: set[nn.Module] = set()
-    for layer in model.model.layers:
+    for layer in model.get_decoder().layers:
         if type(layer).__name__ == f"{kind}DecoderLayer" and _fits_kernels(layer):
             from pxd.executors.torch.cpu.kernel_layer import KernelLayer  # which starts Numba
 
             layer.forward = KernelLayer(layer, attention_params(layer.self_attn))
             replaced.update(layer.modules())
     if _has_kernel(model.lm_head):
-        model.model.norm.float()  # Logits in bfloat16 would have steps of up to an eighth.
+        model.get_decoder().norm.float()  # Logits in bfloat16 would have steps of an eighth.
     # Only their names: the modules themselves would keep memory that `MergedLinear` gives back.
     known = [
         name

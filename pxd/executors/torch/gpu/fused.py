@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 
 from pxd.executors.fast_paths import try_fast_path
-from pxd.executors.torch.cpu.fused import FAMILIES, FusedAttention, FusedMLP
+from pxd.executors.torch.cpu.fused import FAMILIES, FusedAttention, FusedMLP, family_of
 from pxd.executors.torch.gpu.compare import check_close, random_floats
 
 Norm = Callable[[Any, torch.Tensor], torch.Tensor]
@@ -24,11 +24,11 @@ def fuse_on_gpu(model: Any) -> None:
     norms = [module for module in model.modules() if _may_be_rms_norm(module)]
     if not norms or not try_fast_path("fused RMSNorm", partial(_fuse_norms, norms, model)):
         return
-    kind = type(model).__name__.removesuffix("ForCausalLM")
-    if kind not in (*FAMILIES, "Qwen3Moe"):
+    kind = family_of(model)
+    if kind not in (*FAMILIES, "Qwen3Moe", "Qwen3VLMoeText"):
         return
-    model.model.rotary_emb.register_forward_hook(_rotations)
-    for layer in model.model.layers:
+    model.get_decoder().rotary_emb.register_forward_hook(_rotations)
+    for layer in model.get_decoder().layers:
         if type(layer).__name__ == f"{kind}DecoderLayer":
             layer.self_attn = GpuFusedAttention(layer.self_attn)
             if type(layer.mlp).__name__ == f"{kind}MLP":
