@@ -296,7 +296,9 @@ def make_vision_model(
     import torch
     from safetensors.torch import load_file, save_file
     from transformers import AutoConfig, AutoModelForImageTextToText
+    from transformers.utils.logging import disable_progress_bar
 
+    disable_progress_bar()
     files = FAMILIES[family]
     directory.mkdir(parents=True, exist_ok=True)
     ids = _save_tokenizer(files, directory)

@@ -18,7 +18,6 @@ from unittest import mock
 
 import numpy as np
 import torch
-from transformers.utils.logging import disable_progress_bar
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.state_checkpoints import TAIL_TOKENS
@@ -51,7 +50,6 @@ class ImageReference:
     """
 
     def __init__(self, path: Path) -> None:
-        disable_progress_bar()
         self.path, self._model = path, load_reference(path)
         self._known: dict[tuple[object, ...], np.ndarray] = {}
         second = self._prompt(0).spans[1]

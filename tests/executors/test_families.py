@@ -12,13 +12,23 @@ from pxd.executors.backends import Backend
 from pxd.executors.mlx import sliding_windows
 from pxd.executors.mlx.vlm import has_vlm
 from pxd.models.convert.gguf_architectures import ARCHITECTURES
+from tests import vision_models
 from tests.executors.families import FAMILIES, Family, Reference
 from tests.executors.family_matrix import KINDS, TOLERANCE, cases, load
 
 pytestmark = pytest.mark.slow
 
 README = Path(__file__).parents[2] / "pxd" / "executors" / "README.md"
-COLUMNS = ("runs", "splits", "batches", "prefix cache", "offloading", "speculation", "GGUF")
+COLUMNS = (
+    "runs",
+    "splits",
+    "batches",
+    "prefix cache",
+    "offloading",
+    "speculation",
+    "GGUF",
+    "images",
+)
 CELLS = {(True, True): "both", (True, False): "MLX", (False, True): "PyTorch", (False, False): "-"}
 
 
@@ -36,6 +46,7 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
         info.offload_slots > 0,
         info.can_rollback,
         family.gguf in ARCHITECTURES,
+        family.architecture in vision_models.FAMILIES,  # which `image_matrix` tries on both
     ]
 
 

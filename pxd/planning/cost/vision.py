@@ -34,6 +34,8 @@ def vision_cost(
     tiles, patches, tokens = _largest_image(config, processor, patch)
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
     activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element
+    if config.get("model_type") == "mistral3":  # transformers makes a mask of all pairs of patches
+        activations += patches**2 * element
     embeddings = (1 + deepstack) * tokens * text * _FLOAT32
     cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
     return VisionCost(
