@@ -48,12 +48,14 @@ def _adapted(model: Any, kind: str) -> type:
             return {name: one for name, one in made.items() if name not in filler}
 
     class Gemma3(LanguageModel):
-        def __call__(self, inputs: mx.array, cache: Any = None) -> mx.array:
+        def __call__(self, inputs: mx.array, cache: list[Any]) -> mx.array:
             embeddings = self.language_model.model.embed_tokens(inputs)
             if embeddings.dtype == mx.float32:  # mlx-lm always rounds their scale to bfloat16.
                 scale = embeddings.shape[-1] ** 0.5
                 embeddings *= scale / mx.array(scale, mx.bfloat16).astype(mx.float32)
-            return super().__call__(inputs, cache, embeddings)
+            # It looks for the first cache of full attention, which a few layers may not reach.
+            lacking = self.language_model.args.sliding_window_pattern - len(self.layers)
+            return super().__call__(inputs, cache + [None] * lacking, embeddings)
 
     return Gemma3 if kind == "gemma3" else LanguageModel
 
