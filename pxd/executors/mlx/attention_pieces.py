@@ -1,5 +1,7 @@
 """Attention without a cache, for a few queries at a time, so that it takes bounded memory."""
 
+from functools import partial
+
 import mlx.core as mx
 
 _SCORE_BYTES = 12
@@ -20,16 +22,24 @@ def attend_in_pieces(
     """Attention whose scores take at most `max_bytes`. Queries, keys, values and the result are
     float ``(batch, heads, length, head)``; `mask` is ``(batch, 1, 1 or length, length)``."""
     batch, heads, length, size = queries.shape
-    is_fused = size in _FUSED_HEADS and mx.default_device() == mx.gpu and mx.metal.is_available()
-    max_scores = _MAX_FUSED_SCORES if is_fused else max_bytes // _SCORE_BYTES
+    max_scores = max_bytes // _SCORE_BYTES
+    if fused := _fused_size(size):
+        max_scores = _MAX_FUSED_SCORES
+        if fused > size:
+            padding = [(0, 0)] * 3 + [(0, fused - size)]
+            queries, keys, values = (mx.pad(each, padding) for each in (queries, keys, values))
+    attend = partial(mx.fast.scaled_dot_product_attention, scale=scale)
     if batch * heads * length * length <= max_scores:
-        return mx.fast.scaled_dot_product_attention(queries, keys, values, scale=scale, mask=mask)
+        return attend(queries, keys, values, mask=mask)[..., :size]
     step, pieces = max(1, max_scores // (batch * heads * length)), []
     for start in range(0, length, step):
         own = mask if mask is None or mask.shape[2] == 1 else mask[:, :, start : start + step]
-        some = queries[:, :, start : start + step]
-        pieces.append(
-            mx.fast.scaled_dot_product_attention(some, keys, values, scale=scale, mask=own)
-        )
+        pieces.append(attend(queries[:, :, start : start + step], keys, values, mask=own))
         mx.eval(pieces[-1])
-    return mx.concatenate(pieces, axis=2)
+    return mx.concatenate(pieces, axis=2)[..., :size]
+
+
+def _fused_size(size: int) -> int:
+    """The smallest size of heads from `size` on that has a fused kernel; 0 if there is none."""
+    on_metal = mx.default_device() == mx.gpu and mx.metal.is_available()
+    return next((fused for fused in _FUSED_HEADS if on_metal and fused >= size), 0)

@@ -21,7 +21,7 @@ from pxd.models.config import Config
 Call = Callable[..., Any]
 Blocks = list[nn.Module]
 
-max_score_bytes: ContextVar[int | None] = ContextVar("max_score_bytes", default=None)
+max_score_bytes: ContextVar[int] = ContextVar("max_score_bytes")
 """Bounds the memory of attention in these models, for the thread that sets it."""
 
 _ACTIVATIONS: dict[str, Call] = {
@@ -71,8 +71,10 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
         "video_token_index": config.get("video_token_id"),
     }
     model = code.Model(SimpleNamespace(**settings))
-    for name in ("attention", "base", type(model.get("vision_tower", model)).__module__):
-        _module(name.removeprefix("mlx_vlm.models.")).mx = _MX
+    # The encoders attend in these places, which no language model uses.
+    own = _module("pixtral.vision" if package == "mistral3" else f"{package}.vision")
+    own.mx = _module("attention").mx = _MX
+    own.ensure_fused_sdpa = _module("base").ensure_fused_sdpa = _attend
     return model.eval(), correct(model, vision, code)
 
 
@@ -93,9 +95,7 @@ def _import_package(package: str) -> Any:
 
 
 def _attend(*args: Any, **kwargs: Any) -> mx.array:
-    if (max_bytes := max_score_bytes.get()) is None:
-        return mx.fast.scaled_dot_product_attention(*args, **kwargs)
-    return attend_in_pieces(max_bytes, *args, **kwargs)
+    return attend_in_pieces(max_score_bytes.get(), *args, **kwargs)
 
 
 _FAST = SimpleNamespace(**vars(mx.fast) | {"scaled_dot_product_attention": _attend})

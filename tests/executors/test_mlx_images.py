@@ -1,0 +1,168 @@
+"""What MLX does its own way for images. `image_matrix.py` has the cases of every executor."""
+
+import json
+import shutil
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn as nn
+import numpy as np
+import pytest
+from mlx.utils import tree_flatten
+
+from pxd.executors.batch_images import BatchImages
+from pxd.executors.mlx import attention_pieces, vlm
+from pxd.executors.mlx.describe import describe
+from pxd.executors.mlx.loader import check_weights, load_runner
+from pxd.executors.mlx.quantize import quantize
+from pxd.executors.protocol import LoadSpec
+from pxd.executors.runner import ForwardBatch
+from pxd.models.describe import describe_checkpoint
+from pxd.models.vision import is_vision_tensor
+from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
+from tests.executors.image_matrix import TOLERANCE, ImageReference, load, run
+from tests.executors.scheduled import ScheduledPipeline
+from tests.vision_models import (
+    FAMILIES,
+    load_reference,
+    make_vision_model,
+    reference_logits,
+    reference_prompt,
+)
+
+pytestmark = pytest.mark.skipif(not vlm.has_vlm(), reason="mlx-vlm is not installed")
+
+Models = Callable[[str], Path]
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
+    return cache(lambda family: make_vision_model(family, tmp_path_factory.mktemp(family)))
+
+
+def runner_of(path: Path, **spec: Any) -> Any:
+    return load_runner(LoadSpec(path=str(path), start=0, end=6, **spec), lambda _: None)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.extended("[qwen3_vl]")
+def test_batches_decode_ahead_and_offload_after_images(
+    models: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
+) -> None:
+    monkeypatch.setenv("PXD_ASYNC_DECODE", "on")
+    reference = ImageReference(models(family))
+    pipeline = load(reference.path, ["mlx"], offload_bytes=1 << 26, offload_directory=str(tmp_path))
+    assert [path.reason for path in pipeline.infos[0].fast_paths] == [""]
+    pipeline.start()
+    run(reference, pipeline, reference.prompt)  # Otherwise the text would be done before it.
+    assert run(reference, pipeline, reference.text, reference.prompt)[1] < TOLERANCE
+    batched = any([row.count for row in step.rows] == [1, 1] for step in pipeline.steps)
+
+    pipeline.start()
+    [loaded], error = run(reference, pipeline, reference.prompt)
+    assert error < TOLERANCE
+    # Gemma has no prefix hit here: its state cannot be saved inside the image.
+    assert (batched and loaded.cached) or reference.prompt.spans[1].bidirectional
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.extended("[gemma4]")
+def test_little_memory_and_samples_inside_an_image_change_no_logits(
+    models: Models, monkeypatch: pytest.MonkeyPatch, family: str
+) -> None:
+    """Attention in the encoder is cut into pieces, as on Metal, and the prompt into passes."""
+    monkeypatch.setattr(attention_pieces, "_fused_size", lambda _: 64)
+    monkeypatch.setattr(attention_pieces, "_MAX_FUSED_SCORES", 400)
+    path = models(family)
+    prompt, runner = reference_prompt(path), runner_of(path)
+    runner._max_pairs, runner._scratch_bytes = 0, 0
+    with ThreadPoolExecutor(1) as thread:
+        results = thread.map(runner.config.encode_image, prompt.inputs.values())
+        encoded = dict(zip(prompt.inputs, results, strict=True))
+    total, first = len(prompt.tokens), prompt.spans[1].start + 2
+    new = (NewRequest(1, SamplingParams()),)
+    runner.kv_cache.open(
+        Step(pipeline="p", session=1, step=0, rows=(), tensor=Tensor("i32", (0,)), new_requests=new)
+    )
+    for row in (Row(1, 0, 1, 0), Row(1, 1, total - 1, total - first)):
+        body = np.array(prompt.tokens[row.position :][: row.count], "<i4").tobytes()
+        images = BatchImages.of([row], [prompt.spans], encoded)
+        batch = ForwardBatch.build([row], [()], Tensor("i32", (row.count,)), body, images=images)
+        logits = runner.forward(batch).values
+    wanted = reference_logits(load_reference(path), prompt)[first:]
+    assert np.abs(np.array(logits) - wanted).max() < TOLERANCE
+
+
+def converted_by_pxd(source: Path, target: Path) -> None:
+    list(quantize(source, target, 4))
+    before, after = (mx.load(str(path / "model.safetensors")) for path in (source, target))
+    for name in filter(is_vision_tensor, before):
+        assert mx.array_equal(before[name], after[name])
+
+
+def converted_by_mlx_vlm(source: Path, target: Path) -> None:
+    """With the names and layouts of its modules, and with the encoder quantised, too."""
+    shutil.copytree(source, target)
+    weights = {}
+    for model in (
+        check_weights(source, describe_checkpoint(source)),
+        runner_of(source)._encoder._model,
+    ):
+        nn.quantize(model, 32, 4, class_predicate=lambda _, module: _can_quantize(module))
+        weights |= dict(tree_flatten(model.parameters()))
+    config = json.loads((source / "config.json").read_text())
+    if config["model_type"] in ("idefics3", "smolvlm"):
+        weights = {name.replace(".model.", "."): value for name, value in weights.items()}
+    mx.save_safetensors(str(target / "model.safetensors"), weights, {"format": "mlx"})
+    config["quantization"] = {"group_size": 32, "bits": 4}
+    (target / "config.json").write_text(json.dumps(config))
+
+
+def _can_quantize(module: Any) -> bool:
+    return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("convert", [converted_by_pxd, converted_by_mlx_vlm])
+@pytest.mark.extended("pxd-idefics3")
+def test_a_quantised_copy_sees_what_it_sees_on_pytorch(
+    models: Models, tmp_path: Path, family: str, convert: Callable[[Path, Path], None]
+) -> None:
+    convert(models(family), tmp_path / "copy")
+    prompt, logprobs = reference_prompt(models(family)), []
+    assert reference_prompt(tmp_path / "copy").inputs == prompt.inputs
+    for kind in ("mlx", "torch"):
+        pipeline = load(tmp_path / "copy", [kind])
+        pipeline.start()
+        images = [(span, prompt.inputs[span.digest]) for span in prompt.spans]
+        [output] = pipeline.run([prompt.tokens], 1, images=[images])
+        logprobs.append([logprob for _, logprob in output.top[0]])
+    assert np.allclose(*logprobs, rtol=0, atol=10 * TOLERANCE)
+
+
+def test_text_is_served_where_images_cannot_be(
+    models: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = models("qwen3_vl")
+    assert describe(path).splits == (3, 4, 5)
+    assert not runner_of(path, variant=ModelVariant(vision=False)).config.takes_images
+
+    damaged = shutil.copytree(path, tmp_path / "damaged")
+    weights = mx.load(str(path / "model.safetensors"))
+    del weights["model.visual.merger.norm.bias"]
+    mx.save_safetensors(str(damaged / "model.safetensors"), weights)
+    assert describe(damaged).why_no_images == "its vision encoder lacks merger.norm.bias"
+
+    monkeypatch.setattr(vlm, "has_vlm", lambda: False)
+    description = describe(path)
+    assert "scripts/install vlm" in description.why_no_images
+    assert description.splits == (1, 2, 3, 4, 5)
+    pipeline = ScheduledPipeline.load(path, (0, 3, 6))
+    assert [info.takes_images for info in pipeline.infos] == [False, True]
+    assert "scripts/install vlm" in pipeline.infos[0].fast_paths[0].reason
+    pipeline.start()
+    assert len(pipeline.run([[1, 2, 3]], 2)[0].tokens) == 2
