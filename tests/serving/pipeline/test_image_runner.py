@@ -84,7 +84,7 @@ async def test_a_draft_model_gets_only_placeholders(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         await serve(cluster, "ab", right=1.0, delay=0.05)
         head = cluster.nodes["a"]
-        assert await show(head, "see", RED, "?") == wanted("see", RED, "?", stages=2)
+        assert await show(head, "see", BLUE, "?") == wanted("see", BLUE, "?", stages=2)
         assert any(draft_of(head).caches.values())
 
 
