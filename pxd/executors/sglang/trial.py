@@ -66,7 +66,7 @@ TOLERANCES = {"float32": (0.01, 0.01), "16 bits": (0.1, 0.3), "quantized": (0.3,
 Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantised weights may round their
 inputs to 8 or 4 bits."""
 ROTATION_TOLERANCE = 0.05
-"""Rounding to bf16 causes 0.004. One of 32 frequencies on the wrong axis causes about 0.2."""
+"""Rounding to bf16 causes 0.003. One of 32 frequencies on the wrong axis causes about 0.2."""
 
 Span = tuple[int, int, int]
 """A prompt, and the positions [start, end) of it that a step runs."""
