@@ -1,7 +1,9 @@
 """Decodes the image files of clients. They are hostile, so only a limited worker may do this."""
 
 import io
+import struct
 import warnings
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -30,6 +32,8 @@ _FORMATS = (
     GifImagePlugin.GifImageFile.format,
 )
 _SCALE_DOWN = f"more than {MAX_PIXELS // 10**6} megapixels; scale it down"
+_PNG_CHANNELS = {0: 1, 2: 3, 3: 1, 4: 2, 6: 4}
+"""By colour type."""
 _UPRIGHT = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -53,6 +57,8 @@ def decode_image(file: bytes) -> Image.Image:
     with _opened(file) as image:
         # A PNG's checksums. After this, Pillow cannot decode it any more.
         image.verify()
+        if image.format == "PNG":
+            _check_rows(file, *image.size)
     with _opened(file) as image:
         _scale_color_key(image)
         image.load()
@@ -93,6 +99,19 @@ def _check_size(width: int, height: int) -> None:
         raise ModelError(f"{has}, which is {_SCALE_DOWN}")
     if max(width, height) > MAX_RATIO * min(width, height):
         raise ModelError(f"{has}, but no side may be over {MAX_RATIO} times the other; crop it")
+
+
+def _check_rows(png: bytes, width: int, height: int) -> None:
+    """If a PNG's data ends behind a row, Pillow leaves the other rows black and raises nothing."""
+    bits = png[24] * _PNG_CHANNELS[png[25]]
+    missing, inflater, at = height * (1 + (width * bits + 7) // 8), zlib.decompressobj(), 8
+    while missing:
+        size, kind = struct.unpack_from(">I4s", png, at)
+        if kind == b"IEND":
+            raise EOFError("rows are missing")
+        if kind == b"IDAT":
+            missing -= len(inflater.decompress(png[at + 8 : at + 8 + size], missing))
+        at += size + 12
 
 
 def _upright(image: Image.Image) -> Image.Transpose | None:

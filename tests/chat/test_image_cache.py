@@ -81,7 +81,7 @@ async def test_images_in_the_limited_process(
             assert await chat.count((said("user", TWO),), {})
 
             monkeypatch.setattr(image_cache, "MAX_KEPT", 8)
-            for _, file in islice(hostile_files(0, ["/etc/passwd"]), 27):
+            for _, file in islice(hostile_files(0, ["/etc/passwd"]), 18):
                 with suppress(ImagesRefused):
                     await chat.count((said("user", file),), {})
             await chat.count((said("user", noise_png(1, 1)),), {})

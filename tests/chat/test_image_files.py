@@ -86,6 +86,11 @@ def test_a_part_of_a_file_is_refused(kind: str) -> None:
         decode_image(file[: len(file) * 9 // 10])
 
 
+def test_a_png_with_right_checksums_and_too_few_rows_is_refused() -> None:
+    with pytest.raises(ModelError, match="rows are missing"):
+        decode_image(png(9, 9, 8, 0, zlib.compress(bytes(80))))
+
+
 @pytest.mark.parametrize(
     ("file", "advice"),
     [

@@ -62,7 +62,7 @@ def model_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Model]
     return cache(lambda family: Model(make_processor_files(family, tmp_path_factory.mktemp("m"))))
 
 
-@pytest.mark.extended("idefics3", "qwen3_5", "gemma3", "gemma4")
+@pytest.mark.extended("idefics3", "qwen3_5", "gemma3")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_tokens_spans_and_arrays_are_those_of_transformers(
     model_of: Callable[[str], Model], family: str
@@ -199,6 +199,7 @@ def test_a_mark_cannot_be_forged(model_of: Callable[[str], Model]) -> None:
         model_of("qwen3_5").read(chat)
 
 
+@pytest.mark.extended("idefics3")
 @pytest.mark.parametrize(
     ("family", "file", "change", "reason"),
     [
