@@ -3,7 +3,6 @@
 from collections.abc import Collection
 
 from pxd.models.catalogue import catalogue
-from pxd.models.vision import is_vision_family
 from pxd.serving.status_types import ClusterStatus
 
 _NAMED = 3
@@ -15,5 +14,6 @@ def vision_advice(status: ClusterStatus, usable: Collection[str]) -> str:
     models |= {each.name: each.capabilities for each in status.stored if each.name not in models}
     if seeing := [name for name in models if name in usable and "vision" in models[name]]:
         return f"Choose a model that can see: {' or '.join(seeing[:_NAMED])}"
-    *_, smallest = (e.name for e in catalogue() if is_vision_family(e.config.get("model_type")))
+    known = (each for each in catalogue() if each.cost_with_vision(each.repositories[0]))
+    *_, smallest = (each.name for each in known if "tools" in each.good_at)
     return f"A model that can see is {smallest}; `pxd pull {smallest}` downloads it"

@@ -61,11 +61,6 @@ class Vision(msgspec.Struct, frozen=True, kw_only=True):
         return self.bidirectional and (sliding or self.architecture != "gemma4")
 
 
-def is_vision_family(model_type: object) -> bool:
-    """Whether pxd can run the vision encoders of a family."""
-    return model_type in _FAMILIES
-
-
 def is_vision_tensor(name: str) -> bool:
     """Whether a checkpoint's tensor belongs to the vision encoder or its projector."""
     return bool(VISION.search(name))

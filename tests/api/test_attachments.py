@@ -150,7 +150,8 @@ async def test_what_cannot_be_used_is_refused_once_and_then_a_note(
     api: Client, path: str, part: dict[str, Any], words: str
 ) -> None:
     refusal = await api.refusal(path, messages=[user(text("a"), part)])
-    assert refusal.startswith("messages[0].content[1]: ")
+    kind = f".{part['type']}" if path == MESSAGES else ""
+    assert refusal.startswith(f"messages[0].content[1]{kind}: ")
     assert words in refusal
     assert "SECRET" not in refusal
     first, _ = await api.prompt(path, messages=[user(text("a"), part), user(text("b"))])

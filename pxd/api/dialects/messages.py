@@ -275,11 +275,13 @@ def _pieces(content: str | list[ContentBlock] | None, param: str, first: int = 0
             block.context or "",
         ]
         source = source if isinstance(source, BlockSource) else BlockSource()
+        # If an error's path ends in the block's type, Claude Code drops that block and goes on.
+        # Otherwise it would send it again, as part of each later message of the user.
         match block.type:
             case "text":
                 pieces.append(block.text)
             case "image":
-                pieces.append(_image(source, block.transformations, where))
+                pieces.append(_image(source, block.transformations, f"{where}.image"))
             case "tool_reference":
                 pieces.append(block.tool_name)
             case "search_result":
@@ -287,7 +289,7 @@ def _pieces(content: str | list[ContentBlock] | None, param: str, first: int = 0
             case "document" if source.type in ("text", "content"):
                 pieces += _pieces(source.content, f"{where}.source.content")
             case "document":
-                pieces.append(file_attachment(None, where))
+                pieces.append(file_attachment(None, f"{where}.document"))
             case other:
                 pieces.append(unsupported_part(other, where))
     return pieces

@@ -25,6 +25,7 @@ from pxd.serving.plan.inputs import (
     with_fixed_layers,
 )
 from pxd.serving.readiness import Members, head_report, readiness, stage_report
+from pxd.serving.requests.candidates import executors_without_images
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.status_types import (
@@ -247,9 +248,8 @@ def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[st
         encoder_of(held.capabilities) for held in copies if (held.name, held.fingerprint) == files
     )
     task = model.encoder or next(filter(None, tasks), "")
-    return (
-        [task] if task else ["completion", "tools", *own, *["vision"] * (not model.why_no_images)]
-    )
+    sees = not (model.why_no_images or executors_without_images(model, members))
+    return [task] if task else ["completion", "tools", *own, *["vision"] * sees]
 
 
 def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:

@@ -13,6 +13,7 @@ from pxd.cluster.plans import VISION_OFF, ModelPlan
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, InvalidRequest
 from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
+from pxd.serving.status.view import model_views
 from pxd.wire import MAX_IMAGES
 from tests.serving.harness import InThisProcess
 from tests.serving.requests.http_harness import DemoModels, ScriptedExecutor, demo, serving
@@ -100,6 +101,8 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
     monkeypatch.setattr("tests.serving.harness.ModelPlan", partial(ModelPlan, why_no_images=why))
     async with serving("ok", executor=Executor) as client:
         ingress = client.node.ingress
+        [listed] = model_views(ingress.cluster.plan, ingress.cluster.members)
+        assert ("vision" in listed.capabilities) == takes_images
         with pytest.raises(InvalidRequest, match=refusal):
             await ingress.count(None, chat_of("user*"), Generation())
         old = chat_of("user* assistant user* assistant user")
