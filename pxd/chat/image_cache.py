@@ -12,12 +12,12 @@ import trio
 
 from pxd.chat.chat_worker import Counted, JobResult, LaidOut, ReadImage
 from pxd.chat.conversation import MessageImage
+from pxd.chat.image_limits import MAX_FILE_BYTES
 from pxd.chat.image_tokens import ImageLayout, PromptImages
 from pxd.chat.tokenizer import PromptTooLong
 from pxd.models.errors import ModelError
 from pxd.wire import MAX_IMAGES
 
-MAX_FILE_BYTES = 64 << 20
 MAX_KEPT = 4096
 """Layouts and refusals, of a few hundred bytes each."""
 

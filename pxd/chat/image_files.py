@@ -18,10 +18,9 @@ from PIL import (
     WebPImagePlugin,
 )
 
+from pxd.chat.image_limits import MAX_PIXELS
 from pxd.models.errors import ModelError
 
-MAX_PIXELS = 52_000_000
-"""Enough for the 50 megapixels of a phone's camera, and for an 8K screen."""
 MAX_RATIO = 200
 """Of the longer side to the shorter, as in Qwen's processors."""
 

@@ -16,7 +16,8 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from pxd.chat.image_files import MAX_PIXELS, decode_image, image_size
+from pxd.chat.image_files import decode_image, image_size
+from pxd.chat.image_limits import MAX_PIXELS
 from pxd.chat.image_tokens import ImageLayout
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.errors import ModelError

@@ -22,7 +22,7 @@ from pxd.serving.status_types import (
     SpeedMetrics,
 )
 from pxd.units import layer_range
-from pxd.views.chat_models import chat_models
+from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.events import EventLine, event_lines
 from pxd.views.formats import (
     GIB,
@@ -138,6 +138,8 @@ class Dashboard(msgspec.Struct, frozen=True):
     """The model that this node is examining."""
     me: str
     served: list[tuple[str, str]]
+    vision: list[str]
+    """Those of `served` that see images."""
 
 
 def build_dashboard(status: ClusterStatus) -> Dashboard:
@@ -180,6 +182,7 @@ class _Builder:
             inspecting="" if status.downloads else clean(status.inspecting),
             me=self._name(status.self_id),
             served=[(clean(name), state) for name, state in chat_models(status).items()],
+            vision=[clean(name) for name in vision_models(status)],
         )
 
     def _limit(self) -> str:

@@ -25,9 +25,10 @@ from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, ApiError, json_response
 from pxd.api.fields import decode_body
 from pxd.api.model_permissions import usable_models
-from pxd.api.request_body import read_json_body
+from pxd.api.request_body import MAX_BODY, read_json_body
 from pxd.api.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn, cookie_name, is_encrypted
+from pxd.chat.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import MIN_CONTEXT
 from pxd.page.advice import advice
 from pxd.page.agents import AgentsQuery, agent_cards
@@ -39,7 +40,7 @@ from pxd.views.agents import loaded_for_agents
 from pxd.views.formats import clean, clean_output, format_code, gib, rate
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
 from pxd.views.sharing import sharing_sentences
-from pxd.wire import MAX_CONTEXT
+from pxd.wire import MAX_CONTEXT, MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
@@ -57,7 +58,7 @@ _ADD_SLASH_HASH = base64.b64encode(hashlib.sha256(ADD_SLASH.encode()).digest()).
 HEADERS = {
     "content-security-policy": (
         f"default-src 'none'; script-src 'self' 'sha256-{_ADD_SLASH_HASH}'; style-src 'self'; "
-        "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+        "img-src 'self' blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
         "frame-ancestors 'none'"
     ),
     "cross-origin-opener-policy": "same-origin",
@@ -67,6 +68,13 @@ HEADERS = {
     # Kept, but asked for again each time: after an update nobody sees the old page.
     "cache-control": "no-cache",
 }
+IMAGE_LIMITS = {
+    "pixels": MAX_PIXELS,
+    "bytes": MAX_FILE_BYTES,
+    "count": MAX_IMAGES,
+    "body": MAX_BODY,
+}
+"""For `static/image_formats.js`."""
 _TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
@@ -97,6 +105,7 @@ class Page:
             "rate": rate,
         }
         self._templates.globals |= {"settings": daemon.settings, "add_slash": ADD_SLASH}
+        self._templates.globals["image_limits"] = IMAGE_LIMITS
         self._templates.filters["day"] = lambda at: f"{datetime.fromtimestamp(at):%Y-%m-%d}"
         self._render_lock, self._advice_lock = trio.Lock(), trio.Lock()
         # Long texts take long, and others need threads, too.

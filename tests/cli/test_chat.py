@@ -11,8 +11,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 import trio
+from PIL import Image
 
 from pxd.cli.chat import command as chat_module
 from pxd.cli.chat import conversation as conversation_module
@@ -45,6 +47,31 @@ def test_options_reach_the_model(server: LiveServer) -> None:
 def test_a_question_on_the_standard_input(server: LiveServer) -> None:
     assert pxd("chat", "--node", server.url, stdin="hello\n").stdout == "hello\n"
     assert pxd("chat", "--node", server.url, stdin="\n").exit_code == 2
+
+
+@pytest.fixture
+def photo(tmp_path: Path) -> Path:
+    Image.new("RGB", (2, 2)).save(path := tmp_path / "my photo.png")
+    return path
+
+
+def images_sent(server: LiveServer) -> list[tuple[str, list[bytes]]]:
+    messages = server.daemon.ingress.calls[-1][1]
+    return [(each.content.strip(), [image.file for image in each.images]) for each in messages]
+
+
+def test_only_images_that_the_user_names_are_attached(server: LiveServer, photo: Path) -> None:
+    result = pxd("chat", "--node", server.url, f"Who? '{photo}'")
+    assert (result.stdout.strip(), f"Attached {photo}" in result.stderr) == ("Who?", True)
+    assert images_sent(server) == [("Who?", [photo.read_bytes()])]
+    pxd("chat", "--node", server.url, stdin=str(photo))
+    assert images_sent(server) == [(str(photo), [])]
+    pxd("run", "demo", "--node", server.url, "--image", str(photo), "Do:", stdin=str(photo))
+    assert images_sent(server) == [(f"Do:\n\n{photo}", [photo.read_bytes()])]
+    photo.write_text("a secret")
+    assert "not a PNG" in pxd("chat", "--node", server.url, str(photo)).stderr
+    assert "no file ./none.png" in pxd("chat", "--node", server.url, "./none.png").stderr
+    assert len(server.daemon.ingress.calls) == 3
 
 
 def test_control_characters_are_not_passed_on(server: LiveServer) -> None:
@@ -196,7 +223,7 @@ def first_answer(server: LiveServer) -> FakeAnswer:
     return server.daemon.ingress.answers[0]
 
 
-def test_a_conversation_at_a_terminal(server: LiveServer, terminal: Terminal) -> None:
+def test_a_conversation_at_a_terminal(server: LiveServer, terminal: Terminal, photo: Path) -> None:
     server.daemon.ingress.scripts.append([Delta("The beginning", 1), trio.Event()])
     terminal.expect("demo (loaded)")
     terminal.expect("> ")
@@ -216,6 +243,16 @@ def test_a_conversation_at_a_terminal(server: LiveServer, terminal: Terminal) ->
     terminal.type("again\n")
     terminal.expect("all heads are gone")
     terminal.expect("> ")
+    terminal.type(f"/image {photo}\n")
+    terminal.expect("demo cannot see images")
+    terminal.expect("> ")
+    models = server.daemon.cluster.models
+    models[0] = msgspec.structs.replace(models[0], capabilities=["completion", "vision"])
+    for message in ("who", "why"):
+        terminal.type(f"{message}\n")
+        terminal.expect("tokens")
+        terminal.expect("> ")
+    assert images_sent(server) == [("who", [photo.read_bytes()]), ("who", []), ("why", [])]
     terminal.type("\x04")
     assert terminal.process.wait(DEADLINE_S) == 0
     assert [m.content for m in server.daemon.ingress.calls[1][1]] == [

@@ -3,6 +3,7 @@
 Needs a `chromium` on the PATH.
 """
 
+import io
 import json
 import re
 import shutil
@@ -15,6 +16,7 @@ import msgspec
 import psutil
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
 from pxd.models.hugging_face import DEMO_DIRECTORY
@@ -253,6 +255,48 @@ def test_keyboard_versions_and_memory(page: Page) -> None:
         expect(page.locator("#hello")).to_be_visible()
         page.get_by_role("button", name="Undo").press("Enter")
         expect(page.locator(".user")).to_have_count(1)
+        page.close()
+
+
+def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> None:
+    for name in ("a.png", "b.bmp"):
+        Image.new("RGB", (30, 20), "red").save(tmp_path / name)
+    (tmp_path / "c.png").write_text("no image")
+    png = (tmp_path / "a.png").read_bytes()
+    with live_server() as server:
+
+        def sent(replies: int) -> list[list[bytes]]:
+            wait_for(lambda: len(calls) == replies, "it is sent")
+            expect(page.locator("#send")).to_have_text("Send")
+            return [[image.file for image in each.images] for each in calls[-1][1]]
+
+        calls, models = server.daemon.ingress.calls, server.daemon.cluster.models
+        page.goto(server.url)
+        page.locator("#files").set_input_files(sorted(tmp_path.glob("?.*")))
+        expect(page.locator("#toast")).to_contain_text("c.png is not attached")
+        page.keyboard.type("one")
+        page.keyboard.press("Enter")
+        expect(page.locator("#toast")).to_contain_text("Not sent: demo cannot see images")
+        models[0] = msgspec.structs.replace(models[0], capabilities=["completion", "vision"])
+        server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, hints=["changed"])
+        expect(page.locator("#model")).to_contain_text("demo (vision)")
+        page.keyboard.press("Enter")
+        [[same, converted]] = sent(1)
+        assert (same, Image.open(io.BytesIO(converted)).format) == (png, "JPEG")
+        page.reload()
+        page.get_by_role("button", name="Edit").press("Enter")
+        page.get_by_role("button", name="Remove b.bmp").press("Enter")
+        check_for_all(page)
+        page.locator(".edit").get_by_role("button", name="Send").press("Enter")
+        assert sent(2) == [[png]]
+        page.evaluate("() => { IDBObjectStore.prototype.put = () => { throw new Error('full') } }")
+        page.locator("#files").set_input_files(tmp_path / "a.png")
+        page.keyboard.type("two")
+        page.keyboard.press("Enter")
+        assert sent(3) == [[png], [], [png]]
+        expect(page.locator("#toast")).to_contain_text("no room for a.png")
+        page.reload()
+        expect(page.locator(".user").last).to_contain_text("a.png is no longer storedtwo")
         page.close()
 
 

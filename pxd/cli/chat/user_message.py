@@ -6,13 +6,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pxd.chat.image_limits import MAX_FILE_BYTES
 from pxd.cli.chat.image_paths import find_file, find_images
 from pxd.cli.options import UsageError
 from pxd.views import formats
 from pxd.views.formats import clean
 
-MAX_FILE = 32 << 20
-"""Bytes; a node takes no more."""
 AS_TEXT = "To send a name as text, put it in backticks"
 
 _SIGNATURE = re.compile(
@@ -66,7 +65,7 @@ def read_image(written: str) -> AttachedImage:
 def _read(path: Path) -> AttachedImage:
     try:
         with path.open("rb") as file:
-            data = file.read(MAX_FILE + 1)
+            data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise UsageError(f"cannot read {_shown(path)}: {error.strerror or error}") from error
     signature = _SIGNATURE.match(data)
@@ -74,8 +73,8 @@ def _read(path: Path) -> AttachedImage:
         raise UsageError(
             f"{_shown(path)} is not a PNG, JPEG, WebP or GIF image; convert it to one of these"
         )
-    if len(data) > MAX_FILE:
-        raise UsageError(f"{_shown(path)} is larger than {MAX_FILE >> 20} MiB; scale it down")
+    if len(data) > MAX_FILE_BYTES:
+        raise UsageError(f"{_shown(path)} is larger than {MAX_FILE_BYTES >> 20} MiB; scale it down")
     return AttachedImage(path, f"image/{signature.lastgroup}", data)
 
 

@@ -1,5 +1,6 @@
 // The chat: conversations, prompts and replies.
 
+import { Tray, thumbnail, watchFiles, withImages } from './attachments.js'
 import { ask, writer } from './completion.js'
 import { copy, find, make, toast } from './dom.js'
 import { usable } from './usable_models.js'
@@ -7,6 +8,8 @@ import { add, asMarkdown, begin, chats, choose, forget, keep, latest, path, vers
 
 const prompt = find('#prompt'), send = find('#send'), scroll = find('#scroll'), turns = find('#turns')
 const settings = find('#settings'), models = find('#model')
+const tray = new Tray(find('#ask'))
+const READS_IMAGES = 'the model reads the images; on a CPU that can take minutes'
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
 const running = new Map() // Turns that are being generated, and how to stop each.
@@ -15,18 +18,22 @@ const views = new WeakMap() // What shows each turn, so that nothing is drawn tw
 
 let chat = begin()
 let autoScroll = true // Whether the end of the reply stays in view.
+let seeing = [], textOnly = [] // The models on offer that see images, and the others.
 
 export function openChats() {
   open(latest()[0] ?? begin())
-  find('#ask').addEventListener('submit', event => {
+  find('#ask').addEventListener('submit', async event => {
     event.preventDefault()
     const busy = current()
     if (busy) return running.get(busy).abort()
+    await tray.ready
     const text = prompt.value.trim()
-    if (!text) return
+    if (!(text || tray.images.length) || refuses(tray.images)) return
     prompt.value = ''
-    say(text, chat.last)
+    say(text, chat.last, tray.take())
   })
+  watchFiles(tray)
+  find('#ask').addEventListener('attached', warnOfImages)
   prompt.addEventListener('keydown', event => {
     if (event.key !== 'Enter' || event.shiftKey || event.isComposing || current()) return
     event.preventDefault()
@@ -53,12 +60,10 @@ export function openChats() {
       location.hash = OTHERS
       return offerModels()
     }
-    chat.model = models.value
-    if (chat.turns.length) keep(chat)
-    greet()
+    useModel(models.value)
   })
-  find('#save').addEventListener('click', () => {
-    const file = URL.createObjectURL(new Blob([asMarkdown(chat)], { type: 'text/markdown' }))
+  find('#save').addEventListener('click', async () => {
+    const file = URL.createObjectURL(new Blob([await asMarkdown(chat)], { type: 'text/markdown' }))
     make('a', { href: file, download: `${chat.title.replace(/[^\p{L}\p{N} -]/gu, '').trim() || 'chat'}.md` }).click()
     setTimeout(() => URL.revokeObjectURL(file), 10000)
   })
@@ -87,20 +92,51 @@ function open(next) {
   show()
 }
 
+function useModel(name) {
+  chat.model = name
+  if (chat.turns.length) keep(chat)
+  offerModels()
+}
+
 function offerModels() {
-  const states = new Map(JSON.parse(find('#badge').dataset.served))
+  const { served, vision } = find('#badge').dataset
+  const states = new Map(JSON.parse(served))
   const offered = usable([...states.keys()], offerModels)
+  seeing = JSON.parse(vision).filter(name => offered.includes(name))
+  textOnly = offered.filter(name => !seeing.includes(name))
   // The order changes as models are loaded. A conversation must not move to another one by that.
   const spoke = chat.turns.findLast(turn => offered.includes(turn.model))?.model
   const chosen = chat.model || spoke || offered[0]
   const names = [...new Set([...offered, chosen].filter(Boolean))]
   const state = name => offered.includes(name) ? states.get(name) : 'not available'
-  const labels = names.map(name => state(name) === 'loaded' ? name : `${name} (${state(name)})`)
+  const facts = name => [seeing.includes(name) && 'vision', state(name) !== 'loaded' && state(name)].filter(Boolean).join(', ')
+  const labels = names.map(name => facts(name) ? `${name} (${facts(name)})` : name)
   if (labels.join('\n') !== [...models.options].slice(0, -1).map(option => option.text).join('\n'))
     models.replaceChildren(...names.map((name, index) => make('option', { value: name }, labels[index])),
       make('option', { value: OTHERS }, 'Other models …'))
   if (models.value !== chosen) models.value = chosen
   greet()
+  warnOfImages()
+}
+
+const cannotSee = () => `${models.value} cannot see images.`
+
+// Say so before a message is sent, and offer a model that can see.
+function warnOfImages() {
+  const notice = find('#no-vision'), [other] = seeing
+  const inHistory = path(chat).some(number => chat.turns[number].images)
+  const applies = textOnly.includes(models.value) && (tray.images.length || inHistory)
+  const remedy = other
+    ? make('button', { type: 'button', onclick: () => { useModel(other); prompt.focus() } }, `Use ${other}`)
+    : make('a', { href: OTHERS }, 'Add a model that can')
+  const fresh = make('p', {}, ...(applies ? [cannotSee(), ' ', remedy] : []))
+  if (fresh.textContent !== notice.textContent) notice.replaceChildren(...fresh.childNodes)
+}
+
+function refuses(images) {
+  if (!images.length || !textOnly.includes(models.value)) return false
+  toast(`Not sent: ${cannotSee()} Remove them, or choose ${seeing[0] ?? 'a model that can'}.`)
+  return true
 }
 
 function greet() {
@@ -111,7 +147,7 @@ function greet() {
   const ideas = { demo: ['What is 17 + 25?', 'What is 90 - 34?'], '': [] }[models.value] ?? IDEAS
   if (find('#ideas').childElementCount !== ideas.length)
     find('#ideas').replaceChildren(...ideas.map(idea =>
-      make('button', { type: 'button', onclick: () => say(idea, chat.last) }, idea)))
+      make('button', { type: 'button', onclick: () => refuses(tray.images) || say(idea, chat.last, tray.take()) }, idea)))
 }
 
 function show() {
@@ -125,6 +161,7 @@ function show() {
   find('#save').hidden = find('#delete').hidden = chat.last < 0
   list()
   showBusy()
+  warnOfImages()
   if (autoScroll) scroll.scrollTop = scroll.scrollHeight
 }
 
@@ -157,7 +194,8 @@ function view(number) {
     button('Copy', async event => { await copy(turn.text); event.target.textContent = 'Copied' }))
   const article = make('article', { className: turn.role }, make('h2', { className: 'sr-only' }, turn.role === 'user' ? 'You' : 'Assistant'))
   if (turn.role === 'user') {
-    text.textContent = turn.text
+    if (turn.images) text.append(make('ul', { className: 'images', ariaLabel: 'Images' }, ...turn.images.map(thumbnail)))
+    text.append(turn.text)
     tools.append(button('Edit', () => edit(number, text)))
     article.append(text, tools)
   } else {
@@ -166,7 +204,7 @@ function view(number) {
     const reasoning = make('details', { className: 'reasoning' }, summary, reasoningText)
     const foot = make('p', { className: 'foot' })
     const write = writer(text)
-    tools.append(button('Regenerate', () => generate(turn.parent)))
+    tools.append(button('Regenerate', () => refuses(chat.turns[turn.parent].images ?? []) || generate(turn.parent)))
     grow = () => {
       const busy = running.has(turn)
       article.ariaBusy = busy
@@ -193,6 +231,7 @@ function view(number) {
 function remarks(turn) {
   const found = []
   if (waits.get(turn)) found.push(make('span', { className: 'recovered', role: 'status' }, `Waiting: ${waits.get(turn)}`))
+  if (turn.remark) found.push(turn.remark)
   if (turn.error) found.push(make('strong', {}, turn.error))
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
@@ -208,19 +247,22 @@ function edit(number, target) {
   const field = make('textarea', { value: chat.turns[number].text, rows: 3, ariaLabel: 'Edit your message' })
   const form = make('form', { className: 'edit' }, field,
     make('button', { type: 'submit' }, 'Send'), button('Cancel', () => form.replaceWith(target)))
-  form.addEventListener('submit', event => {
+  const own = new Tray(form, chat.turns[number].images)
+  form.addEventListener('submit', async event => {
     event.preventDefault()
+    await own.ready
+    if (!form.isConnected || refuses(own.images)) return
     form.replaceWith(target)
-    if (field.value.trim()) say(field.value.trim(), chat.turns[number].parent)
+    if (field.value.trim() || own.images.length) say(field.value.trim(), chat.turns[number].parent, own.images)
   })
   field.addEventListener('keydown', event => event.key === 'Escape' && form.replaceWith(target))
   target.replaceWith(form)
   field.focus()
 }
 
-function say(text, parent) {
-  chat.title ||= text.replace(/\s+/g, ' ').slice(0, 80)
-  generate(add(chat, parent, { role: 'user', text }))
+function say(text, parent, images) {
+  chat.title ||= (text || images[0].name).replace(/\s+/g, ' ').slice(0, 80)
+  generate(add(chat, parent, { role: 'user', text, ...(images.length ? { images } : {}) }))
 }
 
 // Generate a reply to the turn `parent`. It continues if another conversation is opened.
@@ -231,17 +273,16 @@ async function generate(parent) {
   const { system, ...sampling } = own.settings
   const chosen = Object.entries(sampling).filter(([, value]) => value !== '').map(([name, value]) => [name, Number(value)])
   const body = {
-    messages: [
-      ...(system?.trim() ? [{ role: 'system', content: system }] : []),
-      ...history.map(turn => ({ role: turn.role, content: turn.text })),
-    ],
+    messages: system?.trim() ? [{ role: 'system', content: system }] : [],
     prompt_cache_key: own.id,
     ...(models.value ? { model: models.value } : {}),
     ...Object.fromEntries(chosen),
   }
   const turn = own.turns[add(own, parent, { role: 'assistant', text: '', reasoning: '', model: models.value })]
   const stop = new AbortController()
+  const reading = history.at(-1).images ? READS_IMAGES : ''
   running.set(turn, stop)
+  waits.set(turn, reading)
   autoScroll = true
   keep(own)
   show()
@@ -250,13 +291,17 @@ async function generate(parent) {
   const began = performance.now()
   let first = 0, last = 0
   try {
+    const { messages, remark } = await withImages(history, new Blob([JSON.stringify(body)]).size + 256)
+    body.messages.push(...messages)
+    turn.remark = remark
     for await (const event of ask(body, stop.signal)) {
       const choice = event.choices?.[0]
-      if ('waiting' in event) waits.set(turn, event.waiting)
+      if ('waiting' in event) waits.set(turn, event.waiting || (first ? '' : reading))
       if (event.recovered) turn.recovered = true
       if (event.usage) turn.tokens = event.usage.completion_tokens
       if (choice?.delta.content || choice?.delta.reasoning_content) {
         last = performance.now()
+        if (!first) waits.delete(turn)
         first ||= last
         turn.text += choice.delta.content ?? ''
         turn.reasoning += choice.delta.reasoning_content ?? ''

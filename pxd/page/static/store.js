@@ -1,9 +1,11 @@
-// Keeps conversations in this browser, and nowhere else.
+// Keeps conversations in this browser, and nowhere else. `image_store.js` has their images.
 //
 // A conversation is a tree, since a prompt can be edited and a reply regenerated. `turns` lists all
 // of it; each turn has the number of its `parent`, or -1. `last` is the turn at the end of what is shown.
 
 import { toast } from './dom.js'
+import { dataUrl } from './image_formats.js'
+import { blobOf, forgetImages, keepImages, newId } from './image_store.js'
 
 const PREFIX = 'pxd.chat.'
 export const chats = new Map()
@@ -25,15 +27,17 @@ function read(key) {
 Object.keys(localStorage).filter(key => key.startsWith(PREFIX)).forEach(read)
 
 export function begin(like) {
-  const id = Date.now().toString(36) + Math.random().toString(36).slice(2, 8)
-  return { id, title: '', changed: Date.now(), model: like?.model ?? '', settings: { ...like?.settings }, turns: [], last: -1 }
+  return { id: newId(), title: '', changed: Date.now(), model: like?.model ?? '', settings: { ...like?.settings }, turns: [], last: -1 }
 }
+
+const imagesOf = chat => chat.turns.flatMap(turn => turn.images ?? [])
 
 export function keep(chat) {
   chat.changed = Date.now()
   chats.set(chat.id, chat)
   try {
     localStorage.setItem(PREFIX + chat.id, JSON.stringify(chat))
+    keepImages(imagesOf(chat))
   } catch {
     toast('Browser storage is full: delete some conversations, or this one is lost when you leave.')
   }
@@ -42,6 +46,7 @@ export function keep(chat) {
 export function forget(chat) {
   chats.delete(chat.id)
   localStorage.removeItem(PREFIX + chat.id)
+  forgetImages(imagesOf(chat))
 }
 
 export const latest = () => [...chats.values()].sort((one, other) => other.changed - one.changed)
@@ -71,8 +76,15 @@ export function add(chat, parent, turn) {
   return chat.last
 }
 
-export function asMarkdown(chat) {
-  const said = path(chat).map(number => chat.turns[number])
-    .map(turn => `## ${turn.role === 'user' ? 'You' : turn.model || 'Assistant'}\n\n${turn.text}\n`)
-  return [`# ${chat.title}\n`, ...said].join('\n')
+async function imageAsMarkdown(image) {
+  const blob = await blobOf(image)
+  return `![${image.name.replace(/[[\]\\]/g, '\\$&')}](${blob ? await dataUrl(blob) : ''})\n\n`
+}
+
+export async function asMarkdown(chat) {
+  const said = path(chat).map(number => chat.turns[number]).map(async turn => {
+    const images = await Promise.all((turn.images ?? []).map(imageAsMarkdown))
+    return `## ${turn.role === 'user' ? 'You' : turn.model || 'Assistant'}\n\n${images.join('')}${turn.text}\n`
+  })
+  return [`# ${chat.title}\n`, ...await Promise.all(said)].join('\n')
 }
