@@ -9,12 +9,12 @@ import msgspec
 
 from pxd.cli.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, DaemonError
+from pxd.cli.options import CommandError
 from pxd.views.formats import clean, clean_output, plural, rate, short_time
 
 DEFAULT_RETRY_S = 2.0
 DEFAULT_TEMPERATURE = 0.7
 """At temperature 1, small models ramble. Models whose files name a temperature keep it."""
-READS_IMAGES = "the model reads the {}; on a CPU that can take minutes"
 
 
 class CompletionStats(msgspec.Struct):
@@ -88,25 +88,26 @@ class Conversation:
             "messages": [*self._messages(UserMessage.content), message],
             "stream_options": {"include_usage": True},
         }
-        count = len(question.images)
-        reading = READS_IMAGES.format("image" if count == 1 else "images") if count else ""
         try:
-            if reading:
-                self.on_wait(reading)
             with closing(self.client.chat(request)) as chunks:
                 for chunk in chunks:
-                    if "waiting" in chunk:
-                        reason = clean(str(chunk["waiting"]))
-                        self.on_wait(reason or ("" if self.summary.ttft else reading))
                     text = self._read(chunk, began)
                     if text:
                         pieces.append(text)
                         yield text
+        except CommandError as error:
+            # The node calls an image by its place in the request.
+            for number, image in enumerate(question.images):
+                field = f"messages[{len(request['messages']) - 1}].content[{number}]"
+                error.args = (str(error).replace(field, image.name),)
+            raise
         finally:
             if pieces:
                 self._history.append((question, "".join(pieces)))
 
     def _read(self, chunk: dict[str, Any], began: float) -> str:
+        if "waiting" in chunk:
+            self.on_wait(clean(str(chunk["waiting"])))
         summary = self.summary
         summary.total = time.monotonic() - began
         if usage := chunk.get("usage"):

@@ -27,7 +27,11 @@ class AttachedImage(NamedTuple):
     def __str__(self) -> str:
         size = len(self.data)
         words = f"{size / (1 << 20):.1f} MiB" if size >> 20 else f"{max(1, size >> 10)} KiB"
-        return f"{_shown(self.path)} ({words})"
+        return f"{self.name} ({words})"
+
+    @property
+    def name(self) -> str:
+        return _shown(self.path)
 
     def part(self) -> dict[str, Any]:
         url = f"data:{self.media_type};base64,{base64.b64encode(self.data).decode()}"

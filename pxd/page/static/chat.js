@@ -9,7 +9,6 @@ import { add, asMarkdown, begin, chats, choose, forget, keep, latest, path, vers
 const prompt = find('#prompt'), send = find('#send'), scroll = find('#scroll'), turns = find('#turns')
 const settings = find('#settings'), models = find('#model')
 const tray = new Tray(find('#ask'))
-const READS_IMAGES = 'the model reads the images; on a CPU that can take minutes'
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
 const running = new Map() // Turns that are being generated, and how to stop each.
@@ -280,9 +279,7 @@ async function generate(parent) {
   }
   const turn = own.turns[add(own, parent, { role: 'assistant', text: '', reasoning: '', model: models.value })]
   const stop = new AbortController()
-  const reading = history.at(-1).images ? READS_IMAGES : ''
   running.set(turn, stop)
-  waits.set(turn, reading)
   autoScroll = true
   keep(own)
   show()
@@ -296,12 +293,11 @@ async function generate(parent) {
     turn.remark = remark
     for await (const event of ask(body, stop.signal)) {
       const choice = event.choices?.[0]
-      if ('waiting' in event) waits.set(turn, event.waiting || (first ? '' : reading))
+      if ('waiting' in event) waits.set(turn, event.waiting)
       if (event.recovered) turn.recovered = true
       if (event.usage) turn.tokens = event.usage.completion_tokens
       if (choice?.delta.content || choice?.delta.reasoning_content) {
         last = performance.now()
-        if (!first) waits.delete(turn)
         first ||= last
         turn.text += choice.delta.content ?? ''
         turn.reasoning += choice.delta.reasoning_content ?? ''
@@ -311,7 +307,9 @@ async function generate(parent) {
     }
   } catch (error) {
     if (stop.signal.aborted) turn.end = 'stopped'
-    else turn.error = error.message
+    // The node calls an image by its place in the request.
+    else turn.error = error.message.replace(/messages\[(\d+)\]\.content\[(\d+)\]/, (field, message, part) =>
+      history.at(message - body.messages.length)?.images?.[part]?.name ?? field)
   }
   if (first) turn.first = (first - began) / 1000
   if (turn.tokens > 2 && last > first) turn.speed = (turn.tokens - 1) / (last - first) * 1000
