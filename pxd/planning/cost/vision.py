@@ -1,4 +1,9 @@
-"""Estimates the memory of a vision encoder: its weights, and what it takes to encode an image."""
+"""Estimates the memory of a vision encoder: its weights, and what it takes to encode an image.
+
+The factors cover the peaks of PyTorch on a CPU in bfloat16: 137 MiB for five tiles of SmolVLM, and
+with layers of the real width 144 MiB for Gemma 4, 188 MiB for Gemma 3, and for about 2,000 tokens
+542 MiB with Qwen3.5 and 655 MiB with Mistral 3. Nothing was measured on a GPU or on MLX.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,12 +14,13 @@ from pxd.planning.model import MAX_SIZE, VisionCost
 MAX_IMAGE_TOKENS = 4096
 """Larger images are scaled down where the processor has a limit of pixels, as Qwen's has. It is
 also llama.cpp's default. Qwen's own limit is four times as high, and so is the memory for it."""
-ENCODED_IMAGES, MIN_CACHE_BYTES = 4, 16 << 20
+ENCODED_IMAGES, MIN_CACHE_BYTES = 2, 16 << 20
 """Executors keep the embeddings of so many images of the largest size, or of more small ones."""
 
 PIXEL_COPIES = 3
 HIDDEN_COPIES, INNER_COPIES = 12, 3
 """How many arrays of a patch's pixels, hidden state and MLP exist at the peak."""
+BASE_BYTES = 32 << 20
 
 _MAX_DIMENSION = 1 << 16
 _FLOAT32 = 4
@@ -32,15 +38,17 @@ def vision_cost(
     patch = _number(encoder, "patch_size", 16)
     pixels = 3 * patch**2 * _number(encoder, "temporal_patch_size", 1)
     tiles, patches, tokens = _largest_image(config, processor, patch)
+    if tiles > 1:
+        pixels += 2 * patch**2  # a mask of int64
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
     activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element
-    if config.get("model_type") == "mistral3":  # transformers makes a mask of all pairs of patches
-        activations += patches**2 * element
+    if config.get("model_type") in ("mistral3", "gemma4"):
+        activations += patches**2 * _FLOAT32  # Their attention has a mask.
     embeddings = (1 + deepstack) * tokens * text * _FLOAT32
     cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
     return VisionCost(
         weight_bytes=min(stored or vision_weights(config, text, deepstack) * element, MAX_SIZE),
-        working_bytes=min(inputs + activations + embeddings + cache, MAX_SIZE),
+        working_bytes=min(BASE_BYTES + inputs + activations + embeddings + cache, MAX_SIZE),
         cache_bytes=min(cache, MAX_SIZE),
     )
 
