@@ -19,9 +19,9 @@ Claims = Counter[str]
 
 def sizes_of(model: ModelPlan) -> StageSizes | None:
     """None if the plan does not state the model's sizes, or states nonsense."""
-    if model.basis is None or not model.basis.inputs.model.is_consistent:
+    if model.basis is None or (cost := model.cost) is None or not cost.is_consistent:
         return None
-    return StageSizes(model.basis.inputs.model, model.basis.inputs.settings.min_kv_tokens)
+    return StageSizes(cost, model.basis.inputs.settings.min_kv_tokens)
 
 
 def claimed_kv(sizes: StageSizes | None, stage: StagePlan) -> int:

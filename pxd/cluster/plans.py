@@ -173,6 +173,14 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
         return self.variant.identify(self.fingerprint)
 
     @property
+    def cost(self) -> ModelCost | None:
+        """That of `variant`. The `basis` has the other one while `options` cannot be met."""
+        own = self.basis.inputs.model if self.basis else None
+        if own and self.other_cost and bool(own.vision) != self.variant.vision:
+            return self.other_cost
+        return own
+
+    @property
     def encoder(self) -> EncoderTask:
         """What it is for, if it is known to be an encoder."""
         return self.basis.inputs.model.encoder if self.basis else ""

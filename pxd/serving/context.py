@@ -103,7 +103,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     )
     has = f"The plan has memory for {tokens:,} tokens of context{was}{causes}"
     vision = ""
-    if model.basis and (saved := model.basis.inputs.model.vision_bytes):
+    if model.cost and (saved := model.cost.vision_bytes):
         vision = f" `--no-vision` frees {in_gib(saved)[0]} on the first stage."
     if model.options.context:
         return f"{has}, not for the {model.options.context:,} of `--context`.{agents}{vision}"

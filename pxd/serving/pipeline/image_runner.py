@@ -35,7 +35,7 @@ class ImageRunner:
     ) -> None:
         self._model, self._pipeline, self._stages = model.name, pipeline, stages
         self._encoded = encoded
-        vision = model.basis.inputs.model.vision if model.basis else None
+        vision = model.cost.vision if model.cost else None
         self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
         """The memory that the plan has for recent encodings."""
 

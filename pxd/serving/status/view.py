@@ -215,7 +215,7 @@ def model_views(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),
                 why_no_images=model.why_no_images,
-                vision_memory=model.basis.inputs.model.vision_bytes if model.basis else 0,
+                vision_memory=model.cost.vision_bytes if model.cost else 0,
                 pipelines=[_stage_views(pipeline, members) for pipeline in model.pipelines],
                 kv=[_kv_view(line, members) for line in model.pipelines if not model.encoder],
                 spares=[

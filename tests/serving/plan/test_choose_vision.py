@@ -86,9 +86,13 @@ async def test_a_model_that_fits_only_as_text_sees_once_a_machine_joins(clock: M
 
 async def test_vision_that_is_asked_for_waits_for_memory(clock: MockClock) -> None:
     leader = Leader(seeing(), a=9)
+    await settle(leader)
+    text = leader.model().pipelines[0].id
     leader.ask(vision="on")
     await settle(leader)
     assert leader.model().state == "waiting"
+    assert [line.id for line in leader.model().retiring] == [text]
+    assert leader.model().why_no_images
     assert "it would fit with `--no-vision`" in leader.model().reason
 
 

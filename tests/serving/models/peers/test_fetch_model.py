@@ -36,7 +36,7 @@ from pxd.serving.models.peers.protocol import (
 from pxd.weights.safetensors import read_header
 from pxd.wire import Weights
 from tests.memory_network import MemoryNetwork
-from tests.models.files import LAYER_KIB, flip, write_random
+from tests.models.files import LAYER_KIB, flip, model_shapes, write_random, write_sharded
 from tests.serving.models.peers.members import MODEL, Members
 
 pytestmark = pytest.mark.usefixtures("hub_cache")
@@ -107,6 +107,20 @@ async def test_only_the_bytes_of_a_stage_travel(
         assert size <= sum(cluster.nodes[name].received.values()) <= 1.05 * size
     for file in ("config.json", "tokenizer.json", "model.safetensors.index.json", pooling):
         assert (fetched / file).read_bytes() == (source / file).read_bytes()
+
+
+async def test_a_stage_that_becomes_the_first_fetches_the_vision_encoder(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    shapes = model_shapes() | {"visual.blocks.0.weight": ("BF16", (LAYER_KIB, 512))}
+    source = write_sharded(tmp_path / "source" / COMMIT, shapes, shards=2)
+    cluster = Members(tmp_path, "anna", "ben")
+    cluster.give("anna", source)
+    async with cluster.running():
+        for start, vision, has_it in ((1, True, False), (0, False, False), (0, True, True)):
+            fetch = cluster.nodes["ben"].files.layers
+            fetched = await fetch(MODEL, "", start, 3, lambda _, __="": None, vision)
+            assert ("visual.blocks.0.weight" not in describe_checkpoint(fetched).absent) == has_it
 
 
 async def test_several_sources_give_at_once(clock: MockClock, tmp_path: Path) -> None:
