@@ -6,8 +6,9 @@ from scripts.catalogue import split_config
 def test_a_configuration_is_split_into_the_language_model_and_its_quantisation() -> None:
     rules = {"bits": 4, "model.layers.0.mlp.gate": {"bits": 8}, "ignore": ["lm_head"]}
     text = {"hidden_size": 64, "quantization_config": rules}
-    config = {"model_type": "sees", "text_config": text, "vision_config": {"depth": 27}}
+    encoder = {"depth": 27, "hidden_act": "gelu"}
+    config = {"model_type": "sees", "text_config": text, "vision_config": encoder}
     assert split_config(config) == (
-        {"model_type": "sees", "text_config": {"hidden_size": 64}},
+        {"model_type": "sees", "text_config": {"hidden_size": 64}, "vision_config": {"depth": 27}},
         {"quantization_config": {"bits": 4, "ignore": ["lm_head"]}},
     )

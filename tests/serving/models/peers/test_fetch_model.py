@@ -114,6 +114,7 @@ async def test_a_stage_that_becomes_the_first_fetches_the_vision_encoder(
 ) -> None:
     shapes = model_shapes() | {"visual.blocks.0.weight": ("BF16", (LAYER_KIB, 512))}
     source = write_sharded(tmp_path / "source" / COMMIT, shapes, shards=2)
+    (source / "tokenizer.json").write_text("{}")
     cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
     async with cluster.running():
