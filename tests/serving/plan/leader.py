@@ -162,6 +162,7 @@ class Leader:
                         end=stage.end,
                         state=state,  # type: ignore[arg-type]
                         kv_tokens=1024,
+                        takes_images=not model.why_no_images,
                     )
                     told = requests.get(stage.node) if pipeline in model.retiring else None
                     stages[stage.node].append(msgspec.structs.replace(report, requests=told))
