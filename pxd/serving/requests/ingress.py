@@ -154,7 +154,7 @@ class ChatIngress:
         if (planned := self.cluster.planned(name)) and planned.why_no_images != NOT_EXAMINED:
             return self._image_refusal(planned)
         if self.cluster.model_settings.of(name).options.vision == "off":
-            return f"{name} cannot see images: {VISION_OFF}"
+            return _cannot_see(name, VISION_OFF)
         for model in stored_models(self.cluster.live_records()):
             if model.name == name and model.capabilities and "vision" not in model.capabilities:
                 return f"{name} cannot see images"
@@ -164,7 +164,7 @@ class ChatIngress:
         if model.why_no_images == NOT_EXAMINED:
             raise NotReady(f"pxd has yet to find out whether {model.name} can see images")
         if model.why_no_images:
-            return f"{model.name} cannot see images: {model.why_no_images}"
+            return _cannot_see(model.name, model.why_no_images)
         return executors_without_images(model, self.cluster.members)
 
     def _visible(self, model: ModelPlan, prompt: Prompt) -> Prompt:
@@ -310,6 +310,10 @@ class ChatIngress:
         now = trio.current_time()
         self._ready_until.update(dict.fromkeys(self._ready - ready, now))
         self._ready = ready
+
+
+def _cannot_see(model: str, why: str) -> str:
+    return f"{model} cannot see images: {why.replace(' NAME ', f' {model} ')}"
 
 
 def _will_not_recover(plan: Plan | None, name: str | None, members: Members) -> bool:

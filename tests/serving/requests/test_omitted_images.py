@@ -1,6 +1,5 @@
 """An image that cannot reach the model is an error only if a person has just sent it."""
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -9,7 +8,7 @@ from msgspec.structs import replace
 from pxd.chat.conversation import Message, MessageImage
 from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer_process import EncodedPrompt
-from pxd.cluster.plans import VISION_OFF, ModelPlan
+from pxd.cluster.plans import ModelPlan
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, InvalidRequest
 from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
@@ -82,7 +81,7 @@ class Refusing(InThisProcess):
 @pytest.mark.parametrize(
     ("why", "takes_images", "refusal", "note"),
     [
-        (VISION_OFF, False, "--no-vision", "this model cannot see images"),
+        ("it is blind", True, "it is blind", "this model cannot see images"),
         ("", False, "--executor", "this model cannot see images"),
         ("", True, "it is damaged", "it is damaged"),
     ],
@@ -98,11 +97,13 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
             return replace(await super().load(spec, progress), takes_images=takes_images)
 
     monkeypatch.setattr(DemoModels, "tokenizer", tokenizer)
-    monkeypatch.setattr("tests.serving.harness.ModelPlan", partial(ModelPlan, why_no_images=why))
+    monkeypatch.setattr(
+        "tests.serving.harness.ModelPlan", lambda **f: ModelPlan(**f | {"why_no_images": why})
+    )
     async with serving("ok", executor=Executor) as client:
         ingress = client.node.ingress
         [listed] = model_views(ingress.cluster.plan, ingress.cluster.members)
-        assert ("vision" in listed.capabilities) == takes_images
+        assert ("vision" in listed.capabilities) == (takes_images and not why)
         with pytest.raises(InvalidRequest, match=refusal):
             await ingress.count(None, chat_of("user*"), Generation())
         old = chat_of("user* assistant user* assistant user")
