@@ -22,7 +22,7 @@ RUN_HELP = with_examples(
     ("pxd run qwen3:8b", "a conversation, until Ctrl-D"),
     ('pxd run qwen3:8b "What is 2 + 3?"', "one reply"),
     ('pxd run qwen3:8b "Sum up:" < notes', "the prompt, then the standard input"),
-    ('pxd run gemma3:4b "Describe ./a.png"', "a path in the prompt attaches an image"),
+    ('pxd run qwen3.5:9b "Read ./a.png"', "a path in the prompt attaches an image"),
 )
 PULL_HELP = with_examples(
     "Download a model to this machine, without loading it. The same as `pxd models add`.",

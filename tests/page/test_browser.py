@@ -271,6 +271,7 @@ def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> N
             return [[image.file for image in each.images] for each in calls[-1][1]]
 
         calls, models = server.daemon.ingress.calls, server.daemon.cluster.models
+        page.set_viewport_size({"width": 375, "height": 500})
         page.goto(server.url)
         page.locator("#files").set_input_files(sorted(tmp_path.glob("?.*")))
         expect(page.locator("#toast")).to_contain_text("c.png is not attached")
@@ -295,6 +296,7 @@ def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> N
         page.keyboard.press("Enter")
         assert sent(3) == [[png], [], [png]]
         expect(page.locator("#toast")).to_contain_text("no room for a.png")
+        expect(page.locator(".assistant .foot").last).to_be_in_viewport()
         page.reload()
         expect(page.locator(".user").last).to_contain_text("a.png is no longer storedtwo")
         page.close()

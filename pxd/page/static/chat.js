@@ -73,10 +73,15 @@ export function openChats() {
     open(latest()[0] ?? begin(gone))
     toast('Conversation deleted.', make('button', { type: 'button', onclick: () => { keep(gone); open(gone); toast('Restored.') } }, 'Undo'))
   })
+  let top = 0
   scroll.addEventListener('scroll', () => {
-    autoScroll = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 60
+    // An image that loads moves the end away, too; only scrolling up leaves it.
+    autoScroll = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 60 || (autoScroll && scroll.scrollTop >= top)
+    top = scroll.scrollTop
   })
-  turns.addEventListener('grown', () => { if (autoScroll) scroll.scrollTop = scroll.scrollHeight })
+  const follow = () => { if (autoScroll) scroll.scrollTop = scroll.scrollHeight }
+  turns.addEventListener('grown', follow)
+  new ResizeObserver(follow).observe(scroll)
   document.addEventListener('cluster', offerModels)
   offerModels()
 }
