@@ -77,7 +77,11 @@ def _small(config: Config) -> Config:
     for name, value in config.items():
         if isinstance(value, list | str) and len(value) == config.get("num_hidden_layers"):
             found[name] = value[:LAYERS]
-    if "num_attention_heads" in config and not config.keys() & {"head_dim", "kv_lora_rank"}:
+    by_heads = config.get("model_type") == "llama" or not config.keys() & {
+        "head_dim",
+        "kv_lora_rank",
+    }
+    if "num_attention_heads" in config and by_heads:
         found["hidden_size"] = 8 * config["num_attention_heads"]
     if "text_config" in config:
         found["text_config"] = _small(config["text_config"])
