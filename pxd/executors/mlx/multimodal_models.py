@@ -24,6 +24,9 @@ _LM_HEAD = "language_model.lm_head.weight"
 def mlx_lm_classes(config: Config) -> tuple[Any, Any]:
     """Like mlx-lm's `_get_classes`, whose errors it passes on."""
     kind = config["model_type"]
+    if kind in ("qwen3_5_text", "qwen3_5_moe_text"):  # as transformers saves them without vision
+        model, arguments = _get_classes({"model_type": (kind := kind.removesuffix("_text"))})
+        return _adapted(model, kind), arguments
     if kind in ("idefics3", "smolvlm") and text_of(config).get("model_type") == "llama":
         # mlx-lm has neither, but this one is a Llama under the same name.
         model, arguments = _get_classes({"model_type": "mistral3"})
