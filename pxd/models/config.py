@@ -10,6 +10,7 @@ import msgspec
 from pxd.cluster.model_settings import ModelSettings
 from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
+from pxd.planning.cost.fields import dtype_of
 from pxd.weights.safetensors import check_pointer
 
 MAX_CONFIG_BYTES = 16 << 20
@@ -201,8 +202,12 @@ class ModelConfig:
     @property
     def dtype(self) -> str:
         """The floating-point type of activations: bfloat16, float16 or float32."""
-        name = str(self._get("dtype") or self._get("torch_dtype") or "").removeprefix("torch.")
-        return name if name in ("float16", "float32") else "bfloat16"
+        return dtype_of(self.raw, self._text)
+
+    @property
+    def upcast(self) -> bool:
+        """Whether weights that are stored in 16 bits are loaded as float32, as in transformers."""
+        return self.dtype == "float32" and self.quantization is None
 
     @property
     def sampling(self) -> tuple[float | None, float, int, float]:

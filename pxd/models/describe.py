@@ -20,6 +20,7 @@ from pxd.models.errors import ModelError
 from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.rope_scaling import Yarn
 from pxd.models.weight_digests import tensor_digests
+from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.tensors import (
     EMBEDDING,
     IGNORED,
@@ -74,6 +75,8 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     may_tie: bool
     eos: tuple[int, ...]
     dtype: str
+    upcast: bool
+    """Whether weights of 16 bits are loaded as float32. Sizes then count them so."""
     fingerprint: str
     layer_prefix: str | None
     shards: dict[str, str]
@@ -192,10 +195,9 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
         raise ModelError(f"{directory} lacks {_listed(lacking)}: copy the rest of the model there")
     _check_last(directory, shards, prefix, layers)
     tied = not any(LM_HEAD.search(name) for name in _outside(shards, prefix))
+    loaded = {name: info.loaded_bytes(upcast=config.upcast) for name, info in tensors.items()}
     sizes = (
-        sort_tensors({name: info.nbytes for name, info in tensors.items()}, layers)
-        if not missing
-        else _estimated_sizes(config, index, layers, tied)
+        _estimated_sizes(config, index, layers, tied) if missing else sort_tensors(loaded, layers)
     )
     return Checkpoint(
         architecture=config.architecture,
@@ -210,6 +212,7 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
         may_tie=tied or config.may_tie,
         eos=config.eos,
         dtype=config.dtype,
+        upcast=config.upcast,
         fingerprint=_layout(config, index, tensors) + _contents(directory, shards, headers),
         layer_prefix=prefix,
         shards=shards,
@@ -384,12 +387,23 @@ def _estimated_sizes(
     total = index.total_size if index else None
     if index is None or total is None:
         raise ModelError(f"{INDEX_NAME} has no total_size; fetch the whole model first")
-    total -= min(_vision_bytes(config, index.weight_map), total * 3 // 4)
+    vision = _vision_bytes(config, index.weight_map)
+    if config.upcast and _has_16_bits(config, total - vision):
+        total *= 2
+    total -= min(vision, total * 3 // 4)
     elements = (config.vocabulary or 0) * (config.hidden_size or 0)
     matrix = min(int(elements * config.element_bytes), total // 3)
     inside = total - matrix * (1 if tied else 2)
     layer_bytes = (-(-inside // layers),) * layers
     return TensorSizes(layer_bytes, (0,) * layers, matrix, matrix, tied)
+
+
+def _has_16_bits(config: ModelConfig, stored: int) -> bool:
+    """Whether the `stored` bytes are far too few for a language model in float32."""
+    try:
+        return stored < 0.75 * cost_from_config(config.raw).total_bytes
+    except ValueError:
+        return False  # Only the model's own code knows its shape.
 
 
 def _vision_bytes(config: ModelConfig, tensors: Iterable[str]) -> int:

@@ -6,7 +6,7 @@ import msgspec
 
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.containment import check_directory
-from pxd.models.describe import INDEX_NAME, describe_checkpoint
+from pxd.models.describe import INDEX_NAME, Checkpoint, describe_checkpoint
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
 from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
@@ -33,8 +33,7 @@ def read_cost(directory: Path) -> ModelCost:
             return cost
         checkpoint = describe_checkpoint(directory, to_plan=True)
         if checkpoint.exact:
-            files = sorted(set(checkpoint.shards.values()))
-            return cost_from_config(config, _tensors(directory, files))
+            return cost_from_config(config, _tensors(directory, checkpoint))
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
     return scaled_cost(msgspec.structs.replace(cost, tied=checkpoint.tied), checkpoint.total_bytes)
@@ -54,9 +53,12 @@ def _has_layout(directory: Path) -> bool:
     return (directory / INDEX_NAME).is_file() or any(directory.glob("model*.safetensors"))
 
 
-def _tensors(directory: Path, files: list[str]) -> dict[str, int]:
-    headers = (read_header(directory / file) for file in files)
-    return {name: tensor.nbytes for header in headers for name, tensor in header.items()}
+def _tensors(directory: Path, checkpoint: Checkpoint) -> dict[str, int]:
+    return {
+        name: tensor.loaded_bytes(upcast=checkpoint.upcast)
+        for file in sorted(set(checkpoint.shards.values()))
+        for name, tensor in read_header(directory / file).items()
+    }
 
 
 def scaled_cost(cost: ModelCost, total: int) -> ModelCost:

@@ -131,7 +131,8 @@ def _plain_bytes(directory: Path) -> int:
     if not found or {*filter(is_vision_tensor, tensor_names(directory))} - found.keys():
         return 0
     is_packed = any(each.dtype in _PACKED and len(each.shape) > 1 for each in found.values())
-    return 0 if is_packed else sum(each.nbytes for each in found.values())
+    upcast = ModelConfig.read(directory).upcast
+    return 0 if is_packed else sum(each.loaded_bytes(upcast=upcast) for each in found.values())
 
 
 def read_image_processor(directory: Path) -> Config | None:

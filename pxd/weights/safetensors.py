@@ -54,6 +54,10 @@ class TensorInfo(msgspec.Struct, frozen=True):
     def nbytes(self) -> int:
         return self.data_offsets[1] - self.data_offsets[0]
 
+    def loaded_bytes(self, *, upcast: bool) -> int:
+        """Its size in memory. With `upcast`, floats of 16 bits become float32."""
+        return self.nbytes * (2 if upcast and self.dtype in ("F16", "BF16") else 1)
+
 
 def read_header(path: Path) -> dict[str, TensorInfo]:
     """Return the tensors of a file. Raises `ModelError` for a damaged, truncated or odd file."""

@@ -20,6 +20,7 @@ from safetensors.torch import load_file, save_file
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch import paged_attention, split
+from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.wire import ModelVariant
 from tests.executors.cuda_double import pretend_cuda
 from tests.executors.image_matrix import (
@@ -207,3 +208,19 @@ def test_a_tie_that_only_the_outer_configuration_states_holds(
     config = json.loads((path / "config.json").read_text()) | {"tie_word_embeddings": True}
     (path / "config.json").write_text(json.dumps(config))
     assert error_of(ImageReference(path), load(path, ["torch"] * 2)) < TOLERANCE
+
+
+@pytest.mark.extended
+def test_float32_in_the_outer_configuration_holds_for_weights_of_16_bits(
+    references: References, tmp_path: Path
+) -> None:
+    original = references("idefics3").path
+    path = edited(original, tmp_path / "bf16", lambda old: {k: old[k].bfloat16() for k in old})
+    config = json.loads((path / "config.json").read_text())
+    config["text_config"]["dtype"] = "bfloat16"
+    (path / "config.json").write_text(json.dumps(config | {"dtype": "float32"}))
+    costs = [read_cost_with_vision(each, read_cost(each)) for each in (path, original)]
+    assert costs[0] == costs[1]
+    reference = ImageReference(path)
+    for kinds in (["torch", "mlx"], ["mlx", "torch"]):
+        assert error_of(reference, load(path, kinds)) < TOLERANCE

@@ -1,4 +1,5 @@
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from pxd.models.errors import ModelError
 from pxd.models.read_cost import read_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.model import ModelCost
+from pxd.weights.safetensors import read_header
 from tests.models.files import model_shapes, write_model, write_sharded
 from tests.tiny_models import make_tiny_model
 
@@ -50,6 +52,22 @@ def test_an_index_alone_scales_the_formulas_to_its_total(tmp_path: Path) -> None
     assert sum(cost.layer_bytes) + cost.ends_bytes() == pytest.approx(total, abs=10)
     assert len(set(cost.layer_bytes)) == 1
     assert cost.kv_bytes_per_token == whole.kv_bytes_per_token
+
+
+@pytest.mark.parametrize("stored", ["bfloat16", "float32"])
+def test_a_configuration_in_float32_counts_four_bytes_a_weight(tmp_path: Path, stored: str) -> None:
+    directory = make_tiny_model("llama", tmp_path, dtype=stored)
+    config = json.loads((directory / "config.json").read_text()) | {"dtype": "float32"}
+    (directory / "config.json").write_text(json.dumps(config))
+    header = read_header(file := directory / "model.safetensors")
+    wanted = 4 * sum(math.prod(tensor.shape) for tensor in header.values())
+    assert read_cost(directory).total_bytes == wanted
+
+    total = sum(tensor.nbytes for tensor in header.values())
+    index = {"weight_map": dict.fromkeys(header, file.name), "metadata": {"total_size": total}}
+    (directory / "model.safetensors.index.json").write_text(json.dumps(index))
+    file.unlink()
+    assert read_cost(directory).total_bytes == pytest.approx(wanted, rel=0.001)
 
 
 def test_an_index_tells_whether_the_ends_are_tied(tmp_path: Path) -> None:

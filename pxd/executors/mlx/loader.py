@@ -42,6 +42,7 @@ from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import plan_split
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
 from pxd.executors.mlx.state import layout_of, sizes_of
+from pxd.executors.mlx.tensors import upcast
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import CacheSpec
@@ -278,7 +279,7 @@ class _Loading:
             kept = {name: value for name, value in weights.items() if not self._is_partial(name)}
             lay_out = sanitize or dict
             if self.other is None:
-                made = lay_out(kept)
+                made = lay_out(upcast(kept) if self.checkpoint.upcast else kept)
             else:
                 leaves = model.leaf_modules()
                 packable = tree_flatten(leaves, is_leaf=lambda m: hasattr(m, "to_quantized"))

@@ -37,6 +37,14 @@ def mlx_dtype(dtype: DType) -> mx.Dtype:
     return _TO_MLX[dtype]
 
 
+def upcast(weights: dict[str, mx.array]) -> dict[str, mx.array]:
+    """The same with floats of 16 bits as float32. Nothing is evaluated."""
+    return {
+        name: each.astype(mx.float32) if each.dtype in (mx.float16, mx.bfloat16) else each
+        for name, each in weights.items()
+    }
+
+
 def dtype_of(array: mx.array) -> DType:
     """The wire dtype of a float array of any shape. Raises `TypeError` for a type that the wire
     format does not support."""

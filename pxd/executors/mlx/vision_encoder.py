@@ -19,6 +19,7 @@ from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.repack import convert, format_of
+from pxd.executors.mlx.tensors import upcast
 from pxd.executors.mlx.vlm import import_vlm
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
@@ -148,6 +149,8 @@ def _read(directory: Path, checkpoint: Checkpoint, config: Config) -> Weights:
     if (other := format_of(config)) is not None:
         infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
         weights = convert(weights, infos, other, getattr(mx, checkpoint.dtype), dict, ())
+    elif checkpoint.upcast:
+        weights = upcast(weights)
     return {_short(name): value for name, value in weights.items()}
 
 

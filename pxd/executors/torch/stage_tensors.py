@@ -73,7 +73,8 @@ class StageTensors:
                     kinds[lazy.get_dtype()] += layer is not None
         common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
         mixed = kinds["F16"] and kinds["BF16"]  # as in copies of GGUF files
-        if common is None or (quantization and (mixed or quantization.method != "mlx")):
+        is_foreign = quantization and (mixed or quantization.method != "mlx")
+        if common is None or checkpoint.upcast or is_foreign:
             self.dtype: torch.dtype = getattr(torch, checkpoint.dtype)
         else:
             self.dtype = DTYPES[common]

@@ -140,8 +140,15 @@ class ConfigFields:
     @property
     def element_bytes(self) -> int:
         """Bytes of an element that is not quantised."""
-        dtype = _name(self.raw("dtype") or self.raw("torch_dtype")).removeprefix("torch.")
-        return 4 if dtype == "float32" else 2
+        return 4 if dtype_of(self._config, *self._sources) == "float32" else 2
+
+
+def dtype_of(*configs: Mapping[str, Any]) -> str:
+    """bfloat16, float16 or float32, by the first of `configs` that names a dtype. In transformers,
+    that of the whole model overrides that of its language model."""
+    names = (each.get("dtype") or each.get("torch_dtype") for each in configs)
+    name = _name(next(filter(None, names), "")).removeprefix("torch.")
+    return name if name in ("float16", "float32") else "bfloat16"
 
 
 def _count(name: str, value: Any, limit: int) -> int:
