@@ -19,6 +19,7 @@ from pxd.serving.pipeline.draft_runner import can_draft
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.readiness import head_report, readiness
+from pxd.wire import ModelVariant
 
 KV_TOKENS = 16384
 """How many tokens of all requests together a draft model can hold. Longer ones do not use it."""
@@ -140,6 +141,7 @@ class DraftModelChooser:
             fingerprint=description.fingerprint,
             layers=description.layers,
             context=description.context,
+            variant=ModelVariant(vision=False),
             basis=basis_of(inputs, None, rebalance=False),
             resumes=True,
         )

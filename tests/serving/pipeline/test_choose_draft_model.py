@@ -95,5 +95,6 @@ async def test_a_draft_runs_where_people_want_one_and_memory_is_left(
     await trio.sleep(1)
     found = [(model.name, pipeline.id) for model, pipeline in stages.drafts(plan)]
     assert found == ([(draft, DRAFT_PREFIX + "line")] if draft else [])
+    assert not any(model.variant.vision for model, _ in stages.drafts(plan))
     assert problem in cluster.record.problem
     assert bool(problem) == bool(cluster.record.problem)
