@@ -1,6 +1,7 @@
 """Decodes the image files of clients. They are hostile, so only a limited worker may do this."""
 
 import io
+import re
 import struct
 import warnings
 import zlib
@@ -33,6 +34,10 @@ _FORMATS = (
 _SCALE_DOWN = f"more than {MAX_PIXELS // 10**6} megapixels; scale it down"
 _PNG_CHANNELS = {0: 1, 2: 3, 3: 1, 4: 2, 6: 4}
 """By colour type."""
+_JPEG_SEGMENT = re.compile(rb"\xff([\xc0-\xcf\xda-\xfe])(..)", re.DOTALL)
+_START_OF_SCAN, _END_OF_IMAGE = b"\xda", b"\xff\xd9"
+_LAST_BLOCKS = 4
+"""So many blocks of a JPEG may be incomplete: some cameras lose the last bits."""
 _UPRIGHT = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -58,6 +63,8 @@ def decode_image(file: bytes) -> Image.Image:
         image.verify()
         if image.format == "PNG":
             _check_rows(file, *image.size)
+        elif isinstance(image, JpegImagePlugin.JpegImageFile):
+            _check_blocks(file)
     with _opened(file) as image:
         _scale_color_key(image)
         image.load()
@@ -111,6 +118,28 @@ def _check_rows(png: bytes, width: int, height: int) -> None:
         if kind == b"IDAT":
             missing -= len(inflater.decompress(png[at + 8 : at + 8 + size], missing))
         at += size + 12
+
+
+def _check_blocks(jpeg: bytes) -> None:
+    """If a JPEG's data ends early at an end marker, Pillow makes the rest grey and raises nothing.
+    Only then does more data before that marker change the image. A progressive JPEG that only lacks
+    detail passes."""
+    at = 0
+    # From segment to segment, since a thumbnail in one has markers of its own.
+    while (marker := _JPEG_SEGMENT.search(jpeg, at)) and marker[1] != _START_OF_SCAN:
+        at = marker.end(1) + int.from_bytes(marker[2])
+    if not marker or (end := jpeg.find(_END_OF_IMAGE, marker.end())) < 0:
+        return  # Decoding will fail.
+    longer = jpeg[:end].rstrip(b"\xff") + bytes(range(255)) * 4 + _END_OF_IMAGE
+    if np.count_nonzero(_block_means(jpeg) != _block_means(longer)) > _LAST_BLOCKS:
+        raise EOFError("its lower part is missing")
+
+
+def _block_means(jpeg: bytes) -> np.ndarray:
+    """The brightness of each block of 8 x 8 pixels, which is fast to decode."""
+    image = Image.open(io.BytesIO(jpeg), formats=_FORMATS)
+    image.draft("L", (1, 1))
+    return np.asarray(image.convert("L"))
 
 
 def _upright(image: Image.Image) -> Image.Transpose | None:

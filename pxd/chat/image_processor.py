@@ -91,7 +91,7 @@ class ModelImageProcessor:
         except ValueError as error:
             raise ModelError(
                 f"the model's processor refuses an image of {image.width} x {image.height} "
-                f"pixels ({error!s:.200}); crop or scale it"
+                f"pixels ({error!s:.200}); try another size, or else fetch the model again"
             ) from error
         arrays = {name: np.asarray(each) for name, each in found.items() if name not in _OF_TEXT}
         [tokens], [[replaced]] = found["input_ids"], found["text_replacement_offsets"]

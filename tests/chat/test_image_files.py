@@ -86,6 +86,14 @@ def test_a_part_of_a_file_is_refused(kind: str) -> None:
         decode_image(file[: len(file) * 9 // 10])
 
 
+@pytest.mark.parametrize("options", [{}, {"restart_marker_rows": 1}, {"subsampling": 0}])
+def test_a_part_of_a_jpeg_is_refused_in_spite_of_an_end_marker(options: dict[str, int]) -> None:
+    file = saved(NOISE.resize((200, 120)), "JPEG", comment=saved(NOISE, "JPEG"), **options)
+    assert decode_image(file[:-4] + file[-2:] + b"a motion photo").size == (200, 120)
+    with pytest.raises(ModelError, match="lower part is missing"):
+        decode_image(file[: len(file) * 2 // 3] + file[-2:])
+
+
 def test_a_png_with_right_checksums_and_too_few_rows_is_refused() -> None:
     with pytest.raises(ModelError, match="rows are missing"):
         decode_image(png(9, 9, 8, 0, zlib.compress(bytes(80))))
