@@ -1,6 +1,7 @@
 """Says from a model's files whether pxd can run its vision encoder, and what images change in its
 language model. This is the one table of the families that see."""
 
+import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -10,6 +11,7 @@ import msgspec
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.describe import tensor_names
 from pxd.models.errors import ModelError
+from pxd.models.template_files import DEFAULT, JINJA, read_templates
 from pxd.planning.cost.tensors import VISION
 from pxd.planning.cost.vision import vision_cost
 from pxd.planning.model import ModelCost, VisionCost
@@ -39,6 +41,7 @@ _FAMILIES = {
 }
 """By `model_type`."""
 _DEFAULT_DEEPSTACK = (8, 16, 24)
+_IMAGE_WORD = re.compile("image|img", re.IGNORECASE)
 _PACKED = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
 
 
@@ -74,7 +77,7 @@ def read_vision(directory: Path) -> Vision | None:
     if vision is None or vision.refusal:
         return vision
     refusal = _lacks_encoder(tensor_names(directory)) or _lacks_processor(directory)
-    return msgspec.structs.replace(vision, refusal=refusal)
+    return msgspec.structs.replace(vision, refusal=refusal or _lacks_template(directory))
 
 
 def vision_of(config: ModelConfig) -> Vision | None:
@@ -156,3 +159,10 @@ def _lacks_processor(directory: Path) -> str:
     if read_image_processor(directory) is not None:
         return ""
     return f"this copy of it lacks {IMAGE_PROCESSOR_CONFIG}"
+
+
+def _lacks_template(directory: Path) -> str:
+    """Base models have no template, and some fine-tuned ones have one for text alone."""
+    if _IMAGE_WORD.search(read_templates(directory, for_images=True).get(DEFAULT, "")):
+        return ""
+    return f"this copy of it has no chat template for images; put its makers' {JINJA} there"

@@ -35,6 +35,7 @@ SMOLVLM = {
 def write(directory: Path, shapes: Shapes, **changes: Any) -> Path:
     write_model(directory, shapes, SMOLVLM | changes)
     (directory / "preprocessor_config.json").write_text("{}")
+    (directory / "chat_template.jinja").write_text("<image>")
     return directory
 
 
@@ -64,6 +65,7 @@ def test_only_a_first_stage_that_sees_needs_the_encoders_files(tmp_path: Path) -
         ("llava", TEXT | ENCODER, "", "llava has a vision encoder, which pxd cannot run"),
         ("idefics3", TEXT, "", "lacks the weights of the vision encoder"),
         ("idefics3", TEXT | ENCODER, "preprocessor_config.json", "lacks preprocessor_config.json"),
+        ("idefics3", TEXT | ENCODER, "chat_template.jinja", "no chat template for images"),
     ],
 )
 def test_refusals_say_why(
