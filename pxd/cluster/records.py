@@ -107,6 +107,10 @@ class FastPath(msgspec.Struct, frozen=True):
     reason: Annotated[str, msgspec.Meta(max_length=MAX_FAST_PATH_REASON)] = ""
 
 
+VISION_ENCODER = "the vision encoder"
+"""The `FastPath` of a stage that serves only text, because it could not load this."""
+
+
 class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The state of one stage on its node.
 

@@ -16,6 +16,7 @@ import mlx.nn as nn
 from mlx.utils import tree_flatten
 from mlx_lm.utils import load_model, maybe_set_recommended_wired_limit
 
+from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.checkpoints import (
@@ -118,7 +119,7 @@ def _load_vision(
         encoder = MlxVisionEncoder(config, images)
         encoder.assign(path, checkpoint)
     except ExecutorError as refusal:
-        record_fast_path("the vision encoder", str(refusal))
+        record_fast_path(VISION_ENCODER, str(refusal))
         return None, None
     check_cuts(
         checkpoint, splits_with_images(tuple(range(1, checkpoint.layers)), vision), 0, spec.end

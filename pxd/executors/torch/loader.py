@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from pxd import hardware
+from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.checkpoints import (
@@ -74,7 +75,7 @@ def load_runner(
             try:
                 encoder = TorchVisionEncoder(directory, checkpoint, device)
             except ModelRefused as refusal:
-                record_fast_path("the vision encoder", str(refusal))
+                record_fast_path(VISION_ENCODER, str(refusal))
                 vision = None
         elif vision is not None and vision.deepstack_layers > spec.start:
             vision = None  # Only a plan without images cuts there.

@@ -2,16 +2,10 @@
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
-from pxd.serving.readiness import (
-    Members,
-    Readiness,
-    head_report,
-    is_stalled,
-    readiness,
-    stage_report,
-)
+from pxd.serving.readiness import Members, Readiness, head_report, is_stalled, readiness
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
+from pxd.serving.vision_support import cannot_see, stages_without_images
 
 
 def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
@@ -25,29 +19,11 @@ def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
     return states
 
 
-def executors_without_images(model: ModelPlan, members: Members) -> str:
-    """Say which executors keep a model from seeing; empty while a pipeline may take images."""
-    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
-    if not states or any(state.takes_images or not state.ready for state in states):
-        return ""
-    unable = {
-        f"{report.executor or 'the executor'} on {members[stage.node].record.name}"
-        for pipeline in model.all_pipelines
-        for stage in pipeline.stages
-        if (report := stage_report(members[stage.node].record, pipeline.id, stage.device))
-        if not report.takes_images
-    }
-    return (
-        f"{model.name} cannot see images with {', '.join(sorted(unable))}; leave the images out, "
-        "or start those machines with another `--executor`"
-    )
-
-
 def _check_sees(model: ModelPlan, states: list[Readiness], members: Members) -> None:
     """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
     there is none."""
-    if refusal := executors_without_images(model, members):
-        raise InvalidRequest(refusal, param="messages")
+    if why := stages_without_images(model, members):
+        raise InvalidRequest(cannot_see(model.name, why), param="messages")
     if not any(state.takes_images for state in states):
         reasons = " | ".join(state.reason for state in states if not state.ready)
         raise NotReady(f"model {model.name} is not ready for images: {reasons}")

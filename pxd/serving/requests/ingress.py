@@ -24,7 +24,7 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.stored import stored_models
 from pxd.serving.readiness import Members, readiness
-from pxd.serving.requests.candidates import executors_without_images, pipeline_states
+from pxd.serving.requests.candidates import pipeline_states
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.embedding import check_embedding, check_task, encode_embedded, task_asked
@@ -49,6 +49,7 @@ from pxd.serving.requests.output_validation import Validation
 from pxd.serving.requests.recovery import PIPELINE_WAIT_S, RequestStream
 from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults, with_settings
 from pxd.serving.requests.unresponsive_nodes import Failover
+from pxd.serving.vision_support import cannot_see, why_no_images
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
     MAX_TIMEOUT_S,
@@ -154,7 +155,7 @@ class ChatIngress:
         if (planned := self.cluster.planned(name)) and planned.why_no_images != NOT_EXAMINED:
             return self._image_refusal(planned)
         if self.cluster.model_settings.of(name).options.vision == "off":
-            return _cannot_see(name, VISION_OFF)
+            return cannot_see(name, VISION_OFF)
         for model in stored_models(self.cluster.live_records()):
             if model.name == name and model.capabilities and "vision" not in model.capabilities:
                 return f"{name} cannot see images"
@@ -163,9 +164,8 @@ class ChatIngress:
     def _image_refusal(self, model: ModelPlan) -> str:
         if model.why_no_images == NOT_EXAMINED:
             raise NotReady(f"pxd has yet to find out whether {model.name} can see images")
-        if model.why_no_images:
-            return _cannot_see(model.name, model.why_no_images)
-        return executors_without_images(model, self.cluster.members)
+        why = why_no_images(model, self.cluster.members)
+        return why and cannot_see(model.name, why)
 
     def _visible(self, model: ModelPlan, prompt: Prompt) -> Prompt:
         """See `omit_all`. Some models turn out not to see only when they are loaded."""
@@ -310,10 +310,6 @@ class ChatIngress:
         now = trio.current_time()
         self._ready_until.update(dict.fromkeys(self._ready - ready, now))
         self._ready = ready
-
-
-def _cannot_see(model: str, why: str) -> str:
-    return f"{model} cannot see images: {why.replace(' NAME ', f' {model} ')}"
 
 
 def _will_not_recover(plan: Plan | None, name: str | None, members: Members) -> bool:

@@ -25,7 +25,6 @@ from pxd.serving.plan.inputs import (
     with_fixed_layers,
 )
 from pxd.serving.readiness import Members, head_report, readiness, stage_report
-from pxd.serving.requests.candidates import executors_without_images
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.status_types import (
@@ -38,6 +37,7 @@ from pxd.serving.status_types import (
     SpareView,
     SpeedMetrics,
 )
+from pxd.serving.vision_support import why_no_images
 from pxd.units import GIB
 from pxd.wire import ModelOptions
 
@@ -214,7 +214,7 @@ def model_views(
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),
-                why_no_images=model.why_no_images,
+                why_no_images=why_no_images(model, members),
                 vision_memory=model.cost.vision_bytes if model.cost else 0,
                 pipelines=[_stage_views(pipeline, members) for pipeline in model.pipelines],
                 kv=[_kv_view(line, members) for line in model.pipelines if not model.encoder],
@@ -248,15 +248,16 @@ def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[st
         encoder_of(held.capabilities) for held in copies if (held.name, held.fingerprint) == files
     )
     task = model.encoder or next(filter(None, tasks), "")
-    sees = not (model.why_no_images or executors_without_images(model, members))
+    sees = not why_no_images(model, members)
     return [task] if task else ["completion", "tools", *own, *["vision"] * sees]
 
 
 def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:
     """Nothing for a text model."""
-    if model.variant.vision:
+    why = why_no_images(model, members)
+    if not why or (model.variant.vision and model.why_no_images):
         return []
-    found = [f"it takes no images: {model.why_no_images}"]
+    found = [f"it takes no images: {why}"]
     present = nodes_by_software(members) if model.other_cost else {}
     return found + [
         f"{', '.join(node.name for node in present[each.software])} cannot run it with images: "

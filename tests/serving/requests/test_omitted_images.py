@@ -9,6 +9,7 @@ from pxd.chat.conversation import Message, MessageImage
 from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer_process import EncodedPrompt
 from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import VISION_ENCODER, FastPath
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, InvalidRequest
 from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
@@ -82,7 +83,7 @@ class Refusing(InThisProcess):
     ("why", "takes_images", "refusal", "note"),
     [
         ("it is blind", True, "it is blind", "this model cannot see images"),
-        ("", False, "--executor", "this model cannot see images"),
+        ("", False, "cannot load its vision encoder .it lacks x", "this model cannot see images"),
         ("", True, "it is damaged", "it is damaged"),
     ],
 )
@@ -94,7 +95,8 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
 
     class Executor(ScriptedExecutor):
         async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-            return replace(await super().load(spec, progress), takes_images=takes_images)
+            info = replace(await super().load(spec, progress), takes_images=takes_images)
+            return replace(info, fast_paths=(FastPath(VISION_ENCODER, "it lacks x"),))
 
     monkeypatch.setattr(DemoModels, "tokenizer", tokenizer)
     monkeypatch.setattr(
@@ -104,6 +106,7 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
         ingress = client.node.ingress
         [listed] = model_views(ingress.cluster.plan, ingress.cluster.members)
         assert ("vision" in listed.capabilities) == (takes_images and not why)
+        assert bool(listed.why_no_images) == ("vision" not in listed.capabilities)
         with pytest.raises(InvalidRequest, match=refusal):
             await ingress.count(None, chat_of("user*"), Generation())
         old = chat_of("user* assistant user* assistant user")

@@ -65,7 +65,7 @@ def pick(
 
 def test_images_go_only_where_all_stages_take_them() -> None:
     seen, hints = members(running={"b": 9}), RoutingHints(has_images=True)
-    with pytest.raises(InvalidRequest, match="cannot see images with the executor on a, the"):
+    with pytest.raises(InvalidRequest, match="cannot see images: the executor on a takes none"):
         pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
     stages = (replace(seen["b"].record.stages[0], takes_images=True),)
     seen["b"] = FakeMember(replace(seen["b"].record, stages=stages), "alive")
