@@ -4,15 +4,14 @@ from collections.abc import Collection
 
 from pxd.models.catalogue import catalogue
 from pxd.serving.status_types import ClusterStatus
+from pxd.views.chat_models import vision_models
 
 _NAMED = 3
 
 
 def vision_advice(status: ClusterStatus, usable: Collection[str]) -> str:
     """Name the `usable` models of this cluster, loaded ones first, or else a well-known one."""
-    models = {model.name: model.capabilities for model in status.models}
-    models |= {each.name: each.capabilities for each in status.stored if each.name not in models}
-    if seeing := [name for name in models if name in usable and "vision" in models[name]]:
+    if seeing := [name for name in vision_models(status) if name in usable]:
         return f"Choose a model that can see: {' or '.join(seeing[:_NAMED])}"
     known = (each for each in catalogue() if each.cost_with_vision(each.repositories[0]))
     *_, smallest = (each.name for each in known if "tools" in each.good_at)

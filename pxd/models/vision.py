@@ -1,5 +1,6 @@
 """Says from a model's files whether pxd can run its vision encoder, and what images change in its
-language model. This is the one table of the families that see."""
+language model. A new family also needs its sizes in `planning/cost/vision.py`, and its code in
+`executors/mlx/vision_models.py`."""
 
 import re
 from collections.abc import Iterable

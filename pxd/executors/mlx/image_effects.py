@@ -47,11 +47,10 @@ class ImageEffects:
         """What the model multiplies its embeddings with."""
         self._pad_token = text.get("pad_token_id") or 0
         attentions = [layer.self_attn for layer in self._layers if "self_attn" in layer]
-        # Gemma 4's layers of full attention stay causal.
         self._bidirectional = [
             each
             for each in attentions
-            if vision.bidirectional and (kind != "gemma4" or each.is_sliding)
+            if vision.is_bidirectional(sliding=getattr(each, "is_sliding", False))
         ]
         self._ropes = [each.rope for each in attentions if vision.mrope]
         if self._ropes:
