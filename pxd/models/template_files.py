@@ -10,12 +10,12 @@ from pxd.weights.safetensors import check_pointer
 
 DEFAULT, TOOL_USE = "default", "tool_use"
 JINJA, NAMED = "chat_template.jinja", "additional_chat_templates/*.jinja"
-TOKENIZER_CONFIG = "tokenizer_config.json"
+TOKENIZER_CONFIG, PROCESSOR_TEMPLATE = "tokenizer_config.json", "chat_template.json"
 
 _CONFIGS = (
     "preprocessor_config.json",
     "processor_config.json",
-    "chat_template.json",
+    PROCESSOR_TEMPLATE,
     TOKENIZER_CONFIG,
 )
 """A later one overrides an earlier one. transformers' tokenizers read only the last."""

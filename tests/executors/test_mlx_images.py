@@ -22,6 +22,7 @@ from pxd.executors.mlx.quantize import quantize
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
 from pxd.models.describe import describe_checkpoint
+from pxd.models.template_files import read_templates
 from pxd.models.vision import is_vision_tensor
 from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.image_matrix import TOLERANCE, ImageReference, load, run
@@ -98,7 +99,12 @@ def test_little_memory_and_samples_inside_an_image_change_no_logits(
 
 
 def converted_by_pxd(source: Path, target: Path) -> None:
+    source = shutil.copytree(source, target.with_name("source"))
+    if (source / "chat_template.json").exists():  # The tokenizer may have one for text alone.
+        path, text = source / "tokenizer_config.json", {"chat_template": "{{ messages }}"}
+        path.write_text(json.dumps(json.loads(path.read_text()) | text))
     list(quantize(source, target, 4))
+    assert read_templates(target) == read_templates(source)
     before, after = (mx.load(str(path / "model.safetensors")) for path in (source, target))
     for name in filter(is_vision_tensor, before):
         assert mx.array_equal(before[name], after[name])

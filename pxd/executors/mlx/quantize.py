@@ -35,7 +35,7 @@ from pxd.models.convert.copy_process import (
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.model_store import make_empty
-from pxd.models.template_files import read_templates, write_templates
+from pxd.models.template_files import JINJA, PROCESSOR_TEMPLATE, read_templates, write_templates
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, is_vision_tensor
 from pxd.weights.mapped_file import map_tensors, read_mapped
 from pxd.wire import DEFAULT_VARIANT
@@ -115,10 +115,12 @@ def _prepare(source: Path, target: Path, bits: int) -> list[_Parameter]:
     has_vision = bool(vision) or "vision_tower" in getattr(model, "model", {})
     save_config(config, target / "config.json", keep_vision_config=has_vision)
     tokenizer.save_pretrained(target)
-    processor = (IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG) if vision else ()
+    processor = (IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, PROCESSOR_TEMPLATE) if vision else ()
     for file in (source / name for name in ("generation_config.json", *processor)):
         if file.is_file():
             shutil.copyfile(file, target / file.name)
+    if read_templates(source, for_images=True) != templates:
+        (target / JINJA).unlink(missing_ok=True)  # It would override the processor's.
     write_templates(target, templates)
     return parameters + vision
 
