@@ -31,7 +31,7 @@ def explain_shortage(inputs: PlanInputs, sizes: StageSizes, reached: int) -> Sho
     # A node that is too small for any stage is of no use, and the first that grows needs it all.
     needed += sum(map(min, free, fixed))
     needed += max(0, min((own - size for size, own in zip(free, fixed, strict=True)), default=0))
-    allowed = sum(layers if o.max_layers is None else min(layers, o.max_layers) for o in offers)
+    allowed = _allowed_layers(inputs)
     count = len({offer.node for offer in offers})
     several = count > 1
     nodes = f"{count} nodes" if several else "node"
@@ -65,10 +65,16 @@ def explain_shortage(inputs: PlanInputs, sizes: StageSizes, reached: int) -> Sho
     return Shortage(missing, layers - reached, reason)
 
 
+def _allowed_layers(inputs: PlanInputs) -> int:
+    """How many layers `--max-layers` lets the nodes hold together."""
+    layers, limits = inputs.model.layers, (offer.max_layers for offer in inputs.offers)
+    return sum(layers if limit is None else min(layers, limit) for limit in limits)
+
+
 def advise_no_vision(inputs: PlanInputs, text: ModelCost) -> str:
     """What `--no-vision` does for a model that does not fit, and then costs `text`. Empty if it has
-    no vision encoder."""
-    if inputs.model.vision is None:
+    no vision encoder, or if no amount of memory would do."""
+    if inputs.model.vision is None or _allowed_layers(inputs) < inputs.model.layers:
         return ""
     if holds_model(with_fallbacks(replace(inputs, model=text))):
         return "it would fit with `--no-vision`"
