@@ -207,8 +207,9 @@ def try_kill(daemons: Sequence[Daemon], model: Path, victim: str, phase: str) ->
 
 def _generate(model: Path, files: Sequence[bytes]) -> tuple[int, list[tuple[str, float]]]:
     """By transformers: the length of the prompt, and the answer's tokens and log probabilities."""
-    from transformers import AutoTokenizer
+    from transformers import AutoTokenizer, logging
 
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     prompt, tokenizer = (
         reference_prompt(model, [*files, DESCRIBE]),
         AutoTokenizer.from_pretrained(model),
