@@ -43,8 +43,8 @@ def plan(
         str | None,
         typer.Option(
             metavar="MODEL",
-            help="A name of `pxd models`, a directory, a hub id, or a .json file: a config.json or "
-            "plain cost fields. By default what the cluster has loaded.",
+            help="A name of `pxd models` or `pxd list`, a directory, a hub id, or a .json file: a "
+            "config.json or plain cost fields. By default what the cluster has loaded.",
         ),
     ] = None,
     cluster: Annotated[

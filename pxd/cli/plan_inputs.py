@@ -8,6 +8,7 @@ import msgspec
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
+from pxd.cluster.model_names import called
 from pxd.cluster.plans import ENCODER_NOT_HERE, TEXT_ONLY
 from pxd.models.errors import ModelError
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, decode_json, parse_cluster
@@ -56,7 +57,9 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
         )
     # A node's measured speed depends on the model that it ran.
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)
-    cost, seeing = _model(model, all_mlx=False)
+    sources = {each.name: each.source or each.name for each in client.status().stored}
+    known = None if os.path.exists(model) else called(model, sources)
+    cost, seeing = _model(sources[known] if known else model, all_mlx=False)
     inputs = msgspec.structs.replace(
         live.inputs, model=cost, offers=offers, settings=settings_for(cost)
     )

@@ -14,6 +14,7 @@ from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning, planning
+from pxd.serving.status_types import StoredModel
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
 from tests.serving.status.test_recommendations import machine
@@ -354,6 +355,12 @@ def test_another_model_on_the_live_cluster(server: LiveServer) -> None:
     report = json.loads(pxd("plan", "--node", server.url, "--model", "demo", "--json").stdout)
     assert report["model"]["name"] == "demo"
     assert report["pipelines"] == [[{"node": ANNA, "start": 0, "end": 8}]]
+
+
+def test_a_model_by_the_name_that_the_list_shows(server: LiveServer) -> None:
+    stored = [StoredModel(name="mine", source=str(DEMO_DIRECTORY))]
+    server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
+    assert "mine  8 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
 
 
 def test_a_daemon_without_a_plan(server: LiveServer) -> None:
