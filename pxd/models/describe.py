@@ -71,6 +71,8 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     layer_bytes: tuple[int, ...]
     embedding_bytes: int
     lm_head_bytes: int
+    vision_bytes: int
+    """Of the vision encoder's tensors; an estimate while files are missing."""
     tied: bool
     may_tie: bool
     eos: tuple[int, ...]
@@ -93,7 +95,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def total_bytes(self) -> int:
-        """Of the weights that are loaded."""
+        """Of the language model's weights."""
         return sum(self.layer_bytes) + self.embedding_bytes + self.lm_head_bytes * (not self.tied)
 
     def layers_here(self) -> tuple[tuple[int, int], ...]:
@@ -208,6 +210,9 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
         lm_head_bytes=sizes.lm_head,
+        vision_bytes=_vision_bytes(config, shards)
+        if missing
+        else sum(size for name, size in loaded.items() if VISION.search(name)),
         tied=tied,
         may_tie=tied or config.may_tie,
         eos=config.eos,

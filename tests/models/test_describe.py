@@ -46,6 +46,7 @@ def test_only_the_language_model_counts(tmp_path: Path) -> None:
     assert checkpoint.layer_prefix == "language_model.model.layers."
     assert checkpoint.layer_bytes == (128, 256, 384)
     assert (checkpoint.embedding_bytes, checkpoint.lm_head_bytes) == (160, 176)
+    assert checkpoint.vision_bytes == sum(checkpoint.layer_bytes) + 4 * (6 * 9 + 100)
 
 
 def test_layers_without_numbers_are_shared_out_evenly(tmp_path: Path) -> None:

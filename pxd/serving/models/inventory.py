@@ -222,7 +222,7 @@ class Inventory:
             digest_files(directory),
             layers=checkpoint.layers,
             runs=checkpoint.layers_here()[:MAX_LAYER_RUNS],
-            size=min(checkpoint.total_bytes, MAX_COUNT),
+            size=min(checkpoint.total_bytes + checkpoint.vision_bytes, MAX_COUNT),
             context=checkpoint.context or 0,
             capabilities=_capabilities(directory),
             details=read_details(directory, checkpoint),

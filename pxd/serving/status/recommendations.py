@@ -66,7 +66,7 @@ def _recommendation(
         name=known.name,
         repository=repository.id,
         good_at=known.good_at,
-        size=cost.total_bytes,
+        size=cost.total_bytes + (seeing.vision.weight_bytes if seeing and seeing.vision else 0),
         memory=int(cost.total_bytes * expansion) + kv + (seeing.vision_bytes if seeing else 0),
         tokens_per_s=1 / fastest if fastest else 0.0,
         missing=max(1, plan.shortage.missing_bytes) if plan.shortage else 0,

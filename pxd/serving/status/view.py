@@ -271,7 +271,7 @@ def _size(model: ModelPlan) -> int:
     if model.basis is None:
         return 0
     cost = model.basis.inputs.model
-    return sum(cost.layer_bytes) + cost.embedding_bytes + (0 if cost.tied else cost.lm_head_bytes)
+    return cost.total_bytes + (cost.vision.weight_bytes if cost.vision else 0)
 
 
 def _warning(model: ModelPlan, members: Members) -> str:

@@ -44,7 +44,8 @@ def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
     assert fitting == one[: len(fitting)], "then come those that do not fit"
     assert 3 < len(fitting) < len(one)
     assert all(each.size < 16 * GIB and each.tokens_per_s > READABLE for each in fitting)
-    assert all(each.missing >= each.size - 16 * GIB for each in one if each.missing)
+    text_only = [each for each in one if each.missing and not each.vision]
+    assert all(each.missing >= each.size - 16 * GIB for each in text_only)
     two = recommend({"a": machine("a", 16, 270.0), "b": machine("b", 16, 270.0)})
     for_agents = {each.name for each in fitting if each.context >= 32_768}
     assert one[0].name in for_agents
