@@ -73,11 +73,13 @@ def _allowed_layers(inputs: PlanInputs) -> int:
 
 def advise_no_vision(inputs: PlanInputs, text: ModelCost) -> str:
     """What `--no-vision` does for a model that does not fit, and then costs `text`. Empty if it has
-    no vision encoder, or if no amount of memory would do."""
+    no vision encoder, or if limits on layers are in the way."""
     if inputs.model.vision is None or _allowed_layers(inputs) < inputs.model.layers:
         return ""
     if holds_model(with_fallbacks(replace(inputs, model=text))):
         return "it would fit with `--no-vision`"
+    if any(offer.left_out for offer in inputs.offers):
+        return ""
     return f"`--no-vision` saves {in_gib(inputs.model.vision_bytes)[0]} of that"
 
 
