@@ -146,6 +146,29 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 DEFAULT_VARIANT = ModelVariant()
 
 
+MAX_RANKS = 8
+"""The max ranks of a group. The planner forms up to four; `--tp` may ask for more."""
+Shares = Annotated[
+    tuple[Annotated[int, msgspec.Meta(ge=1, le=1024)], ...], msgspec.Meta(max_length=MAX_RANKS)
+]
+"""How many of a model's `Sharding.units` each rank of a group holds."""
+
+CollectiveKind = Literal["tls", "ring", "jaccl", "nccl"]
+"""What adds up the results of a group's ranks: pxd's own links, or on trusted links one of MLX's
+distributed backends or NCCL."""
+
+
+class Shard(msgspec.Struct, frozen=True, array_like=True):
+    """One rank's part of every layer of a stage, in tensor parallelism."""
+
+    rank: Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)]
+    shares: Shares
+
+    def __post_init__(self) -> None:
+        if not self.rank < len(self.shares) > 1:
+            raise ValueError("a shard is one of at least two")
+
+
 class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_defaults=True):
     """How people want a model to be served."""
 
@@ -154,6 +177,8 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
     kv_bits: KvBits = 16
     vision: Literal["auto", "on", "off"] = "auto"
     """Whether to load the vision encoder; `auto` leaves it out if memory is short."""
+    prefer: Literal["throughput", "latency"] = "throughput"
+    """Whether to plan for the max tokens/s of all requests together, or of a single one."""
 
     def variant(self, own_context: int) -> ModelVariant:
         """The variant for a text model. For others, the plan decides on `ModelVariant.vision`."""

@@ -11,6 +11,8 @@ from pxd.planning.result import Basis
 from pxd.wire import (
     DEFAULT_VARIANT,
     MAX_CONTEXT,
+    MAX_RANKS,
+    CollectiveKind,
     Count,
     DeviceIndex,
     Identifier,
@@ -18,6 +20,7 @@ from pxd.wire import (
     ModelVariant,
     Name,
     Reason,
+    Shard,
 )
 
 SPARE_PREFIX = "spare-"
@@ -61,8 +64,17 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
         return f"{self.term}.{self.version}@{self.leader[-6:]}"
 
 
+class RankPlan(msgspec.Struct, frozen=True):
+    """One device of a group. It holds `share` of the model's `Sharding.units` in every layer."""
+
+    node: Identifier
+    device: DeviceIndex
+    share: Annotated[int, msgspec.Meta(ge=1, le=1024)]
+    kv_bytes: Count = 0
+
+
 class StagePlan(msgspec.Struct, frozen=True):
-    """Decoder layers [start, end) on one device of a node."""
+    """Decoder layers [start, end) on one device of a node, or on a group whose rank 0 that is."""
 
     node: Identifier
     start: Count
@@ -72,6 +84,20 @@ class StagePlan(msgspec.Struct, frozen=True):
     device: DeviceIndex = 0
     host_layers: Count = 0
     """How many of its first layers have their routed experts in the host's memory."""
+    share: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
+    """In a group, that of rank 0; see `RankPlan`."""
+    other_ranks: Annotated[tuple[RankPlan, ...], msgspec.Meta(max_length=MAX_RANKS - 1)] = ()
+    """Ranks 1 and up, if it is a group. The head and the other stages do not see them."""
+    collective: CollectiveKind = "tls"
+
+    @property
+    def ranks(self) -> tuple[RankPlan, ...]:
+        """All devices that it runs on, in rank order; one unless it is a group."""
+        return RankPlan(self.node, self.device, self.share or 1, self.kv_bytes), *self.other_ranks
+
+    def shard(self, rank: int) -> Shard | None:
+        """What a rank loads; None unless it is a group."""
+        return Shard(rank, tuple(each.share for each in self.ranks)) if self.other_ranks else None
 
     @property
     def offer(self) -> str:
@@ -101,6 +127,11 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     @property
     def tail(self) -> str:
         return self.stages[-1].node
+
+    @property
+    def nodes(self) -> frozenset[str]:
+        """All nodes that it needs, including those of other ranks."""
+        return frozenset(rank.node for stage in self.stages for rank in stage.ranks)
 
     @property
     def chain(self) -> Chain:
@@ -220,7 +251,12 @@ def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> s
 
     A chain that a new plan keeps has the same id in both epochs, so its requests go on.
     """
-    content = msgspec.msgpack.encode((model, variant_id, chain_of(stages)))
+    groups = [
+        (stage.collective, [(rank.node, rank.device, rank.share) for rank in stage.ranks])
+        for stage in stages
+        if stage.other_ranks
+    ]
+    content = msgspec.msgpack.encode((model, variant_id, chain_of(stages), *groups))
     return hashlib.sha256(content).hexdigest()[:16]
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from pxd.cluster.records import FastPath
 from pxd.engine.sampling import ConstraintError
-from pxd.planning.model import Refusals
+from pxd.planning.model import NO_SHARDING, Refusals, Sharding
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,
@@ -21,6 +21,7 @@ from pxd.wire import (
     NackCode,
     Reason,
     Sampled,
+    Shard,
     Step,
     Tensor,
 )
@@ -60,6 +61,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     offload_bytes: int = 0  # for KV offloading; 0 turns it off
     # For the offloading file; unused if the device has its own memory, as the host's is used then.
     offload_directory: str = ""
+    shard: Shard | None = None  # None unless the stage is a group
     tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1  # GPUs that share the stage
 
     @property
@@ -144,6 +146,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     separable_experts: bool = True  # False if no routed experts could be put on a GPU's host
     unsupported: Reason = ""  # why the model cannot be served in stages; empty if it can
     refusals: Refusals = ()  # of the node's other executors
+    sharding: Sharding = NO_SHARDING
     why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
 
 

@@ -105,6 +105,25 @@ class ExecutorRefusal(msgspec.Struct, frozen=True, array_like=True, order=True):
 Refusals = Annotated[tuple[ExecutorRefusal, ...], msgspec.Meta(max_length=8)]
 
 
+class Sharding(msgspec.Struct, frozen=True, kw_only=True):
+    """How an executor can divide a model's layers among the ranks of a group.
+
+    Ranks hold whole `units`, usually KV heads, and as nearly that part of each MLP or expert as its
+    quantisation allows. With fewer than two units, `refusal` says why, for people.
+    """
+
+    units: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
+    equal_only: bool = False
+    """Whether all ranks must have the same share."""
+    replicated_bytes: PerLayer = ()
+    """The weights of each layer that every rank holds whole, such as norms and routers."""
+    replicated_kv: bool = False
+    """Whether every rank holds all KV, as with latent attention."""
+    refusal: Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)] = ""
+
+
+NO_SHARDING = Sharding(refusal="its executor cannot shard it")
+
 EncoderTask = Literal["", "embedding", "rerank"]
 """What an encoder is for, as its capability is called; empty for a model that writes text."""
 
@@ -169,6 +188,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     separable_experts: bool = True
     """Whether the routed experts can run apart from the rest of their layers."""
     refusals: Refusals = ()
+    sharding: Sharding = NO_SHARDING
     encoder: EncoderTask = ""
     vision: VisionCost | None = None
     """None if no vision encoder is loaded."""
