@@ -8,7 +8,7 @@ import msgspec
 
 from pxd.cluster.plans import Epoch
 from pxd.units import MAX_LAYERS
-from pxd.wire import MAX_DEVICES, Count, DeviceIndex, Identifier, Name, Reason
+from pxd.wire import MAX_DEVICES, Count, DeviceIndex, Identifier, Name, Reason, Shard
 
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Timestamp = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
@@ -126,6 +126,9 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The stage holds decoder layers [start, end)."""
     skipped: Count = 0
     """How many of its first layers it does not run, because the previous stage runs them."""
+    shard: Shard | None = None
+    """In a group, the part of each layer that it holds. Rank 0 is ready only while the group is
+    linked, and reports the speeds of the whole group. Capacities are each rank's own."""
     state: StageState
     executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The kind of executor that loads or runs it."""
@@ -139,6 +142,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """How often its executor died."""
     hangs: Count = 0
     """How often it was killed because it stopped responding; included in `restarts`."""
+    breaks: Count = 0
+    """Rank 0: how often its group broke, whichever rank or link was at fault."""
     out_of_memory: Count = 0
     """Steps that failed for lack of memory."""
     not_finite: Count = 0

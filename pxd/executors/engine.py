@@ -49,7 +49,7 @@ from pxd.executors.step_checks import (
 from pxd.executors.step_errors import code_of
 from pxd.executors.step_size import max_step_samples, max_step_tokens
 from pxd.units import layer_range
-from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, Row, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, NewRequest, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
@@ -132,6 +132,11 @@ class Engine:
         Raises `StepRejected`. A step that is rejected before it runs changes nothing, except that
         its `releases` are freed. If it fails while it runs, its requests are dropped.
         """
+        self.admit(step, body)
+        return self.run(step, body)
+
+    def admit(self, step: Step, body: Buffer) -> None:
+        """The first half of `step`: apply its session, releases, limits and moves, and check it."""
         runner = self._loaded()
         if self._async is not None:
             self._async.expect(step, body)
@@ -144,6 +149,10 @@ class Engine:
         if step.moves:
             self._move(runner, dict(step.moves))
         self._check(runner, step, body)
+
+    def run(self, step: Step, body: Buffer) -> StepOutput:
+        """The second half of `step`."""
+        runner = self._loaded()
         try:
             self._update_cache(runner, step)
             if not step.rows:
@@ -303,7 +312,7 @@ class Engine:
             self._offloader.store(step, step.store)
         runner.kv_cache.open(step)
         for new_request in step.new_requests:
-            sampling = self._sampler.open(new_request) if runner.config.last else None
+            sampling = self._open_sampling(runner, new_request)
             self._requests[new_request.request] = RequestState.of(new_request, sampling)
         self._checkpoints.open(step)
         if self._offloader is not None and step.load is not None:
@@ -313,6 +322,9 @@ class Engine:
             if row.position < self._requests[row.request].seq_len:
                 self._roll_back(runner, row.request, row.position, replay)
                 self._requests[row.request].seq_len = row.position
+
+    def _open_sampling(self, runner: ModelRunner, request: NewRequest) -> SamplingState | None:
+        return self._sampler.open(request) if runner.config.last else None
 
     def _roll_back(
         self, runner: ModelRunner, request: int, length: int, replay: Replay | None
@@ -347,13 +359,8 @@ class Engine:
         return ForwardBatch.build(rows, tables, inputs, body, pooled, images)
 
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
-        cache = runner.kv_cache
-        states = {
-            row.request: state
-            for row in step.rows
-            if (state := self._requests[row.request].sampling) is not None
-        }
-        pooled = {request for request, state in states.items() if state.pool is not None}
+        cache, rows = runner.kv_cache, step.rows if runner.config.last else ()
+        pooled = {row.request for row in rows if self._requests[row.request].is_pooled}
         forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
         if cache.spec.state_bytes:
             self._prepare_replays(cast(StatefulKVCache, cache), step, body)
@@ -365,15 +372,21 @@ class Engine:
             request.num_draft_tokens = row.num_draft_tokens(request.num_scored)
             cache.commit(row.request, row.position, request.seq_len)
         self._checkpoints.save(step)
+        return self._result(runner, step, output)
+
+    def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
         if runner.config.last:
-            return self._sample(step, output, states)
+            return self._sample(step, output)
         tensor, hidden_states = runner.to_wire(output.values, self._quant)
         check_finite(step.rows, tensor, hidden_states)
         return tensor, hidden_states
 
-    def _sample(
-        self, step: Step, output: ForwardOutput, states: dict[int, SamplingState]
-    ) -> StepOutput:
+    def _sample(self, step: Step, output: ForwardOutput) -> StepOutput:
+        states = {
+            row.request: state
+            for row in step.rows
+            if (state := self._requests[row.request].sampling) is not None
+        }
         for index, row in enumerate(step.rows):
             pool = states[row.request].pool
             if pool is not None and index in output.normed:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from pxd.engine.sampling import SamplingState
-from pxd.wire import ImageSpan, NewRequest, scored_tokens
+from pxd.wire import Embed, ImageSpan, NewRequest, scored_tokens
 
 
 @dataclass(eq=False, kw_only=True)
@@ -16,6 +16,7 @@ class RequestState:
     drafts: bool  # it runs on a draft model, and may roll back any token
     needs_history: bool  # it has penalties or a grammar, which rule out draft tokens
     sampling: SamplingState | None  # only on the last stage
+    is_pooled: bool = False  # its result is an embedding
     state_blocks: tuple[int, ...] = ()  # see `NewRequest`
     images: tuple[ImageSpan, ...] = ()
     has_state: bool = False  # it has run, or a checkpoint was restored
@@ -33,6 +34,7 @@ class RequestState:
             drafts=new_request.drafts,
             needs_history=new_request.sampling.needs_history,
             sampling=sampling,
+            is_pooled=isinstance(new_request.task, Embed),
             state_blocks=new_request.state_blocks,
             images=new_request.images,
         )

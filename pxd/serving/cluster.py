@@ -175,7 +175,7 @@ class Cluster:
     def partners(self) -> frozenset[str]:
         """The other nodes of all pipelines that this node is part of."""
         chains = [
-            {stage.node for stage in pipeline.stages}
+            pipeline.nodes
             for model in (self.plan.models if self.plan else ())
             for pipeline in model.all_pipelines
         ]

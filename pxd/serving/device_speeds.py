@@ -24,13 +24,14 @@ MIN_BYTES = 32 << 20
 
 
 def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
-    """`device`, with the speeds that a stage has reached on it where those are far higher."""
+    """`device`, with the speeds that a stage has reached on it where those are far higher. A
+    group's speeds say nothing about one device."""
     layers = slice(report.start + report.skipped, report.end)
     idle = sum(
         (each.total - each.active) * each.bytes_each for each in cost.experts[layers] if each
     )
     read = sum(cost.layer_bytes[layers]) - idle + (report.end == cost.layers) * cost.lm_head_bytes
-    if read < MIN_BYTES:
+    if read < MIN_BYTES or report.shard is not None:
         return device
     flops = sum(cost.layer_flops[layers]) / cost.compute_scale
     bandwidth = min(read / report.decode_s / 1e9, 1e6) if report.decode_s else 0.0

@@ -3,18 +3,22 @@
 import msgspec
 
 from pxd.cluster.plan_acceptance import Members as Members
-from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.units import layer_range
 from pxd.wire import MAX_SAMPLES
+
+_LOST = ("dead", "left", "drained")
+_STATES = (*_LOST, "failed", "restarting", "planned", "loading", "testing", "ready")
+"""The worst first. A group has the worst state of its ranks."""
 
 
 class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     """`states` has one word per stage. `lost` means that a node is gone or drained by force, so
     that waiting is useless until there is another plan.
 
-    Once `ready`, `kv_tokens` is the capacity of the smallest stage, and `offload_slots` the
+    Once `ready`, `kv_tokens` is the capacity of the smallest stage or rank, and `offload_slots` the
     smallest offloading capacity in blocks. `prefix_cache` says whether all stages can reuse the KV
     blocks of earlier requests, and `can_rollback` whether all can roll back. Caches made under
     other `wire_settings` are of no use. `decode_s` is the time of all stages together for one
@@ -58,9 +62,18 @@ def head_report(pipeline: PipelinePlan, members: Members, prefix: str = "") -> S
 
 def _stage_state(
     stage: StagePlan, pipeline: str, members: Members, *, tested: bool
+) -> tuple[str, str, list[StageReport]]:
+    """Return (state, reason if it is not ready, the reports of all ranks if it is)."""
+    ranks = [_rank_state(stage, rank, pipeline, members, tested=tested) for rank in stage.ranks]
+    # Of ranks in the same state, rank 0 comes last: it may only be waiting for the others.
+    state, reason, _ = min(reversed(ranks), key=lambda each: _STATES.index(each[0]))
+    return state, reason, [report for *_, report in ranks if report and state == "ready"]
+
+
+def _rank_state(
+    stage: StagePlan, rank: RankPlan, pipeline: str, members: Members, *, tested: bool
 ) -> tuple[str, str, StageReport | None]:
-    """Return (state, reason if it is not ready, report if it is)."""
-    member = members.get(stage.node)
+    member = members.get(rank.node)
     if member is None:
         return "dead", "one of its machines is offline", None
     name = member.record.name
@@ -69,7 +82,7 @@ def _stage_state(
         return member.state, f"{name} {gone}", None
     if member.record.drain_forced:
         return "drained", f"{name} was drained with `--force`", None
-    report = stage_report(member.record, pipeline, stage.device)
+    report = stage_report(member.record, pipeline, rank.device)
     layers = f"layer{'s' * (stage.end - stage.start > 1)} {layer_range(stage.start, stage.end)}"
     if report is None:
         return "planned", f"{name} has not begun to load {layers} yet", None
@@ -89,14 +102,16 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
     """Whether a pipeline takes requests or, without `tested`, the requests of its self-test."""
     stages = [_stage_state(stage, pipeline.id, members, tested=tested) for stage in pipeline.stages]
     states = tuple(state for state, *_ in stages)
-    reports = [report for *_, report in stages if report is not None]
-    decode_s = [report.decode_s for report in reports]
-    ready = len(reports) == len(stages)
-    nodes = (members[stage.node].record for stage in pipeline.stages if stage.node in members)
+    reports = [report for *_, ranks in stages for report in ranks]
+    firsts = [ranks[0] for *_, ranks in stages if ranks]
+    decode_s = [report.decode_s for report in firsts]
+    ready = len(firsts) == len(stages)
+    nodes = (members[node].record for node in pipeline.nodes if node in members)
     request_limits = [each.max_requests for each in reports] + [n.max_requests for n in nodes]
+    warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return Readiness(
         ready=ready,
-        lost=any(state in ("dead", "left", "drained") for state in states),
+        lost=any(state in _LOST for state in states),
         states=states,
         reason="; ".join(reason for _, reason, _ in stages if reason),
         kv_tokens=min(report.kv_tokens for report in reports) if ready else 0,
@@ -109,9 +124,9 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
         step_tokens=min([MAX_STEP_TOKENS, *filter(None, (each.step_tokens for each in reports))]),
         step_samples=min([MAX_SAMPLES, *filter(None, (each.step_samples for each in reports))]),
         takes_images=ready and all(report.takes_images for report in reports),
-        wire_settings=tuple(report.wire_setting for report in reports),
+        wire_settings=tuple(report.wire_setting for report in firsts),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
-        warning="; ".join(report.warning for report in reports if report.warning) if ready else "",
+        warning="; ".join(warnings) if ready else "",
     )
 
 

@@ -142,11 +142,7 @@ def _of_model(me: str, model: ModelPlan, members: Members) -> str:
 
 def _serves(me: str, pipelines: tuple[PipelinePlan, ...], members: Members) -> bool:
     """Whether `me` is part of a pipeline that serves."""
-    return any(
-        is_loaded(pipeline, members)
-        for pipeline in pipelines
-        if any(stage.node == me for stage in pipeline.stages)
-    )
+    return any(is_loaded(pipeline, members) for pipeline in pipelines if me in pipeline.nodes)
 
 
 def _stays(me: str, members: Members) -> bool:

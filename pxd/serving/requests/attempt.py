@@ -19,7 +19,7 @@ OUTPUT_BYTES, TOKEN_BYTES, SCORE_BYTES = 240, 40, 120
 """Estimated memory of an output here: the output itself, each token, and each log probability."""
 
 Incarnations = tuple[tuple[float, int], ...]
-"""For each stage, when its node started and how often its executor has restarted."""
+"""For each stage or rank, when its node started and how often its executor has restarted."""
 
 
 class RequestAttempt:
@@ -41,7 +41,7 @@ class RequestAttempt:
         self.model = model
         self.pipeline = pipeline.id
         self.head = pipeline.head
-        self.nodes = frozenset(stage.node for stage in pipeline.stages)
+        self.nodes = pipeline.nodes
         self.tokens = tokens
         self.incarnations = _incarnations(pipeline, members)
         """The executors' incarnations at the start. Two attempts that failed with the same ones saw
@@ -134,8 +134,9 @@ def size_of(output: Output) -> int:
 
 def _incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
     reports = [
-        (member.record.started, stage_report(member.record, pipeline.id, stage.device))
+        (member.record.started, stage_report(member.record, pipeline.id, rank.device))
         for stage in pipeline.stages
-        if (member := members.get(stage.node))
+        for rank in stage.ranks
+        if (member := members.get(rank.node))
     ]
     return tuple((started, report.restarts if report else 0) for started, report in reports)
