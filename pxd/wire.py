@@ -169,6 +169,46 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError("a shard is one of at least two")
 
 
+Certificate = Annotated[bytes, msgspec.Meta(min_length=1, max_length=1024)]
+_Device = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_.:-]{0,32}\Z")]
+
+
+class LinkEnd(msgspec.Struct, frozen=True):
+    """One end of the connection between two ranks. All but `wireless` is for the engines of
+    `CollectiveKind`, and empty unless both ends trust the link or are on one node."""
+
+    wireless: bool = False
+    host: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f.:]{0,45}\Z")] = ""
+    """The rank's IP address on this connection."""
+    port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    """A TCP port that was free there a moment ago; the same towards all other ranks."""
+    interface: _Device = ""
+    rdma_device: _Device = ""
+
+
+class LinkPeer(msgspec.Struct, frozen=True):
+    """Another rank, as seen from one end of a link."""
+
+    rank: int
+    certificate: bytes = b""
+    """The one that it must show (DER); empty if it is on the same node, which needs no TLS."""
+    dialled: bool = False
+    """Whether this end dialled it, and so is the client in TLS."""
+    here: LinkEnd = LinkEnd()
+    there: LinkEnd = LinkEnd()
+
+
+class LinkSpec(msgspec.Struct, frozen=True):
+    """What an executor needs to use the sockets of a link. It never leaves the node."""
+
+    rank: int
+    key: bytes
+    """The private key (PEM) of `certificate` (DER). Both serve for this link only."""
+    certificate: bytes
+    peers: tuple[LinkPeer, ...]
+    """All other ranks, in order."""
+
+
 class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_defaults=True):
     """How people want a model to be served."""
 

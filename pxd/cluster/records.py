@@ -7,6 +7,7 @@ from typing import Annotated, Literal, TypedDict
 import msgspec
 
 from pxd.cluster.plans import Epoch
+from pxd.planning.links import GroupPath
 from pxd.units import MAX_LAYERS
 from pxd.wire import MAX_DEVICES, Count, DeviceIndex, Identifier, Name, Reason, Shard
 
@@ -218,6 +219,7 @@ class PeerLink(msgspec.Struct, frozen=True, array_like=True):
     """Smoothed round trip time in seconds, from membership's pings."""
     bandwidth: Measure = 0.0
     """GB/s of payload on a data channel."""
+    group: GroupPath = GroupPath()
 
 
 MAX_DATE = 1 << 33

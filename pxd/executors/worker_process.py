@@ -10,12 +10,13 @@ reaped.
 
 import logging
 import math
+import socket
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import NamedTuple, Self, TypeVar
 
 import msgspec
 import trio
@@ -161,6 +162,11 @@ class _StepCall:
         self._callback(ExecutorDied(death))
 
 
+class _WithSockets(NamedTuple):
+    frame: bytes
+    sockets: Sequence[socket.socket]
+
+
 class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     """Controls one worker process.
 
@@ -203,7 +209,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
         )
-        self._send_rest, self._rest = trio.open_memory_channel[list[Buffer]](math.inf)
+        self._send_rest, self._rest = trio.open_memory_channel[list[Buffer] | _WithSockets](
+            math.inf
+        )
         self._backlog = 0
         self._nursery_manager = trio.open_nursery()
 
@@ -311,9 +319,10 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         expected: type[ReplyT],
         progress: Progress | None = None,
         positions: int | None = None,
+        sockets: Sequence[socket.socket] = (),
     ) -> ReplyT:
         call = _Call(progress, positions)
-        self._enqueue(command, b"", call)
+        self._enqueue(command, b"", call, sockets)
         await call.done.wait()
         if isinstance(call.reply, Failed):
             if call.reply.no_gpu:
@@ -323,11 +332,21 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             raise ExecutorDied(self._death or "the worker sent an unexpected reply")
         return call.reply
 
-    def _enqueue(self, command: Command, body: Buffer, call: _Call | _StepCall | None) -> None:
-        """`call` is None for a command without a reply."""
+    def _enqueue(
+        self,
+        command: Command,
+        body: Buffer,
+        call: _Call | _StepCall | None,
+        sockets: Sequence[socket.socket] = (),
+    ) -> None:
+        """`call` is None for a command without a reply. The worker gets copies of `sockets`."""
         if self._death is not None or self._closing:
             raise ExecutorDied(self._death or "it was stopped")
-        self._send([encode(command, len(body)), body])
+        if sockets:
+            self._backlog += 1
+            self._send_rest.send_nowait(_WithSockets(encode(command, len(body)) + body, sockets))
+        else:
+            self._send([encode(command, len(body)), body])
         if call is not None:
             if not self._pending:
                 self._started, self._silence = trio.current_time(), 0.0
@@ -393,10 +412,20 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     async def _write(self) -> None:
         with suppress(trio.BrokenResourceError):  # the reader notices it too
             async for parts in self._rest:
-                # Leave no reference to a body, which may be as large as an image's pixels.
-                while parts:
-                    await self._child.stream.send_all(parts.pop(0))
+                if isinstance(parts, _WithSockets):
+                    await self._write_with_sockets(*parts)
+                else:
+                    # Leave no reference to a body, which may be as large as an image's pixels.
+                    while parts:
+                        await self._child.stream.send_all(parts.pop(0))
                 self._backlog -= 1
+
+    async def _write_with_sockets(self, frame: bytes, sockets: Sequence[socket.socket]) -> None:
+        try:
+            await self._child.send_with_sockets(frame, sockets)
+        except OSError:
+            # Their owner has closed them meanwhile. The worker replies that they are missing.
+            await self._child.stream.send_all(frame)
 
     async def _watch(self) -> None:
         """Kill a worker that owes a reply and has been silent for too long.

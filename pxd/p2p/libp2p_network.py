@@ -14,6 +14,7 @@ from pxd.identity import InvitationStatus, Keyring
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.address_book import AddressBook
 from pxd.p2p.address.announced import MAX_ANNOUNCED, AnnouncedAddress
+from pxd.p2p.address.link_ends import LinkEnds, TrustedLink
 from pxd.p2p.address.multiaddrs import Address, parse_address, parse_peer_addresses
 from pxd.p2p.address.own_addresses import OwnAddresses
 from pxd.p2p.address.sleep_and_moves import NetworkChange
@@ -25,9 +26,11 @@ from pxd.p2p.connect.invitation import Invitation
 from pxd.p2p.connect.key_proof import Admission, KeyProof
 from pxd.p2p.connect.refusals import Refusals
 from pxd.p2p.connect.sessions import Sessions
-from pxd.p2p.data_channel import channels
+from pxd.p2p.data_channel import bare_sockets, channels
+from pxd.p2p.data_channel.bare_sockets import BareSockets
 from pxd.p2p.data_channel.channels import DataChannels
 from pxd.p2p.data_channel.incoming_frames import FrameInbox
+from pxd.p2p.data_channel.socket_pairs import SocketPairs
 from pxd.p2p.discovery.keep_connected import KeepConnected
 from pxd.p2p.discovery.mdns import Announcement, LanDiscovery
 from pxd.p2p.discovery.rerouting import Rerouting
@@ -35,6 +38,7 @@ from pxd.p2p.nat import hole_punching
 from pxd.p2p.nat.hole_punching import HolePuncher
 from pxd.p2p.nat.relay import HOP, SEPARATOR, STOP, RelayClient, RelayServer, split_circuit
 from pxd.p2p.network import (
+    BareSocket,
     CallTimeout,
     Method,
     NetworkError,
@@ -75,6 +79,7 @@ class Libp2pNetwork:
         relay: bool = False,
         new_seed: bool = False,
         announced: tuple[AnnouncedAddress, ...] = (),
+        trusted_links: tuple[TrustedLink, ...] = (),
     ) -> None:
         self.identity = Libp2pIdentity(node_seed)
         self.peer_id = self.identity.peer_id
@@ -112,12 +117,16 @@ class Libp2pNetwork:
         self._channels = DataChannels(
             start_soon, sessions, self._inbox, book, own, direct=direct_channels
         )
+        self._link_ends = LinkEnds(own, trusted_links)
+        self._bare_sockets = BareSockets(self.peer_id, self._channels, self._link_ends)
+        self._socket_pairs = SocketPairs()
         self._relay_client = RelayClient(self._host, sessions, relays)
         self._dialer = Dialer(start_soon, self._host, sessions, book, own, self._relay_client)
         self._hole_puncher = HolePuncher(start_soon, self._host, sessions, self._dialer)
         self._rerouting = Rerouting(self._host, sessions, book, own)
         self._members = KeepConnected(start_soon, self._dialer, sessions)
         self.serve(channels.OPEN, self._channels.on_open)
+        self.serve(bare_sockets.OPEN, self._bare_sockets.on_open)
         self.serve(hole_punching.PUNCH, self._hole_puncher.serve)
         self.serve(hole_punching.OBSERVED, self._hole_puncher.observed)
         self._host.handlers = {
@@ -304,6 +313,12 @@ class Libp2pNetwork:
             await self._inbox.send_to_self(frame, body)
         else:
             await self._channels.send(await self._dialer.reach(peer), header, body)
+
+    async def open_socket(self, peer: str, key: bytes, certificate: bytes, port: int) -> BareSocket:
+        if peer == self.peer_id:
+            end = wire.LinkEnd(host="127.0.0.1", port=port)
+            return await self._socket_pairs.open(key, certificate, end)
+        return await self._bare_sockets.open(await self._dialer.reach(peer), key, certificate, port)
 
     async def _attend(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""

@@ -4,12 +4,13 @@
 peer id comes from the authenticated connection.
 """
 
+import socket
 from collections.abc import Awaitable, Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from pxd.wire import Buffer, Frame
+from pxd.wire import Buffer, Frame, LinkEnd
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -53,6 +54,17 @@ class Method(Generic[RequestT, ResponseT]):
         self.limit = limit
         self.request: msgspec.msgpack.Decoder[RequestT] = msgspec.msgpack.Decoder(request)
         self.response: msgspec.msgpack.Decoder[ResponseT] = msgspec.msgpack.Decoder(response)
+
+
+class BareSocket(NamedTuple):
+    """A connected socket that nothing reads yet. The end that `dialled` must write first."""
+
+    socket: socket.socket
+    dialled: bool
+    certificate: bytes
+    """The one that the other end has announced."""
+    here: LinkEnd
+    there: LinkEnd
 
 
 FrameHandler = Callable[[str, Frame, Buffer], Awaitable[None]]
@@ -110,6 +122,13 @@ class Network(Protocol):
         Frames to one peer arrive in the order of the calls. Waits while the peer is slow. Raises
         `PeerUnreachable` if the channel cannot be opened or breaks meanwhile. A frame to this node
         itself goes to the handler of `on_frame`.
+        """
+
+    async def open_socket(self, peer: str, key: bytes, certificate: bytes, port: int) -> BareSocket:
+        """Connect directly with a peer, or another task of this node, that calls this with the same
+        `key`. It learns `certificate`, and on a trusted link `port`.
+
+        Waits for the other call, so set a deadline. Raises `NetworkError`.
         """
 
     def on_frames_lost(self, handler: Callable[[str], None]) -> None:

@@ -14,6 +14,39 @@ HOP_S = 0.0004
 LOCAL_HOP_S, LOCAL_BANDWIDTH = 0.0002, 1.0
 """Seconds and GB/s from one device of a node to another, through the daemon."""
 _LOCAL_RTT_S = 1e-6
+TOKEN_BYTES = 8 << 10
+"""The size of the all-reduces that nodes time: 2,048 numbers in float32."""
+
+
+class GroupPath(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The path that a group's link between two nodes would take. Times are 0 until measured."""
+
+    direct: bool = True
+    """False if a relay is in between, or if neither can reach the other's data port."""
+    wireless: bool = False
+    """Whether an end is on Wi-Fi."""
+    median: Seconds = 0.0
+    """Of an all-reduce of `TOKEN_BYTES` between two ranks, over TLS."""
+    p90: Seconds = 0.0
+    bandwidth: Speed = 0.0
+    """GB/s in each direction at once, in all-reduces of a prompt's size."""
+    trusted: bool = False
+    """Whether both owners have declared it trusted. Known once it is measured."""
+    rdma: bool = False
+    """Whether it is trusted, and both ends have RDMA on it."""
+
+    def worst(self, other: "GroupPath") -> "GroupPath":
+        """Combine what both ends say. A measurement by one of them counts for both."""
+        timed = [each for each in (self, other) if each.p90] or [self]
+        return GroupPath(
+            self.direct and other.direct,
+            self.wireless or other.wireless,
+            max(each.median for each in timed),
+            max(each.p90 for each in timed),
+            min(each.bandwidth for each in timed),
+            all(each.trusted for each in timed),
+            all(each.rdma for each in timed),
+        )
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -23,6 +56,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True, order=True):
     b: NodeId
     rtt: Seconds = 0.0
     bandwidth: Speed = 0.0
+    group: GroupPath = GroupPath()
 
 
 class Links:
@@ -40,6 +74,7 @@ class Links:
         self._bandwidth = _both_ways(
             {(link.a, link.b): link.bandwidth for link in links if link.bandwidth}
         )
+        self._group = {(link.a, link.b): link.group for link in links}
         self._far = max([DEFAULT_RTT_S, *self._rtt.values()])
         self._narrow = min([DEFAULT_BANDWIDTH, *self._bandwidth.values()])
         self.uniform = not (self._rtt or self._bandwidth or self._nodes)
@@ -59,6 +94,11 @@ class Links:
             return LOCAL_HOP_S + size / (LOCAL_BANDWIDTH * 1e9)
         bandwidth = self._bandwidth.get(pair, self._narrow)
         return HOP_S + self._rtt.get(pair, self._far) / 2 + size / (bandwidth * 1e9)
+
+    def group_path(self, a: str, b: str) -> GroupPath:
+        """What two nodes know about the path between them; nothing for two devices of one node."""
+        a, b = self._pair(a, b)
+        return self._group.get((a, b), GroupPath()).worst(self._group.get((b, a), GroupPath()))
 
     def _pair(self, a: str, b: str) -> tuple[str, str]:
         return self._nodes.get(a, a), self._nodes.get(b, b)

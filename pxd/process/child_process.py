@@ -1,5 +1,6 @@
 """Runs a child process that is connected by a socket: starts it, logs its output, and ends it."""
 
+import array
 import logging
 import os
 import signal
@@ -73,6 +74,14 @@ class ChildProcess:
         if self._process.stdout is not None:
             async for data in self._process.stdout:
                 self._output.add(data)
+
+    async def send_with_sockets(self, data: bytes, sockets: Sequence[socket.socket]) -> None:
+        """Send `data` and copies of `sockets`, for `FrameSocket.take_sockets`. Raises `OSError` and
+        `trio.BrokenResourceError`."""
+        descriptors = array.array("i", (each.fileno() for each in sockets))
+        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors.tobytes())]
+        sent = await self.stream.socket.sendmsg([data], rights)
+        await self.stream.send_all(data[sent:])
 
     async def read_exactly(self, size: int) -> bytearray:
         """Read `size` bytes, and more in advance to save system calls. Raises `EOFError`."""

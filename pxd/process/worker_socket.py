@@ -1,5 +1,6 @@
 """Sends frames between an executor's processes, and ends a process when its parent is gone."""
 
+import array
 import itertools
 import math
 import os
@@ -15,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from pxd.wire import PREFIX_SIZE, Buffer, Limits, decode_header, decode_prefix, encode
+from pxd.wire import MAX_RANKS, PREFIX_SIZE, Buffer, Limits, decode_header, decode_prefix, encode
 
 HeaderT = TypeVar("HeaderT")
 
@@ -26,19 +27,25 @@ COALESCE = 16 << 10
 SOCKET_BUFFERS = (4 << 20, 1 << 20, 256 << 10)
 """Sizes to try. Linux cuts one down to its limit; macOS refuses one above kern.ipc.maxsockbuf."""
 
+_DESCRIPTORS = socket.CMSG_SPACE(MAX_RANKS * array.array("i").itemsize)
 _GONE = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Connected sockets for large messages. With macOS' own 8 KiB, both processes would have to
-    wake up thousands of times for the hidden states of one step."""
+    """Connected sockets for large messages."""
     pair = socket.socketpair()
-    for end, option in itertools.product(pair, (socket.SO_SNDBUF, socket.SO_RCVBUF)):
+    enlarge_buffers(*pair)
+    return pair
+
+
+def enlarge_buffers(*ends: socket.socket) -> None:
+    """With the 8 KiB that macOS gives a socket pair, both processes would have to wake up thousands
+    of times for the hidden states of one step."""
+    for end, option in itertools.product(ends, (socket.SO_SNDBUF, socket.SO_RCVBUF)):
         for size in SOCKET_BUFFERS:
             with suppress(OSError):
                 end.setsockopt(socket.SOL_SOCKET, option, size)
                 break
-    return pair
 
 
 class _CountingReader(RawIOBase):
@@ -46,12 +53,17 @@ class _CountingReader(RawIOBase):
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection, self._count = connection, 0
+        self.sockets: list[socket.socket] = []
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        count = self._connection.recv_into(buffer)
+        count, ancillary, _, _ = self._connection.recvmsg_into((buffer,), _DESCRIPTORS)
+        for _, _, data in ancillary:
+            for descriptor in array.array("i", data):
+                os.set_inheritable(descriptor, False)
+                self.sockets.append(socket.socket(fileno=descriptor))
         self._count += count
         return count
 
@@ -70,7 +82,8 @@ class FrameSocket(Generic[HeaderT]):
     ) -> None:
         self._connection = connection
         self._decoder = decoder
-        self._incoming = BufferedReader(_CountingReader(connection), READ_AHEAD)
+        self._reader = _CountingReader(connection)
+        self._incoming = BufferedReader(self._reader, READ_AHEAD)
         self._limits = limits or Limits()
         self._sending = threading.Lock()
 
@@ -79,6 +92,11 @@ class FrameSocket(Generic[HeaderT]):
         header_size, body_size = decode_prefix(self._read(PREFIX_SIZE), self._limits)
         header = decode_header(self._read(header_size), body_size, self._decoder)
         return header, self._read(body_size)
+
+    def take_sockets(self, count: int) -> list[socket.socket]:
+        """The sockets that came with the last frame; fewer if the system dropped some."""
+        taken, self._reader.sockets = self._reader.sockets[:count], self._reader.sockets[count:]
+        return taken
 
     def wait(self, seconds: float) -> bool:
         """Whether a frame begins to come in within so long, or the other end is closed."""

@@ -8,6 +8,7 @@ import msgspec
 import trio
 
 from pxd.p2p.address.announced import AnnouncedAddress
+from pxd.p2p.address.link_ends import parse_trusted_links
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import Method
 
@@ -53,6 +54,7 @@ class Nodes:
         direct: bool = True,
         relay: bool = False,
         announced: tuple[AnnouncedAddress, ...] = (),
+        trusted: str = "",
     ) -> Libp2pNetwork:
         seed = next(self._seeds) if seed is None else seed
         network = Libp2pNetwork(
@@ -69,6 +71,7 @@ class Nodes:
             direct_channels=direct,
             relay=relay,
             announced=announced,
+            trusted_links=parse_trusted_links(trusted),
         )
         network.serve(ECHO, echo)
         return network

@@ -9,8 +9,9 @@ import hmac
 import logging
 import os
 import ssl
-from collections.abc import Iterable
-from typing import Annotated
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Annotated, NamedTuple
 
 import msgspec
 import trio
@@ -74,6 +75,14 @@ class DataPort(msgspec.Struct, frozen=True):
 OPEN: Method[None, DataPort] = Method("pxd.channel.open", type(None), DataPort, limit=16)
 
 
+class _Expected(NamedTuple):
+    """What to do with a caller who shows a secret, unless it has `ended`."""
+
+    owner: object
+    take: Callable[[TlsStream], Awaitable[None]]
+    ended: trio.Event
+
+
 class DataChannels:
     """Sends frames, and passes those that arrive to `inbox`.
 
@@ -98,7 +107,7 @@ class DataChannels:
         self._direct = direct
         self._outbox = FrameOutbox(start_soon, self._open, sessions.frames_lost)
         self.send = self._outbox.send
-        self._expected: dict[bytes, Session] = {}
+        self._expected: dict[bytes, _Expected] = {}
         self._pending = PendingConnections()
 
     async def listen(self, listeners: list[trio.SocketListener]) -> None:
@@ -110,6 +119,17 @@ class DataChannels:
         session = self._sessions.get(peer)
         if session is None:
             raise CallFailed("unknown-peer", "this connection is gone")
+        return self.expect(peer, session, partial(self._inbox.receive, session), session.ended)
+
+    def expect(
+        self,
+        peer: str,
+        owner: object,
+        take: Callable[[TlsStream], Awaitable[None]],
+        ended: trio.Event,
+    ) -> DataPort:
+        """Admit `peer` once on the data port, and pass its stream to `take`. The secret is valid
+        until `ended`, or until the same `owner` gets another."""
         secret = os.urandom(SECRET_BYTES)
         own = self._own
         announced = tuple(
@@ -119,9 +139,9 @@ class DataChannels:
         self._expected = {
             greeting: other
             for greeting, other in self._expected.items()
-            if other is not session and not other.ended.is_set()
+            if other.owner is not owner and not other.ended.is_set()
         }
-        self._expected[there.greeting(peer)] = session
+        self._expected[there.greeting(peer)] = _Expected(owner, take, ended)
         return there
 
     async def on_stream(self, connection: Connection, stream: YamuxStream) -> None:
@@ -139,19 +159,19 @@ class DataChannels:
         done.set()
 
     async def _accept(self, transport: trio.SocketStream) -> None:
-        session = None
+        expected = None
         try:
             host = transport.socket.getpeername()[0]
             with self._pending.admit(host, within=CONNECT_TIMEOUT):
                 stream = TlsStream(transport, server_context()[0], server=True)
                 await stream.handshake()
-                session = self._expected.pop(bytes(await stream.read(SECRET_BYTES)), None)
+                expected = self._expected.pop(bytes(await stream.read(SECRET_BYTES)), None)
+            if expected is not None and not expected.ended.is_set():
+                await expected.take(stream)
         except (OSError, StreamClosed) as error:
             log.debug("refused a data channel: %s", error)
-        if session is None or session.ended.is_set():
-            await trio.aclose_forcefully(transport)
-        else:
-            await self._inbox.receive(session, stream)
+        finally:
+            transport.socket.close()
 
     async def _open(self, session: Session) -> FrameStream:
         route = session.connection.route
@@ -174,11 +194,21 @@ class DataChannels:
 
     async def _open_direct(self, session: Session) -> FrameStream:
         there = await rpc_calls.call(session.connection, OPEN, None, CALL_TIMEOUT)
+        return await self.dial(session.peer, there)
+
+    async def dial(
+        self, peer: str, there: DataPort, is_preferred: Callable[[str], bool] = lambda _: False
+    ) -> TlsStream:
+        """Connect to a peer's data port, at preferred hosts first, and then on the path of the
+        libp2p connection. Raises `PeerUnreachable`, `OSError` and `StreamClosed`."""
+        if (session := self._sessions.get(peer)) is None:
+            raise PeerUnreachable(f"lost the connection to {peer}")
         if not there.port:
             raise PeerUnreachable("the peer has no data port")
         failure: Exception = PeerUnreachable("the peer has no known address")
         known = routes(self._book.addresses(session.peer), self._own.locals)
-        for host, port in there.endpoints(session.connection.host, (each.host for each in known)):
+        endpoints = there.endpoints(session.connection.host, (each.host for each in known))
+        for host, port in sorted(endpoints, key=lambda each: not is_preferred(each[0])):
             try:
                 with trio.fail_after(CONNECT_TIMEOUT):
                     return await self._connect(host, port, there)
@@ -191,7 +221,7 @@ class DataChannels:
                 failure = PeerUnreachable(f"no answer from {host} port {port}")
         raise failure
 
-    async def _connect(self, host: str, port: int, there: DataPort) -> FrameStream:
+    async def _connect(self, host: str, port: int, there: DataPort) -> TlsStream:
         transport = await trio.open_tcp_stream(host, port)
         try:
             stream = TlsStream(transport, client_context(), server=False)

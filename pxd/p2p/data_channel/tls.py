@@ -145,6 +145,14 @@ class TlsStream:
     def close(self) -> None:
         self._transport.socket.close()
 
+    def hosts(self) -> tuple[str, str]:
+        """The IP addresses of this end and of the other. Raises `OSError`."""
+        return self._transport.socket.getsockname()[0], self._transport.socket.getpeername()[0]
+
+    def detach(self) -> int:
+        """Give up the socket without closing it, and return its descriptor."""
+        return self._transport.socket.detach()
+
     async def _fill(self) -> None:
         if (descriptor := self._transport.socket.fileno()) < 0:
             raise StreamClosed("this node closed the connection")

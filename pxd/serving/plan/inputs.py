@@ -264,6 +264,6 @@ def _measured(report: StageReport, slow: float) -> MeasuredSpeed:
 
 def _links(record: NodeRecord) -> Iterator[Link]:
     return (
-        Link(record.id, link.peer, max(MIN_RTT_S, link.rtt - PROBE_S), link.bandwidth)
+        Link(record.id, link.peer, max(MIN_RTT_S, link.rtt - PROBE_S), link.bandwidth, link.group)
         for link in record.links
     )

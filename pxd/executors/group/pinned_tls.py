@@ -1,0 +1,33 @@
+"""Sets up TLS 1.3 between two ranks, each of which accepts only the other's certificate."""
+
+import os
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from pxd.wire import LinkPeer, LinkSpec
+
+
+def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
+    """The context for the socket to `peer`. Raises `ssl.SSLError` for a malformed certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if peer.dialled else ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=peer.certificate)
+    if not peer.dialled:
+        context.num_tickets = 0
+    own = ssl.DER_cert_to_PEM_cert(spec.certificate).encode()
+    with _as_file(own) as certificate, _as_file(spec.key) as key:
+        context.load_cert_chain(certificate, key)
+    return context
+
+
+@contextmanager
+def _as_file(data: bytes) -> Iterator[str]:
+    """The ssl module reads keys only from files. A pipe needs no place in the sandbox."""
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as pipe:
+            pipe.write(data)
+        yield f"/dev/fd/{reading}"

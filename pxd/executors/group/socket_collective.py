@@ -1,0 +1,306 @@
+"""Adds up the ranks' arrays over a full mesh of sockets, and carries their messages.
+
+In an all-reduce every rank sends its whole array to every other one. That takes one trip, where a
+ring takes 2(N-1), and for a token's few kilobytes only trips count.
+"""
+
+import math
+import os
+import select
+import socket
+import ssl
+import struct
+import sys
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.group.collective import GroupBroken
+from pxd.executors.group.pinned_tls import pinned_context
+from pxd.process.worker_socket import enlarge_buffers
+from pxd.wire import Buffer, LinkSpec
+
+SPIN_S = 0.0005
+"""How long to poll before sleeping. A thread that sleeps wakes late, at every all-reduce."""
+MAX_MESSAGE = 1 << 30
+MAX_REASON = 1024
+KEPT_BYTES = 1 << 20
+"""Buffers for arrays up to this size are used again."""
+
+_HEADER = struct.Struct("<IIQ")
+"""The kind of a frame, how many all-reduces came before it (modulo 2^32), and its bytes."""
+_ALL_REDUCE, _MESSAGE, _FAILURE = 1, 2, 3
+_NOTHING = memoryview(b"")
+_NOT_READY = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
+
+
+class _Peer:
+    """Another rank's socket, and what is left to send to it and to receive from it."""
+
+    __slots__ = ("into", "out", "rank", "socket", "unchecked")
+
+    def __init__(self, rank: int, connection: socket.socket) -> None:
+        self.rank, self.socket = rank, connection
+        self.out = self.into = _NOTHING
+        self.unchecked: memoryview | None = None
+        """The whole frame that `into` is the end of, until its header has been checked."""
+
+    def has_decrypted_data(self) -> bool:
+        return isinstance(self.socket, ssl.SSLSocket) and self.socket.pending() > 0
+
+
+class _Frames:
+    """An all-reduce frame of `count` numbers for each rank."""
+
+    def __init__(self, ranks: int, count: int) -> None:
+        self.count = count
+        frames = np.empty((ranks, _HEADER.size + 4 * count), np.uint8)
+        self.views = [frame.data for frame in frames]
+        self.arrays = [frame[_HEADER.size :].view(np.float32) for frame in frames]
+
+
+class SocketCollective:
+    """A `Collective` with messages. One thread uses it; any thread may call `abort`.
+
+    Messages and all-reduces share the sockets, so a rank must expect them in the order in which
+    they were sent. Every method but `abort` and `close` raises `GroupBroken`, and then the link is
+    shut down, so that all other ranks raise it, too.
+    """
+
+    def __init__(self, spec: LinkSpec, sockets: Sequence[socket.socket], timeout: float) -> None:
+        """Take over `sockets`, one for each of `spec.peers`. Call `handshake` next."""
+        self.rank, self.size = spec.rank, len(spec.peers) + 1
+        self.timeout = timeout
+        """Seconds for which a rank may be silent while this one waits for it."""
+        self._peers: list[_Peer] = []
+        self._number = 0
+        self._frames = _Frames(self.size, 0)
+        self._broken = ""
+        self._closing = threading.Lock()
+        try:
+            for peer, connection in zip(spec.peers, sockets, strict=True):
+                connection.setblocking(False)
+                if peer.certificate:
+                    context = pinned_context(spec, peer)
+                    connection = context.wrap_socket(
+                        connection, server_side=not peer.dialled, do_handshake_on_connect=False
+                    )
+                else:
+                    enlarge_buffers(connection)
+                self._peers.append(_Peer(peer.rank, connection))
+        except (OSError, ValueError) as error:
+            for connection in (*sockets, *(peer.socket for peer in self._peers)):
+                connection.close()
+            raise GroupBroken(f"the link cannot be used: {error}") from error
+        self._by_rank = {peer.rank: peer for peer in self._peers}
+
+    def handshake(self) -> None:
+        """Begin TLS with the ranks on other nodes, and return when all ranks have done so."""
+        deadline = time.monotonic() + self.timeout
+        events = dict.fromkeys(self._peers, select.POLLOUT)
+        while events:
+            for peer in tuple(events):
+                try:
+                    if isinstance(peer.socket, ssl.SSLSocket):
+                        peer.socket.do_handshake()
+                    del events[peer]
+                except ssl.SSLWantReadError:
+                    events[peer] = select.POLLIN
+                except ssl.SSLWantWriteError:
+                    events[peer] = select.POLLOUT
+                except OSError as error:
+                    raise self._break(f"no TLS with rank {peer.rank}: {error}") from error
+            wanted = ((peer.socket.fileno(), event) for peer, event in events.items())
+            if events and not _poll(wanted, deadline - time.monotonic()):
+                raise self._silent(next(iter(events)))
+        # In TLS 1.3, a client learns only from its first read that it was refused.
+        self.all_reduce(np.zeros(1, np.float32))
+
+    def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
+        """See `Collective`. The result is a new array."""
+        frames = self._frames
+        if frames.count != own.size:
+            frames = _Frames(self.size, own.size)
+            if own.nbytes <= KEPT_BYTES:
+                self._frames = frames
+        views, arrays = frames.views, frames.arrays
+        out, header = views[self.rank], (_ALL_REDUCE, self._number, 4 * own.size)
+        _HEADER.pack_into(out, 0, *header)
+        arrays[self.rank][:] = own.ravel()
+        for peer in self._peers:
+            peer.out = out
+            peer.into = peer.unchecked = views[peer.rank]
+        self._transfer(self._peers, header)
+        self._number = (self._number + 1) & 0xFFFFFFFF
+        total = arrays[0] + arrays[1]
+        for array in arrays[2:]:
+            total += array
+        return total.reshape(own.shape)
+
+    def send(self, *parts: Buffer, to: int | None = None) -> None:
+        """Send `parts` as one message to a rank, or to all others. Waits while a socket is full, so
+        two ranks must not send each other large messages at once."""
+        size = sum(memoryview(part).nbytes for part in parts)
+        frame = memoryview(b"".join((_HEADER.pack(_MESSAGE, self._number, size), *parts)))
+        peers = self._peers if to is None else [self._by_rank[to]]
+        for peer in peers:
+            peer.out = frame
+        self._transfer(peers)
+
+    def receive(self, rank: int, limit: int = MAX_MESSAGE) -> bytearray:
+        """Return the next message of a rank, which may have at most `limit` bytes."""
+        peer = self._by_rank[rank]
+        header = memoryview(self._read(peer, _HEADER.size))
+        kind, number, size = _HEADER.unpack(header)
+        if (kind, number) != (_MESSAGE, self._number):
+            raise self._unexpected(peer, header, (_MESSAGE, self._number, 0))
+        if size > limit:
+            raise self._break(f"rank {rank} sent a message of {size} bytes; {limit} are allowed")
+        return self._read(peer, size)
+
+    def wait(self, descriptors: Iterable[int] = (), seconds: float = math.inf) -> int | None:
+        """Return a rank from which something has come, or which is gone; `receive` tells which.
+        Return None if one of `descriptors` is readable first, or after `seconds`."""
+        if self._broken:
+            raise GroupBroken(self._broken)
+        ranks = {peer.socket.fileno(): peer.rank for peer in self._peers}
+        for peer in self._peers:
+            if peer.has_decrypted_data():
+                return peer.rank
+        ready = _poll(((each, select.POLLIN) for each in (*ranks, *descriptors)), seconds)
+        return next((ranks[each] for each, _ in ready if each in ranks), None)
+
+    def abort(self, reason: str = "the link was closed") -> None:
+        """Make all calls of all ranks raise `GroupBroken`, including those that wait now."""
+        with self._closing:
+            self._broken = self._broken or reason
+            for peer in self._peers:
+                # It may be shut down already. `SSLSocket.shutdown` would turn TLS off.
+                with suppress(OSError):
+                    socket.socket.shutdown(peer.socket, socket.SHUT_RDWR)
+
+    def close(self, failure: str = "") -> None:
+        """Abort, and release the sockets. The other ranks learn of a `failure`, if possible."""
+        if failure and not self._broken:
+            text = failure.encode(errors="replace")[:MAX_REASON]
+            for peer in self._peers:
+                with suppress(OSError):  # It then learns only that this rank is gone.
+                    if not peer.out:
+                        peer.socket.send(_HEADER.pack(_FAILURE, self._number, len(text)) + text)
+        self.abort()
+        with self._closing:
+            for peer in self._peers:
+                peer.socket.close()
+
+    def _read(self, peer: _Peer, size: int) -> bytearray:
+        data = bytearray(size)
+        peer.into = memoryview(data)
+        self._transfer((peer,))
+        return data
+
+    def _transfer(self, peers: Sequence[_Peer], header: tuple[int, ...] = ()) -> None:
+        """Send every `out` and fill every `into`, in turns: ranks that all sent large arrays first
+        would wait for each other for ever."""
+        while not self._broken:
+            moved = left = False
+            for peer in peers:
+                if peer.out:
+                    moved |= self._send_some(peer)
+            for peer in peers:
+                if peer.into:
+                    moved |= self._receive_some(peer, header)
+                if peer.into or peer.out:
+                    left = True
+            if not left:
+                return
+            if not moved:
+                self._wait_for_any([peer for peer in peers if peer.into or peer.out])
+        raise GroupBroken(self._broken)
+
+    def _send_some(self, peer: _Peer) -> bool:
+        try:
+            peer.out = peer.out[peer.socket.send(peer.out) :]
+        except _NOT_READY:
+            return False
+        except OSError as error:
+            if peer.into:
+                # Reading fails as well, but finds the rank's last words first.
+                peer.out = _NOTHING
+                return True
+            raise self._gone(peer) from error
+        return True
+
+    def _receive_some(self, peer: _Peer, header: tuple[int, ...]) -> bool:
+        try:
+            count = peer.socket.recv_into(peer.into)
+        except _NOT_READY:
+            return False
+        except OSError as error:
+            raise self._gone(peer) from error
+        if not count:
+            raise self._gone(peer)
+        peer.into = peer.into[count:]
+        frame = peer.unchecked
+        if frame is not None and (arrived := len(frame) - len(peer.into)) >= _HEADER.size:
+            peer.unchecked = None
+            if _HEADER.unpack_from(frame) != header:
+                raise self._unexpected(peer, frame[:arrived], header)
+        return True
+
+    def _wait_for_any(self, peers: Sequence[_Peer]) -> None:
+        wanted = [
+            (
+                peer.socket.fileno(),
+                (select.POLLIN if peer.into else 0) | (select.POLLOUT if peer.out else 0),
+            )
+            for peer in peers
+        ]
+        if not _poll(wanted, self.timeout):
+            raise self._silent(peers[0])
+
+    def _unexpected(self, peer: _Peer, begun: memoryview, header: Sequence[int]) -> GroupBroken:
+        """`begun` is what has arrived of a frame that should have had `header`."""
+        kind, number, size = _HEADER.unpack_from(begun)
+        if kind != _FAILURE:
+            sent, due = _describe(kind, number, size), _describe(*header)
+            return self._break(f"rank {peer.rank} is out of step: it sent {sent}, not {due}")
+        text = bytes(begun[_HEADER.size :][:MAX_REASON])
+        with suppress(OSError):  # Nothing more has arrived.
+            text += peer.socket.recv(MAX_REASON - len(text))
+        reason = "".join(c if c.isprintable() else " " for c in text.decode(errors="replace"))
+        return self._break(f"rank {peer.rank} failed: {reason}")
+
+    def _gone(self, peer: _Peer) -> GroupBroken:
+        return self._break(f"lost the link to rank {peer.rank}")
+
+    def _silent(self, peer: _Peer) -> GroupBroken:
+        return self._break(f"rank {peer.rank} was silent for {self.timeout:.3g} s")
+
+    def _break(self, reason: str) -> GroupBroken:
+        self.abort(reason)
+        return GroupBroken(self._broken)
+
+
+def _describe(kind: int, number: int, size: int) -> str:
+    if kind == _ALL_REDUCE:
+        return f"all-reduce {number} of {size} bytes"
+    return f"a message before all-reduce {number}"
+
+
+def _poll(wanted: Iterable[tuple[int, int]], seconds: float) -> list[tuple[int, int]]:
+    """Wait for events on descriptors, at first without sleeping. Empty if none came in time."""
+    poller = select.poll()
+    for descriptor, events in wanted:
+        poller.register(descriptor, events)
+    until = time.monotonic() + min(SPIN_S, seconds)
+    while not (ready := poller.poll(0)):
+        if time.monotonic() >= until:
+            return poller.poll(None if seconds == math.inf else max(0.0, 1000 * seconds))
+        # What this rank waits for may need its core. macOS would lower its priority for 10 ms.
+        if sys.platform == "linux":
+            os.sched_yield()
+    return ready
