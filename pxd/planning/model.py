@@ -119,6 +119,8 @@ class Sharding(msgspec.Struct, frozen=True, kw_only=True):
     """The weights of each layer that every rank holds whole, such as norms and routers."""
     replicated_kv: bool = False
     """Whether every rank holds all KV, as with latent attention."""
+    replicated_state: bool = False
+    """Whether every rank holds each request's whole state, as of undivided recurrent layers."""
     refusal: Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)] = ""
 
 

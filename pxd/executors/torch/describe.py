@@ -1,6 +1,7 @@
 """Describes a model for planning, from its files and a dry run without weights."""
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
@@ -12,16 +13,20 @@ from pxd.executors.checkpoints import (
     splits_with_images,
     vision_to_run,
 )
-from pxd.executors.protocol import ModelDescription
+from pxd.executors.protocol import ExecutorError, ModelDescription, ModelRefused
 from pxd.executors.torch.host_experts import routed_experts
 from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes
 from pxd.executors.torch.repack import quantization_of
+from pxd.executors.torch.sharding import ShardingPlan
 from pxd.executors.torch.skeleton import make_skeleton, read_config
-from pxd.executors.torch.split import plan_stages
+from pxd.executors.torch.split import TorchSplitPlan, plan_stages
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
+from pxd.models.describe import Checkpoint
+from pxd.planning.model import MAX_REFUSAL, Sharding
+from pxd.weights.quant_config import QuantConfig
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant, Shard
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -31,9 +36,9 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     """
     checkpoint = open_checkpoint(path, variant)
     config = read_config(path, checkpoint.yarn, tied=checkpoint.tied)
-    quantization_of(config)  # refuses what could not be loaded
+    quantization = quantization_of(config)  # refuses what could not be loaded
     skeleton = make_skeleton(config)
-    plan = plan_stages(skeleton, checkpoint)
+    plan = whole = plan_stages(skeleton, checkpoint)
     dtype, layers = getattr(torch, checkpoint.dtype), range(checkpoint.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
@@ -54,5 +59,42 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     )
     separable = bool(routed_experts(skeleton, checkpoint.layers, layers))
     return msgspec.structs.replace(
-        description, separable_experts=separable, why_no_images=why_no_images[:MAX_REASON]
+        description,
+        separable_experts=separable,
+        why_no_images=why_no_images[:MAX_REASON],
+        sharding=_sharding(skeleton, checkpoint, quantization, whole),
+    )
+
+
+def _sharding(
+    skeleton: Any, checkpoint: Checkpoint, quantization: QuantConfig | None, whole: TorchSplitPlan
+) -> Sharding:
+    """Narrows the skeleton. A dry run of that finds what the plan has left out, such as a norm over
+    all heads."""
+    try:
+        plan = ShardingPlan(skeleton, checkpoint.layers, quantization)
+    except ModelRefused as refusal:
+        return Sharding(refusal=str(refusal)[:MAX_REFUSAL])
+    layout = plan.layout(Shard(0, (plan.units - 1, 1)))
+    replicated = []
+    for number, nbytes in enumerate(checkpoint.layer_bytes):
+        name = f"{plan.prefix}.{number}"
+        sizes = {key: w.numel() for key, w in skeleton.get_submodule(name).named_parameters(name)}
+        kept = sum(size for key, size in sizes.items() if key not in layout.cuts)
+        replicated.append(nbytes * kept // sum(sizes.values()))
+    layout.narrow(skeleton)
+    try:
+        narrow = plan_stages(skeleton, checkpoint)
+    except ExecutorError as error:
+        reason = f"transformers' plan does not shard {checkpoint.architecture}: {error.__cause__}"
+        return Sharding(refusal=reason[:MAX_REFUSAL])
+    return Sharding(
+        units=plan.units,
+        replicated_bytes=tuple(replicated),
+        replicated_kv=any(narrow.shapes[key] == shape for key, shape in whole.shapes.items()),
+        replicated_state=any(
+            narrow.states[key][name].shape == tensor.shape
+            for key, tensors in whole.states.items()
+            for name, tensor in tensors.items()
+        ),
     )

@@ -48,15 +48,18 @@ from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
 from pxd.executors.torch.recurrent_trial import choose_recurrent_kernels, try_recurrence
 from pxd.executors.torch.repack import quantization_of
-from pxd.executors.torch.runner import TorchRunner
+from pxd.executors.torch.runner import TorchRunner, TorchShardedRunner
+from pxd.executors.torch.shard_tensors import cut_tensors
+from pxd.executors.torch.sharding import ShardingPlan
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
-from pxd.executors.torch.stage import TorchStage, stage_class
+from pxd.executors.torch.stage import TorchStage, has_lm_head, stage_class
 from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.executors.torch.vlm_layout import from_vlm
 from pxd.models.describe import Checkpoint
 from pxd.models.vision import Vision
+from pxd.wire import Shard
 
 log = logging.getLogger("pxd.executors.torch")
 
@@ -71,20 +74,21 @@ def load_runner(
     with explained(spec):
         directory, encoder = Path(spec.path), None
         vision = vision_to_run(directory, spec.variant)
-        if vision is not None and spec.start == 0:
+        if vision is not None and spec.start == 0 and not (spec.shard and spec.shard.rank):
             try:
                 encoder = TorchVisionEncoder(directory, checkpoint, device)
             except ModelRefused as refusal:
                 record_fast_path(VISION_ENCODER, str(refusal))
                 vision = None
-        elif vision is not None and vision.deepstack_layers > spec.start:
+        elif vision is not None and 0 < spec.start < vision.deepstack_layers:
             vision = None  # Only a plan without images cuts there.
         stage = load_stage(
             directory, checkpoint, spec.start, spec.end, device, progress,
-            spec.host_layers, spec.scratch_bytes, vision,
+            spec.host_layers, spec.scratch_bytes, vision, spec.shard,
         )  # fmt: skip
         kv_cache = _allocate_cache(stage, spec, checkpoint.context)
-        return TorchRunner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
+        runner = TorchRunner if spec.shard is None else TorchShardedRunner
+        return runner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
 
 
 def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> TorchKVCache:
@@ -126,6 +130,7 @@ def load_stage(
     host_layers: int = 0,
     scratch_bytes: int = DEFAULT_SCRATCH,
     vision: Vision | None = None,
+    shard: Shard | None = None,
 ) -> TorchStage:
     """Load layers [start, end), the first `host_layers` with their routed experts on the host.
     Raises `ExecutorError`, also for a range that is not allowed."""
@@ -133,11 +138,16 @@ def load_stage(
     quantization = quantization_of(config)
     skeleton = make_skeleton(config)
     known = skeleton.state_dict().keys()
-    plan = plan_stages(skeleton, checkpoint)
-    check_cuts(checkpoint, splits_with_images(plan.splits, vision), start, end)
     tensors = StageTensors(directory, checkpoint, start, end, quantization, progress)
     tensors.named = from_vlm(language_model_names(tensors.named, known), skeleton)
     tensors.named = from_mlx(tensors.named, skeleton, checkpoint.shards)
+    layout = None
+    if shard is not None:
+        layout = ShardingPlan(skeleton, checkpoint.layers, quantization).layout(shard)
+        tensors.named = cut_tensors(tensors.named, layout)
+        layout.narrow(skeleton)
+    plan = plan_stages(skeleton, checkpoint)
+    check_cuts(checkpoint, splits_with_images(plan.splits, vision), start, end)
     tied = skeleton.get_expanded_tied_weights_keys(all_submodels=True)
     packer = Packer(tensors.dtype, device, scratch_bytes)
     packed = packer.packable(skeleton, tensors.named, tied.values())
@@ -152,14 +162,15 @@ def load_stage(
         for name, source in tied.items()
         if source in packed and name not in tensors.named
     }
-    if shared or tied.keys() & packed.keys() or end < checkpoint.layers:
+    if shared or tied.keys() & packed.keys() or not has_lm_head(plan, end, layout):
         # transformers cannot share packed weights; and without the last layer, there is no
         # `lm_head` to share them with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    made: Any = stage_class(model_class(config), plan, start, end, packed | shared | experts)
+    kept = packed | shared | experts
+    made: Any = stage_class(model_class(config), plan, start, end, kept, layout)
     needed = stage_bytes(checkpoint, start, end)
-    if quantization is not None or on_host:
+    if quantization is not None or on_host or layout:
         # Dequantised weights take more memory than the files.
         with torch.device("meta"):
             model = made._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)
@@ -192,7 +203,7 @@ def load_stage(
     )
     use_linear(model)
     to_device(model.requires_grad_(False).eval(), device, on_host)
-    stage = TorchStage(model, plan, start, end)
+    stage = TorchStage(model, plan, start, end, layout)
     if device.type == "cpu":
         use_dense_kernel(model)
         for layer in stage.own_layers.values():

@@ -66,7 +66,7 @@ class Derived:
     def __init__(
         self, parts: Sequence[LazyTensor], shape: list[int], compute: Callable[..., torch.Tensor]
     ) -> None:
-        self.parts, self._shape, self._compute = parts, shape, compute
+        self.parts, self._shape, self.compute = parts, shape, compute
 
     def get_shape(self) -> list[int]:
         return self._shape
@@ -75,7 +75,7 @@ class Derived:
         return self.parts[0].get_dtype()
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        return self._compute(*(part[...] for part in self.parts)).contiguous()[index]
+        return self.compute(*(part[...] for part in self.parts)).contiguous()[index]
 
 
 def is_quantized(tensor: LazyTensor) -> bool:

@@ -5,13 +5,14 @@ Other libraries' kernels for these formats run only on some GPUs.
 
 import copy
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 
 from pxd.executors.checkpoints import as_executor_error
+from pxd.executors.protocol import ModelRefused
 from pxd.weights.quant_config import QuantConfig, hub_config, mlx_config
 from pxd.weights.quantized_weight import QuantizedWeight, mlx_group_size, pack, unpack
 from pxd.weights.reader import find_quantized
@@ -77,6 +78,7 @@ class QuantizedTensor:
 
     def __init__(self, stored: StoredWeight, parts: list[LazyTensor], dtype: torch.dtype) -> None:
         self._stored, self._parts, self._shape = stored, parts, [*stored.shape]
+        self._model_dtype = dtype
         self._dtype = DTYPES[parts[1].get_dtype()] if stored.format == "mlx" else dtype
         self._scale_dtype = {
             "mlx": self._dtype, "int": dtype, "gptq": torch.float32, "bnb4": torch.float32,
@@ -134,6 +136,33 @@ class QuantizedTensor:
         some._parts = [_Rows(part, rows) for part in self._parts]
         some._shape = [rows.stop - rows.start, *self._shape[1:]]
         return some
+
+    def cut(self, axis: int, spans: Sequence[slice]) -> "QuantizedTensor":
+        """Some rows (`axis` -2), or one span of columns (-1), of each matrix, with the same values.
+        Raises `ModelRefused`."""
+        stored, shape = self._stored, [*self._shape]
+        shape[axis] = sum(span.stop - span.start for span in spans)
+        begin, end = spans[0].start, spans[0].stop
+        split_bytes = begin * stored.bits % 8 or end * stored.bits % 8
+        if self.transposed or (axis == -1 and (stored.g_idx is not None or split_bytes)):
+            raise ModelRefused(f"{stored.parts[0]} cannot be cut between its groups")
+
+        def group_size(whole: int) -> int:
+            if axis == -2 or not whole:
+                return whole
+            inside = begin // whole == (end - 1) // whole
+            return end - begin if inside else math.gcd(whole, begin, end)
+
+        def decode(*parts: np.ndarray) -> QuantizedWeight:
+            weight = stored.decode(*parts)
+            if axis == -1:
+                return weight.columns(spans[0], group_size(weight.group_size))
+            return weight.take((..., np.r_[tuple(spans)], slice(None)))
+
+        narrow = stored._replace(
+            shape=tuple(shape), group_size=group_size(stored.group_size), decode=decode
+        )
+        return QuantizedTensor(narrow, self._parts, self._model_dtype)
 
     def __getitem__(self, index: Any) -> torch.Tensor:
         weight = self._read(index)

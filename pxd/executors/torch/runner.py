@@ -2,10 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from typing import Any
 
 import torch
 
+from pxd.executors.group.collective import Collective
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.torch.all_reduce import AllReduce
 from pxd.executors.torch.checksums import checksum, weights_of
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.ops import TorchOps
@@ -81,3 +84,16 @@ class TorchRunner:
 
     def checksums(self) -> Iterator[tuple[str, int]]:
         return ((name, checksum(weight)) for name, weight in self._weights.items())
+
+
+class TorchShardedRunner(TorchRunner):
+    """Implements `pxd.executors.group.collective.ShardedRunner`. On the other ranks of a last
+    stage, `config.last` is false, and `forward` returns hidden states."""
+
+    def __init__(self, stage: TorchStage, *args: Any) -> None:
+        super().__init__(stage, *args)
+        assert stage.layout is not None
+        self.all_reduce = AllReduce(stage.model, stage.layout.summed)
+
+    def set_collective(self, collective: Collective | None) -> None:
+        self.all_reduce.collective = collective

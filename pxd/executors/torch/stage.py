@@ -22,6 +22,7 @@ from pxd.executors.torch.gpu.attention import LayerKernel
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
 from pxd.executors.torch.recurrent import mixers_of
+from pxd.executors.torch.sharding import ShardLayout
 from pxd.executors.torch.split import TorchSplitPlan, find_layers, route
 from pxd.executors.torch.stage_images import images_applied
 from pxd.models.vision import is_vision_tensor
@@ -75,13 +76,16 @@ def stage_class(
     start: int,
     end: int,
     packed: Mapping[str, PackedWeight | PackedExperts],
+    layout: ShardLayout | None = None,
 ) -> type[nn.Module]:
     """Make a model class like `base` that loads only what the stage needs, without the weights that
     are `packed`."""
 
     def make(self: Any, config: Any) -> None:
         base.__init__(self, config)
-        self.stage_boundary = _cut(self, plan, start, end)
+        if layout is not None:
+            layout.narrow(self)
+        self.stage_boundary = _cut(self, plan, start, end, has_lm_head(plan, end, layout))
         modules = dict(self.named_modules())  # without those of other stages
         for name, weight in packed.items():
             parent, _, own = name.rpartition(".")
@@ -91,7 +95,12 @@ def stage_class(
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
 
 
-def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
+def has_lm_head(plan: TorchSplitPlan, end: int, layout: ShardLayout | None) -> bool:
+    """In a group, the other ranks of a last stage end with hidden states, like an earlier stage."""
+    return end == plan.layers and not (layout and layout.rank)
+
+
+def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int, last: bool) -> _Boundary:
     prefix, layers = find_layers(model, plan.layers)
     boundary = _Boundary(layers)
     for number in range(plan.layers):
@@ -109,9 +118,9 @@ def _cut(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Boundary:
             name
             for name in plan.front
             # The last stage's `lm_head` shares its weights.
-            if not (end == plan.layers and tied and model.get_submodule(name) is embedding)
+            if not (last and tied and model.get_submodule(name) is embedding)
         ]
-    if end < plan.layers:
+    if not last:
         # Whole, as the parts of a module that joins residual streams depend on each other's shapes.
         removed += {_outermost(name, prefix) for name in plan.back}
         layers[end - 1].register_forward_hook(_tap(boundary))
@@ -147,9 +156,16 @@ class TorchStage:
     """Layers [start, end) with their weights; the first stage has the embedding, the last
     `lm_head`."""
 
-    def __init__(self, model: Any, plan: TorchSplitPlan, start: int, end: int) -> None:
-        self.model = model
-        self.first, self.last = start == 0, end == plan.layers
+    def __init__(
+        self,
+        model: Any,
+        plan: TorchSplitPlan,
+        start: int,
+        end: int,
+        layout: ShardLayout | None = None,
+    ) -> None:
+        self.model, self.layout = model, layout
+        self.first, self.last = start == 0, has_lm_head(plan, end, layout)
         self.hidden_size, self.vocab_size = plan.hidden_size, plan.vocab_size
         self.input_width, self.output_width = plan.width(start), plan.width(end)
         self.per_layer_size = plan.per_layer_size

@@ -1,6 +1,6 @@
 """Runs a decoder layer on a CPU in float32, with pxd's compiled kernels."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
@@ -31,6 +31,8 @@ class KernelLayer:
             self._head_norms = [(self._queries, _norm(own.q_norm)), (self._keys, _norm(own.k_norm))]
         self._project, self._out = _linear(own.q_proj, own.k_proj, own.v_proj), _linear(own.o_proj)
         self._up, self._down = _linear(mlp.gate_proj, mlp.up_proj), _linear(mlp.down_proj)
+        self.all_reduce: Callable[[np.ndarray], np.ndarray] = lambda whole: whole
+        """In a group, it adds the other ranks' float32 ``(positions, hidden)``."""
 
     def __call__(
         self,
@@ -45,8 +47,9 @@ class KernelLayer:
         for some, norm in self._head_norms:
             heads[:, some] = norm(heads[:, some])
         rotate(heads, self._keys.stop, *_angles(*position_embeddings, self._head_dim))
-        hidden = hidden + self._out(self._attend(heads, past_key_values).reshape(len(hidden), -1))
-        hidden += self._down(silu_and_mul(self._up(self._second_norm(hidden))))
+        attended = self._attend(heads, past_key_values).reshape(len(hidden), -1)
+        hidden = hidden + self.all_reduce(self._out(attended))
+        hidden += self.all_reduce(self._down(silu_and_mul(self._up(self._second_norm(hidden)))))
         return torch.from_numpy(hidden[None])
 
     def _attend(self, heads: np.ndarray, rows: PagedAttention) -> Any:
