@@ -205,6 +205,7 @@ class Node:
             software=software(settings, devices[0]) if devices else "",
             reserved=startup.DAEMON_BYTES,
             max_layers=settings.max_layers,
+            tensor_parallel=settings.tensor_parallel,
             fixed_layers=parse_layers(settings.layers) if settings.layers else None,
             max_requests=settings.max_requests or 0,
             priority=settings.priority,

@@ -105,7 +105,7 @@ def _prepare(
     # MLX runs more architectures. Beside a GPU it would use the CPU, so it is no advice.
     both = settings.executor == "auto" and first.kind == "cpu" and kinds == ("torch",)
     other = "mlx" if both else None
-    environments = [device_environment(device.gpus) for device in devices]
+    environments = [device_environment(device.gpu) for device in devices]
 
     def open_new(kind: str, device: int) -> WorkerExecutor:
         if device >= len(devices):

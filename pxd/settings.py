@@ -316,11 +316,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     tensor_parallel: Annotated[
         int,
         Option(
-            "Tensor parallelism: shard each stage across N GPUs of this machine; with --executor "
-            "sglang only.",
+            "Tensor parallelism: every N GPUs of this machine run their layers as a group, whether "
+            "or not that is faster. With fewer, it joins other machines that have the same --tp.",
             "N",
             min=1,
-            max=64,
+            max=8,
             flag="--tp",
         ),
     ] = 1

@@ -76,8 +76,7 @@ def memory_offer(settings: Settings, device: Device) -> int:
     """What a device may offer. A GPU with memory of its own offers what is free; `with_offers`
     applies `--memory` to it."""
     if device.has_own_memory:
-        ranks = len(device.gpus) or 1
-        free = ranks * (hardware.gpu_memory_free(device.uuid, device.memory // ranks) - GPU_MARGIN)
+        free = hardware.gpu_memory_free(device.uuid, device.memory) - GPU_MARGIN
         return max(free, int(hardware.MIN_MEMORY_SHARE * device.memory))
     total, available = hardware.memory_total(), hardware.memory_available()
     offer = hardware.memory_offer(total, available, settings.memory)

@@ -260,13 +260,8 @@ def build_settings(**options: Any) -> Settings:
         )
     _checked("--announce", parse_announced, settings.announce)
     _checked("--devices", parse_devices, settings.devices)
-    if settings.tensor_parallel > 1:
-        from pxd.executors.backends import KINDS
-
-        able = [name for name, kind in KINDS.items() if kind.supports_tensor_parallel]
-        if settings.executor not in able:
-            which = " or ".join(able)
-            raise UsageError(f"--tp: only --executor {which} can shard a stage across several GPUs")
+    if settings.is_endpoint and settings.tensor_parallel > 1:
+        raise UsageError("--tp: with --memory 0, this machine holds no layers")
     return settings
 
 

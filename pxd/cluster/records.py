@@ -9,7 +9,7 @@ import msgspec
 from pxd.cluster.plans import Epoch
 from pxd.planning.links import GroupPath
 from pxd.units import MAX_LAYERS
-from pxd.wire import MAX_DEVICES, Count, DeviceIndex, Identifier, Name, Reason, Shard
+from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
 
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Timestamp = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
@@ -56,8 +56,8 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     overhead: Count = 0
     """The bytes of `memory` that an executor takes beside its model: its process, or on a GPU with
     memory of its own its context."""
-    gpus: Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)] = ()
-    """Its number among the node's GPUs; several with tensor parallelism."""
+    gpu: Count | None = None
+    """Its number among the node's GPUs."""
     offer: Count = 0
     """The bytes of its memory that the node offers to models."""
     integrated: bool = False
@@ -72,11 +72,11 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def device_labels(devices: Sequence[Device]) -> list[str]:
-    """What people call a node's devices: `cuda:1`, `cuda:0+1`, `cpu`, or `cpu:1` of several."""
+    """What people call a node's devices: `cuda:1`, `cpu`, or `cpu:1` of several."""
     kinds, labels = [device.kind for device in devices], []
     for index, device in enumerate(devices):
         number = str(kinds[:index].count(device.kind)) if kinds.count(device.kind) > 1 else ""
-        number = "+".join(map(str, device.gpus)) or number
+        number = number if device.gpu is None else str(device.gpu)
         labels.append(f"{device.kind}:{number}" if number else device.kind)
     return labels
 
@@ -417,6 +417,9 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The memory of its first device that it needs now to copy or describe a model."""
     max_layers: Count | None = None
     """The maximum number of layers of each model that a device takes; None for no limit."""
+    tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=MAX_RANKS)] = 1
+    """From `--tp`: its devices are to form groups of so many ranks, whether or not that pays. If it
+    has fewer devices, it forms them with other nodes that ask for the same."""
     fixed_layers: tuple[_Layer, _Layer] | None = None
     """The layers [start, end) that it is to hold of each pinned model; end 0 is the model's."""
     max_requests: Count = 0

@@ -32,8 +32,6 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     """Makes it an addition to the kind that measures a node: on these devices it runs the models
     that it can. See `executor_per_model.py`."""
     uses_cpu_beside_gpus: bool = False  # whether it is fast enough there to do so unasked
-    supports_tensor_parallel: bool = False
-    """Whether it can run one stage on several GPUs."""
     needs_torch: bool = True
     reads_mlx_weights: bool = True  # whether it can run the quantised copies that MLX makes
     for_one_model: bool = False  # whether a process that has described a model can run no other
@@ -73,7 +71,6 @@ KINDS = {
         package="pxd.executors.sglang",
         title="SGLang",
         is_preferred_on=_suits_sglang,
-        supports_tensor_parallel=True,
         for_one_model=True,
         reads_mlx_weights=False,
         skips_layers=False,

@@ -31,10 +31,10 @@ class _Measured(msgspec.Struct, frozen=True):
     devices: tuple[Device, ...]
 
 
-def device_environment(gpus: tuple[int, ...], *, required: bool = True) -> dict[str, str]:
-    """The variables with which a process sees only these of the GPUs that the daemon sees. If they
-    are `required`, it fails rather than use the CPU."""
-    listed = _listed_gpus()
+def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, str]:
+    """The variables with which a process sees only this one of the GPUs that the daemon sees, or
+    none. If it is `required`, the process fails rather than use the CPU."""
+    listed, gpus = _listed_gpus(), () if gpu is None else (gpu,)
     entries = map(str, gpus) if listed is None else (listed[n] for n in gpus if n < len(listed))
     # ROCm takes an empty value for none at all.
     visible = dict.fromkeys(_VISIBLE, ",".join(entries) or "-1")
@@ -60,8 +60,7 @@ def _key(settings: Settings) -> str:
     driver = f"driver {hardware.nvidia_driver()}, card {hardware.has_nvidia_card()}"
     return (
         f"{hardware.machine_key()}, {maker} GPUs {gpus}, {driver}, visible {_listed_gpus()}, "
-        f"{settings.devices} in groups of {settings.tensor_parallel}, "
-        f"{settings.executor} of {installed_versions()}"
+        f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
     )
 
 
@@ -77,7 +76,7 @@ def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
     pairs = list(zip(stored, devices, strict=False))
     faster = [replace(old, tflops=new.tflops, bandwidth=new.bandwidth) for old, new in pairs]
     # This start may have done without a GPU that is back by now.
-    if faster and all(old.gpus == new.gpus for old, new in pairs):
+    if faster and all(old.gpu == new.gpu for old, new in pairs):
         _store(settings, (*faster, *stored[len(faster) :]))
 
 
@@ -108,7 +107,7 @@ async def measure_devices(
     except (ExecutorError, ExecutorDied) as error:
         where = f"with --devices {settings.devices}" if named else "on this machine"
         raise StartupError(f"no executor works {where}: {error}") from error
-    devices = _in_groups(found, settings.tensor_parallel, all_needed=bool(named))
+    devices = tuple(found)
     for problem in problems:
         log.warning("%s", problem)
         warn(problem)
@@ -121,7 +120,7 @@ def _gone(settings: Settings, found: Sequence[Device]) -> list[str]:
     """Say so if the last measurement had more GPUs, and the user has hidden none."""
     stored = hardware.load_cached(settings.files.hardware, None, _Measured)
     before, now = (
-        [each.name for each in devices if each.kind in GPU_KINDS for _ in each.gpus or (0,)]
+        [each.name for each in devices if each.kind in GPU_KINDS]
         for devices in (stored.devices if stored else (), found)
     )
     if len(now) >= len(before) or _listed_gpus() is not None:
@@ -140,16 +139,16 @@ async def measure_first(
     """Measure the first GPU, or else the CPU, with the best kind of executor. Also returns why that
     is not a GPU which this machine has. Raises `ExecutorError`."""
     maker = "" if _listed_gpus() == [] else expected_maker()
-    environment, failure = device_environment((0,), required=bool(maker)), ""
+    environment, failure = device_environment(0, required=bool(maker)), ""
     try:
         device = await choose_executor(wanted, timeout=timeout, environment=environment)
     except ExecutorError as error:
         if not maker:
             raise
-        environment, failure = device_environment(()), str(error)
+        environment, failure = device_environment(None), str(error)
         device = await choose_executor(wanted, timeout=timeout, environment=environment)
     if device.kind in GPU_KINDS:
-        return replace(device, gpus=(0,)), ""
+        return replace(device, gpu=0), ""
     if not maker:
         return device, ""
     why, remedy = explain_unused(maker, failure)
@@ -166,13 +165,12 @@ async def _measure(
 ) -> Device:
     """Measure a GPU, or else the CPU, with the executor of the devices `before`, or the best one.
     The result is the CPU if there is no such GPU and it is not `required`."""
-    gpus = () if gpu is None else (gpu,)
-    environment = device_environment(gpus, required=required)
+    environment = device_environment(gpu, required=required)
     if before:
         device = await measure_device(kind=before[0].executors[0], environment=environment)
     else:
         device = await choose_executor(settings.executor, environment=environment)
-    return replace(device, gpus=gpus) if device.kind in GPU_KINDS else device
+    return replace(device, gpu=gpu) if device.kind in GPU_KINDS else device
 
 
 async def _named(settings: Settings, gpus: tuple[int, ...], cpus: int) -> list[Device]:
@@ -180,7 +178,7 @@ async def _named(settings: Settings, gpus: tuple[int, ...], cpus: int) -> list[D
     for gpu in gpus:
         try:
             found.append(await _measure(settings, gpu, found))
-            if not found[-1].gpus:
+            if found[-1].gpu is None:
                 raise ExecutorError(f"it finds only {found[-1].kind}")
         except ExecutorError as error:
             raise ExecutorError(
@@ -199,7 +197,7 @@ async def _all(settings: Settings) -> tuple[list[Device], list[str]]:
     """All devices that work, and why others do not."""
     first, unused = await measure_first(settings.executor)
     found, problems = [first], [unused] if unused else []
-    if not first.gpus or not first.has_own_memory:
+    if first.gpu is None or not first.has_own_memory:
         return found, problems
     listed = _listed_gpus()
     count = min(len(hardware.find_gpus()[1] if listed is None else listed), MAX_DEVICES - 1)
@@ -216,27 +214,3 @@ async def _all(settings: Settings) -> tuple[list[Device], list[str]]:
         if gpu is None or device.has_own_memory:
             found.append(device)
     return found, problems
-
-
-def _in_groups(devices: list[Device], ranks: int, *, all_needed: bool) -> tuple[Device, ...]:
-    """Make one device of every `ranks` GPUs, which have equal shares of a stage. Adding up their
-    speeds is the best case; stages measure their real one."""
-    gpus = [device for device in devices if device.gpus]
-    if left := len(gpus) % ranks:
-        problem = f"--tp {ranks} needs GPUs in groups of {ranks}, but there are {len(gpus)}"
-        if all_needed or left == len(gpus):
-            raise StartupError(problem)
-        log.warning("%s, so the last %d are not used", problem, left)
-    groups = (gpus[first : first + ranks] for first in range(0, len(gpus) - left, ranks))
-    combined = (
-        replace(
-            group[0],
-            gpus=tuple(number for device in group for number in device.gpus),
-            memory=ranks * min(device.memory for device in group),
-            overhead=ranks * max(device.overhead for device in group),
-            tflops=ranks * min(device.tflops for device in group),
-            bandwidth=ranks * min(device.bandwidth for device in group),
-        )
-        for group in groups
-    )
-    return (*combined, *(device for device in devices if not device.gpus))

@@ -54,7 +54,7 @@ def test_the_command_line_beats_the_file_and_the_file_the_defaults(
         (("mdns", "perhaps"), "mdns: 'perhaps' is not true or false"),
         (("executor", "cuda"), "executor: 'cuda' is not auto or mlx or torch or sglang"),
         (("http", "a b"), "not HOST:PORT"),
-        (("tp", "2"), "only --executor sglang"),
+        (("tp", "9"), "not between 1 and 8"),
         (("join", "pxd1"), "there is no setting 'join'"),
         (("model", "demo"), "`pxd models use` chooses one"),
     ],

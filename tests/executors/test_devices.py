@@ -91,7 +91,7 @@ def box(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Box:
         ({"devices": "cpu,cpu", "memory": 3}, {"cpu:0": 1.5, "cpu:1": 1.5}),
         ({"executor": "mlx"}, {"cpu": 48}),
         ({"executor": "sglang"}, {"cuda:0": 24, "cuda:1": 12}),
-        ({"executor": "sglang", "tensor_parallel": 2}, {"cuda:0+1": 24}),
+        ({"executor": "sglang", "tensor_parallel": 2}, {"cuda:0": 24, "cuda:1": 12}),
     ],
     ids=str,
 )
@@ -120,7 +120,6 @@ def test_a_gpu_offers_what_its_driver_says_is_free(
     [
         ({"devices": "cuda:0,cuda:2"}, "with --devices cuda:0,cuda:2: there is no GPU 2"),
         ({"devices": "cuda:0,cpu", "memory": 24}, "leaves nothing for the CPU"),
-        ({"executor": "sglang", "tensor_parallel": 4}, "groups of 4, but there are 2"),
     ],
     ids=str,
 )
@@ -219,7 +218,7 @@ async def test_executors_see_only_gpus_that_the_user_has_listed(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     found = await measure_devices(box.settings())
-    assert [device_environment(device.gpus) for device in found] == [
+    assert [device_environment(device.gpu) for device in found] == [
         {"CUDA_VISIBLE_DEVICES": each, "HIP_VISIBLE_DEVICES": each, REQUIRED: "1" * (each != "-1")}
         for each in seen
     ]
@@ -231,7 +230,7 @@ def test_an_executor_that_finds_no_gpu_does_not_take_the_cpu(
 ) -> None:
     if sys.platform == "darwin" or hardware.gpu_maker():
         pytest.skip("this machine has a GPU")
-    monkeypatch.setenv(REQUIRED, device_environment((0,))[REQUIRED])
+    monkeypatch.setenv(REQUIRED, device_environment(0)[REQUIRED])
     spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=1)
     with pytest.raises(GpuUnusable, match="finds no GPU"):
         Backend(kind).engine().load(spec, lambda _: None)

@@ -527,7 +527,6 @@ class StageRunner:
             memory_limit=memory_limit,
             offload_bytes=0 if self.drafts else settings.kv_offload_bytes,
             offload_directory=str(settings.files.kv_offload),
-            tensor_parallel=settings.tensor_parallel,
         )
         info = await executor.load(
             spec, lambda done: self._progress(FETCH_SHARE + done * (1 - FETCH_SHARE))

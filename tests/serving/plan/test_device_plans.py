@@ -35,7 +35,7 @@ from tests.serving.plan.leader import GIB, Leader, Models, description
 
 def box(*gpus: float, cpu: float = 0) -> tuple[Device, ...]:
     devices = [
-        Device(kind="cuda", name="RTX", gpus=(n,), offer=int(gib * GIB), tflops=80, bandwidth=900)
+        Device(kind="cuda", name="RTX", gpu=n, offer=int(gib * GIB), tflops=80, bandwidth=900)
         for n, gib in enumerate(gpus)
     ]
     host = Device(name="Xeon", offer=int(cpu * GIB), tflops=1, bandwidth=50)
