@@ -95,6 +95,13 @@ class StagePlan(msgspec.Struct, frozen=True):
         """All devices that it runs on, in rank order; one unless it is a group."""
         return RankPlan(self.node, self.device, self.share or 1, self.kv_bytes), *self.other_ranks
 
+    def on_rank(self, rank: int) -> "StagePlan":
+        """The same layers with a rank's node, device and `kv_bytes`, and without the others."""
+        own = self.ranks[rank]
+        return msgspec.structs.replace(
+            self, node=own.node, device=own.device, kv_bytes=own.kv_bytes, share=0, other_ranks=()
+        )
+
     def shard(self, rank: int) -> Shard | None:
         """What a rank loads; None unless it is a group."""
         return Shard(rank, tuple(each.share for each in self.ranks)) if self.other_ranks else None
@@ -132,6 +139,11 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     def nodes(self) -> frozenset[str]:
         """All nodes that it needs, including those of other ranks."""
         return frozenset(rank.node for stage in self.stages for rank in stage.ranks)
+
+    def stage_on(self, node: str, device: int) -> int:
+        """The index of the stage that has a rank on a device. Raises `ValueError` if none has."""
+        on = [[(rank.node, rank.device) for rank in stage.ranks] for stage in self.stages]
+        return [(node, device) in ranks for ranks in on].index(True)
 
     @property
     def chain(self) -> Chain:

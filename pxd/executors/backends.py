@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     # The daemon needs neither.
     from pxd.executors.encoder_engine import EncoderEngine
     from pxd.executors.engine import Engine
+    from pxd.executors.group.shard_engine import ShardEngine
 
 
 class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,6 +92,12 @@ class Backend:
     def __init__(self, kind: str) -> None:
         check_kind(kind)
         self.kind = kind
+
+    def shard_engine(self, report: Report) -> "ShardEngine":
+        """Like `engine`, for a rank of a group."""
+        from pxd.executors.group.shard_engine import ShardEngine
+
+        return ShardEngine(self._load("loader:load_runner"), report)
 
     def engine(self, report: Report = lambda _: None) -> "Engine":
         """Make an engine. It may call `report` from any thread, once for every finished copy."""

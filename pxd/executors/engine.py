@@ -159,10 +159,13 @@ class Engine:
                 return () if runner.config.last else (Tensor("i32", (0,)), b"")
             return self._execute(runner, step, body)
         except Exception as error:
-            lost = self._discard(runner, step)
-            log.exception("step %d failed", step.step)
-            reason = f"{self._layers}: {type(error).__name__}: {error}"
-            raise StepRejected(code_of(error), reason, lost) from error
+            raise self._rejection(runner, step, error) from error
+
+    def _rejection(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
+        lost = self._discard(runner, step)
+        log.error("step %d failed", step.step, exc_info=error)
+        reason = f"{self._layers}: {type(error).__name__}: {error}"
+        return StepRejected(code_of(error), reason, lost)
 
     def release(self, requests: Collection[int]) -> None:
         """Free requests; unknown ones are ignored."""
@@ -263,11 +266,15 @@ class Engine:
         if self._async is not None:
             self._async.cancel()
 
-    def _start_session(self, runner: ModelRunner, step: Step) -> None:
+    def _end_session(self, runner: ModelRunner) -> None:
+        self._session = _NO_SESSION
         self._requests.clear()
         self._replays.clear()
         self._checkpoints.clear()
         runner.kv_cache.clear()
+
+    def _start_session(self, runner: ModelRunner, step: Step) -> None:
+        self._end_session(runner)
         if self._offloader is not None:
             self._offloader.report_contents(step)
         self._session = step.session
@@ -358,8 +365,11 @@ class Engine:
         images = BatchImages.of(rows, spans, self.encoded_images if runner.config.first else None)
         return ForwardBatch.build(rows, tables, inputs, body, pooled, images)
 
+    def _pools(self, runner: ModelRunner) -> bool:
+        return runner.config.last
+
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
-        cache, rows = runner.kv_cache, step.rows if runner.config.last else ()
+        cache, rows = runner.kv_cache, step.rows if self._pools(runner) else ()
         pooled = {row.request for row in rows if self._requests[row.request].is_pooled}
         forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
         if cache.spec.state_bytes:

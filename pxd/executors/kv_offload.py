@@ -50,6 +50,7 @@ def open_offloader(
         else:
             model = spec.variant.identify(spec.fingerprint)
             key = f"{pxd.__version__} {model} {spec.start} {spec.end} {block.layout}"
+            key += f" {spec.shard}" if spec.shard else ""
             file = SlotFile.on_disk(Path(spec.offload_directory), key, slots, block.nbytes)
     except (CannotOffload, OSError) as error:
         log.warning("no KV offloading: %s", error)

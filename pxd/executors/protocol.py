@@ -14,6 +14,7 @@ from pxd.planning.model import NO_SHARDING, Refusals, Sharding
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,
+    CollectiveKind,
     Count,
     Logprobs,
     ModelVariant,
@@ -62,6 +63,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     # For the offloading file; unused if the device has its own memory, as the host's is used then.
     offload_directory: str = ""
     shard: Shard | None = None  # None unless the stage is a group
+    collective: CollectiveKind = "tls"  # with which that group will add up its results
     tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1  # GPUs that share the stage
 
     @property

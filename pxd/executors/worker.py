@@ -21,6 +21,7 @@ from pxd.executors.backends import KINDS, Backend
 from pxd.executors.encoder_engine import EncoderEngine
 from pxd.executors.encoder_files import is_encoder
 from pxd.executors.engine import Engine
+from pxd.executors.group.membership import GroupMembership
 from pxd.executors.heartbeat import Heartbeat
 from pxd.executors.image_thread import ImageThread
 from pxd.executors.protocol import (
@@ -42,9 +43,12 @@ from pxd.executors.worker_messages import (
     Command,
     Describe,
     Described,
+    Done,
     EncodeImageInputs,
     Failed,
     ImageEncoded,
+    JoinGroup,
+    LeaveGroup,
     Load,
     Loaded,
     LoadProgress,
@@ -83,9 +87,11 @@ PROCESS_GROWTH = 32 << 20
 """What a process takes more when it serves: mostly the pages of libraries that steps use."""
 OVERHEAD_STEP = 8 << 20
 
+_Request = Load | Resize | ReadMemory | Describe | Measure | JoinGroup | LeaveGroup
+
 
 def run_step(
-    engine: Engine | EncoderEngine, step: Step, body: Buffer
+    engine: Engine | EncoderEngine | GroupMembership, step: Step, body: Buffer
 ) -> tuple[Sampled | Nack | Step, Buffer]:
     """Run a step and make its reply. Never raises because of a step's content."""
     try:
@@ -159,13 +165,13 @@ class Worker:
         self._self_check: SelfCheck | None = None
         self._heartbeat: Heartbeat | None = None
         self._images: ImageThread | None = None
+        self._group: GroupMembership | None = None
 
     def run(self) -> None:
         """Serve until the daemon closes the socket. Its bugs may raise `WireError` or
         `ExecutorError`."""
         while True:
-            if self._heartbeat is not None:
-                self._heartbeat.run_until(self._frames.wait)
+            self._wait_for_command()
             try:
                 command, body = self._frames.receive()
             except EOFError:
@@ -185,9 +191,24 @@ class Worker:
                 if self._self_check is not None:
                     self._self_check.begin_at(command.layer)
             elif isinstance(command, Check):
-                self._frames.send(self._self_check.advance() if self._self_check else Checked())
+                checked = self._self_check.advance() if self._self_check else Checked()
+                self._frames.send(checked)
+                if checked.fault and self._group is not None:
+                    self._group.leave("it failed a self-check")
             else:
                 self._frames.send(self._reply_to(command))
+
+    def _wait_for_command(self) -> None:
+        """In a group, run the steps of rank 0 meanwhile."""
+        while True:
+            if self._heartbeat is not None:
+                self._heartbeat.run_until((self._group or self._frames).wait)
+            if self._group is None or not self._group.is_linked:
+                return
+            if self._group.serve() and self._heartbeat is not None:
+                self._heartbeat.extend()
+            if self._frames.wait(0):
+                return
 
     def _step(self, step: Step, body: Buffer) -> tuple[Sampled | Nack | Step, Buffer]:
         fault = self._self_check.fault if self._self_check else ""
@@ -200,7 +221,7 @@ class Worker:
                 reason=fault or "no layers are loaded",
             )
             return nack, b""
-        return run_step(self._engine, step, body)
+        return run_step(self._group or self._engine, step, body)
 
     def _encode_image(self, command: EncodeImageInputs, body: Buffer) -> None:
         if self._images is None:
@@ -208,7 +229,7 @@ class Worker:
         else:
             self._images.submit(command, body)
 
-    def _reply_to(self, command: Load | Resize | ReadMemory | Describe | Measure) -> WorkerReply:
+    def _reply_to(self, command: _Request) -> WorkerReply:
         try:
             return self._execute(command)
         except ExecutorError as error:
@@ -219,7 +240,7 @@ class Worker:
             log.exception("%s failed", type(command).__name__)
             return Failed(f"{type(error).__name__}: {error}"[:REASON_CHARACTERS])
 
-    def _execute(self, command: Load | Resize | ReadMemory | Describe | Measure) -> WorkerReply:
+    def _execute(self, command: _Request) -> WorkerReply:
         match command:
             case Load(spec):
                 self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
@@ -236,19 +257,31 @@ class Worker:
                 _try_chat(Path(path))
                 memory.release()
                 return Described(description)
+            case JoinGroup() | LeaveGroup():
+                if self._group is None:
+                    raise ExecutorError("no shard is loaded")
+                if isinstance(command, JoinGroup):
+                    self._group.join(command)
+                else:
+                    self._group.leave()
+                return Done()
             case Measure():
                 return Measured(self._measure())
 
     def _load(self, spec: LoadSpec) -> StageInfo:
         if is_encoder(Path(spec.path)):
             return self._load_encoder(spec)
+        group = None
+        if spec.shard is not None and self._self_check is None:
+            self._engine = self._backend.shard_engine(self._frames.send)
+            group = GroupMembership(self._engine, self._frames)
         engine = self._engine_or_new()
         if isinstance(engine, EncoderEngine):
             raise ExecutorError("this process already holds a stage; start another process")
         memory.release()
         with memory.unpooled():
             info = engine.load(spec, self._progress)
-        self._self_check = SelfCheck(engine, spec.start)
+        self._self_check, self._group = SelfCheck(engine, spec.start), group
         if engine.runner is not None and engine.runner.config.needs_heartbeat:
             self._heartbeat = Heartbeat(engine.runner.ops)
         if engine.runner is not None and (encode := engine.runner.config.encode_image):

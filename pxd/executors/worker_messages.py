@@ -2,7 +2,8 @@
 
 The daemon sends commands. The worker runs them strictly in order and sends exactly one reply to
 each, except `SetWireQuant` and `SkipTo`, which have none; `LoadProgress` frames may come before the
-reply to `Load`, and `CopyDone` and `OffloadedBlocks` at any time. `EncodeImageInputs` runs beside
+reply to `Load`, and `CopyDone`, `OffloadedBlocks` and `GroupEvent`s at any time.
+ `EncodeImageInputs` runs beside
 later commands, so its reply may come at any time, too. The first command
 that names a model confines the worker to that model's files.
 """
@@ -16,11 +17,14 @@ from pxd.executors.protocol import CacheSize, LoadSpec, MemoryReport, ModelDescr
 from pxd.wire import (
     DEFAULT_VARIANT,
     ActivationQuant,
+    CollectiveKind,
     CopyDone,
     Count,
     ImageDigest,
+    LinkSpec,
     ModelVariant,
     Nack,
+    NackCode,
     OffloadedBlocks,
     Reason,
     Sampled,
@@ -76,6 +80,37 @@ class EncodeImageInputs(SizedHeader, frozen=True, tag="encode-image", kw_only=Tr
 
     key: ImageDigest
     keep: tuple[ImageDigest, ...]
+
+
+class JoinGroup(msgspec.Struct, frozen=True, tag="join-group"):
+    """Join the other ranks, over the sockets that come with this frame. From then on, rank 0
+    repeats its steps to the others. A step for another rank breaks the group."""
+
+    link: LinkSpec
+    collective: CollectiveKind
+    is_last: bool  # the group is the last stage of its pipeline
+
+
+class LeaveGroup(msgspec.Struct, frozen=True, tag="leave-group"):
+    """Close the link, if there is one, and drop all KV."""
+
+
+class Done(msgspec.Struct, frozen=True, tag="done"):
+    pass
+
+
+class Following(msgspec.Struct, frozen=True, tag="following"):
+    """Sent about once a second while rank 0 has this rank run steps."""
+
+
+class GroupBroke(msgspec.Struct, frozen=True, tag="group-broke"):
+    """The worker has left its group by itself."""
+
+    reason: Reason
+    own_failure: NackCode | None = None  # None if another rank or the link is at fault
+
+
+GroupEvent = Following | GroupBroke
 
 
 class ImageEncoded(msgspec.Struct, frozen=True, tag="image-encoded"):
@@ -137,6 +172,8 @@ Command = (
     | Describe
     | Measure
     | EncodeImageInputs
+    | JoinGroup
+    | LeaveGroup
 )
 WorkerReply = (
     LoadProgress
@@ -153,6 +190,8 @@ WorkerReply = (
     | Described
     | Measured
     | Failed
+    | Done
+    | GroupEvent
 )
 
 command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)

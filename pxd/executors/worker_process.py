@@ -44,9 +44,13 @@ from pxd.executors.worker_messages import (
     Command,
     Describe,
     Described,
+    Done,
     EncodeImageInputs,
     Failed,
+    GroupEvent,
     ImageEncoded,
+    JoinGroup,
+    LeaveGroup,
     Load,
     Loaded,
     LoadProgress,
@@ -85,6 +89,7 @@ log = logging.getLogger("pxd.executors")
 
 REPLY_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 1.0
+OVERDUE = 0.8
 CHECK_TOKENS = 16
 """A slice of a self-check may take as long as a step of this many tokens."""
 
@@ -206,6 +211,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._died = trio.Event()
         self._closing = False
         self._hang = ""
+        self.on_group_event: Callable[[GroupEvent], None] = lambda _: None
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
         )
@@ -266,6 +272,14 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def memory(self) -> MemoryReport:
         return (await self._request(ReadMemory(), Memory, positions=1)).report
+
+    async def join_group(self, command: JoinGroup, sockets: Sequence[socket.socket]) -> None:
+        """The worker gets copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
+        await self._request(command, Done, sockets=sockets)
+
+    async def leave_group(self) -> None:
+        """Return when all earlier commands are over. Raises `ExecutorError` and `ExecutorDied`."""
+        await self._request(LeaveGroup(), Done)
 
     async def encode_image(
         self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
@@ -390,6 +404,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 if isinstance(reply, ImageEncoded) and self._image is not None:
                     self._end_image(reply)
                     continue
+                if isinstance(reply, GroupEvent):
+                    self.on_group_event(reply)
+                    continue
                 if not self._pending:
                     return "it sent an unexpected reply"
                 self._silence = 0.0
@@ -451,6 +468,24 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     @property
     def hung(self) -> bool:
         return bool(self._hang)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has died or was killed; `wait_died` may not have returned yet."""
+        return self._child.ended or self.hung
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._child.is_stopped
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it will soon count as hung."""
+        return bool(self._pending) and self._silence > OVERDUE * self._limit_of(self._pending[0])
+
+    def kill_as_hung(self, why: str) -> None:
+        self._hang = self._hang or why
+        self._child.kill()
 
     def _limit_of(self, call: _Call | _StepCall) -> float:
         if call.positions is None:

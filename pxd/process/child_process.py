@@ -115,6 +115,15 @@ class ChildProcess:
             return 0
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether a signal or a debugger has suspended it."""
+        try:
+            status = psutil.Process(self.pid).status()
+        except psutil.Error:
+            return False
+        return status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+
+    @property
     def signal(self) -> int:
         """The number of the signal that ended it; 0 if none did."""
         return max(0, -(self._process.returncode or 0))

@@ -115,6 +115,10 @@ class FrameSocket(Generic[HeaderT]):
                 self._connection.sendall(data)
                 self._connection.sendall(body)
 
+    def fileno(self) -> int:
+        """For polls of several sockets. They do not show what has been read ahead; `wait` does."""
+        return self._connection.fileno()
+
     def close(self) -> None:
         self._incoming.close()
         self._connection.close()

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.runner import ModelRunner
+from pxd.wire import Buffer, CollectiveKind, LinkSpec
 
 
 class GroupBroken(Exception):
@@ -28,10 +29,33 @@ class Collective(Protocol):
 class ShardedRunner(ModelRunner, Protocol):
     """A runner that was loaded with `LoadSpec.shard`.
 
-    It has the same inputs and hidden states as the whole stage. Only rank 0 returns logits. The
-    number and order of its all-reduces depend only on the batch, never on the device or on trials.
+    It has the same inputs and hidden states as the whole stage. Only rank 0 returns logits: on the
+    others, `config.last` is false. Nobody reads their output, so `forward` must have started all
+    its all-reduces when it returns. Their number and order depend only on the batch, never on the
+    device or on trials.
     """
 
     def set_collective(self, collective: Collective | None) -> None:
         """Without one, as after loading, each rank computes alone: its results mean nothing, but
         serve for trials and self-checks."""
+
+
+class Messenger(Protocol):
+    """Carries messages between ranks. Both methods raise `GroupBroken`."""
+
+    def send(self, *parts: Buffer, to: int | None = None) -> None: ...
+
+    def receive(self, rank: int, limit: int) -> bytearray: ...
+
+
+@runtime_checkable
+class NativeCollectiveRunner(ShardedRunner, Protocol):
+    """A runner whose backend brings a collective of its own, such as NCCL."""
+
+    def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
+        """Connect with the other ranks, which are in the same call. `spec` has their addresses, and
+        `link` can carry whatever else they need. The result is passed to `set_collective`.
+
+        It is called at most once in a process. This call and the all-reduces may hang for ever:
+        when the group breaks, the daemon kills the process. Raises `ExecutorError`.
+        """

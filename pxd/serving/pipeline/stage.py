@@ -41,7 +41,18 @@ from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
 from pxd.serving.readiness import readiness
 from pxd.settings import Settings
 from pxd.units import layer_range
-from pxd.wire import ActivationQuant, Buffer, Nack, NackCode, Sampled, Step, Tensor, ToHead
+from pxd.wire import (
+    ActivationQuant,
+    Buffer,
+    CollectiveKind,
+    Nack,
+    NackCode,
+    Sampled,
+    Shard,
+    Step,
+    Tensor,
+    ToHead,
+)
 
 log = logging.getLogger("pxd.serving.stage")
 
@@ -69,9 +80,9 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
 _Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
 WeightsKey = tuple[str, str, int, int]
 """A stage's model name and variant id, its first layer, and the layer after its last."""
-LoadedKey = tuple[int, int, WeightsKey]
-"""A stage's device, its `host_layers` and its weights. Stages that agree in these differ only in
-their pipelines."""
+LoadedKey = tuple[int, int, WeightsKey, Shard | None, CollectiveKind]
+"""A stage's device, its `host_layers`, its weights and, in a group, its shard of them and what it
+is loaded for. Stages that agree in these differ only in their pipelines."""
 OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExecutor]]
 """Provides an executor for the model in a directory, on a device of this node, of a kind."""
 
@@ -80,8 +91,8 @@ def weights_of(model: ModelPlan, stage: StagePlan) -> WeightsKey:
     return model.name, model.variant_id, stage.start, stage.end
 
 
-def loaded_by(model: ModelPlan, stage: StagePlan) -> LoadedKey:
-    return stage.device, stage.host_layers, weights_of(model, stage)
+def loaded_by(model: ModelPlan, stage: StagePlan, shard: Shard | None) -> LoadedKey:
+    return stage.device, stage.host_layers, weights_of(model, stage), shard, stage.collective
 
 
 class StageContext(ABC):
@@ -143,17 +154,27 @@ class StageRunner:
     """
 
     def __init__(
-        self, host: StageContext, model: ModelPlan, pipeline: PipelinePlan, stage: StagePlan
+        self,
+        host: StageContext,
+        model: ModelPlan,
+        pipeline: PipelinePlan,
+        stage: StagePlan,
+        shard: Shard | None = None,
     ) -> None:
+        """In a group, `stage` has the node, device and `kv_bytes` of this rank."""
         self._host = host
-        self.stage = stage
+        self.stage, self.shard = stage, shard
+        self.leads = shard is None or shard.rank == 0
+        """Whether it takes steps and passes on their results."""
+        self.is_first = self.leads and stage.start == 0
         self.cancel_scope = trio.CancelScope()
         self.finished = trio.Event()
         self.within_budget = trio.Event()
         """Set unless the KV cache may still hold more than `stage.kv_bytes`."""
         self.within_budget.set()
         self._budget_changed = trio.Event()
-        self._must_reload = False
+        self._must_reload = ""  # why, for people
+        self._has_loaded = False
         self.timings = StageTimings()
         self._executor: WorkerExecutor | None = None
         self._slots = trio.Semaphore(MAX_IN_FLIGHT)
@@ -180,6 +201,7 @@ class StageRunner:
             device=stage.device,
             start=stage.start,
             end=stage.end,
+            shard=shard,
             state="loading",
         )
         self.bind(model, pipeline)
@@ -199,20 +221,20 @@ class StageRunner:
 
     @property
     def loaded(self) -> LoadedKey:
-        return loaded_by(self.model, self.stage)
+        return loaded_by(self.model, self.stage, self.shard)
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
         nodes = [stage.node for stage in pipeline.stages]
-        index = [stage.offer for stage in pipeline.stages].index(self.stage.offer)
+        index = pipeline.stage_on(self.stage.node, self.stage.device)
         self.model, self.pipeline = model, pipeline
-        self.sender = nodes[index - 1] if index else self.stage.node
-        self._next = nodes[index + 1] if index + 1 < len(nodes) else None
+        self.sender = (nodes[index - 1] if index else self.stage.node) if self.leads else None
+        self._next = nodes[index + 1] if self.leads and index + 1 < len(nodes) else None
         self._next_device = pipeline.stages[index + 1].device if self._next else 0
         self._sends_out = self._next not in (None, self.stage.node)
         self._quant = self._choose_quant()
         self._skip(pipeline.stages[index - 1].end - self.stage.start if index else 0)
-        untested = self._host.requires_self_test and self.stage.start == 0 and not model.resumes
+        untested = self._host.requires_self_test and self.is_first and not model.resumes
         # Metrics of the whole pipeline say nothing about another pipeline.
         self.set(
             pipeline=pipeline.id,
@@ -282,7 +304,7 @@ class StageRunner:
             not_finite=self._not_finite,
             kv_pressure=head.kv.pressure if head.kv else 0,
             stalled=head.stalled,
-            requests=head.running + head.waiting if retires and self.stage.start == 0 else None,
+            requests=head.running + head.waiting if retires and self.is_first else None,
         )
         self._check_if_due()
         now = trio.current_time()
@@ -315,9 +337,7 @@ class StageRunner:
             return
         if step.rows:
             # Before the step: after a long pause, a check should precede the first token.
-            self._checks.used()
-            self.used_at = trio.current_time()
-            self._check_if_due()
+            self._used()
         if step.store is not None:
             self._checks.offloaded(trio.current_time())
         self._latest = step
@@ -329,6 +349,11 @@ class StageRunner:
                 self._executor.set_wire_quant(self._quant)
                 self._sent_quant = self._quant
             self._executor.submit(step, body, self._take)
+
+    def _used(self) -> None:
+        self._checks.used()
+        self.used_at = trio.current_time()
+        self._check_if_due()
 
     async def commit_offloaded(self) -> None:
         """Run a self-check now if offloaded KV blocks need one to outlive the process."""
@@ -368,15 +393,18 @@ class StageRunner:
         step, arrived = self._running.popleft()
         now = trio.current_time()
         if isinstance(result, Nack):
-            self._out_of_memory += result.code == "out-of-memory"
-            self._not_finite += result.code == "not-finite"
-            if result.code in ("executor-failed", "not-finite"):
-                # The request may be the cause. Only a failed check restarts the executor.
-                self._checks.step_failed()
+            self._step_failed(result.code)
         elif not isinstance(result, ExecutorError) and not self._host.has_encoded_since(arrived):
             self.timings.add(step.rows, now - max(arrived, self._idle_since))
         self._idle_since = now
         self._send_result.send_nowait((step, result))
+
+    def _step_failed(self, code: NackCode) -> None:
+        self._out_of_memory += code == "out-of-memory"
+        self._not_finite += code == "not-finite"
+        if code in ("executor-failed", "not-finite"):
+            # The request may be the cause. Only a failed check restarts the executor.
+            self._checks.step_failed()
 
     async def run(self) -> None:
         """Serve until `cancel_scope` is cancelled."""
@@ -390,7 +418,7 @@ class StageRunner:
     async def _keep_running(self) -> None:
         deaths = 0
         while True:
-            began, self._selection = trio.current_time(), None
+            began, self._selection, self._has_loaded = trio.current_time(), None, False
             try:
                 await self._load_and_serve()
                 continue
@@ -411,7 +439,7 @@ class StageRunner:
                 died, reason, pause = False, f"{type(error).__name__}: {error}", RETRY_FAILED_S
             what = f"its executor died: {reason}" if died and not self._fault else reason
             self._count_failure(what, died=died)
-            if self._has_fallback and self.report.state != "ready":
+            if self._has_fallback and not self._has_loaded:
                 self._fault, deaths = "", 0
                 self.set(progress=0.0)
                 continue
@@ -453,8 +481,7 @@ class StageRunner:
     def _count_failure(self, what: str, *, died: bool) -> None:
         name, now, backoff = self.model.name, trio.current_time(), self._host.backoff
         if self._selection is not None:
-            loaded = self.report.state == "ready"
-            self._host.selector.failed(name, self._selection, what, loaded=loaded)
+            self._host.selector.failed(name, self._selection, what, loaded=self._has_loaded)
         if self._fault:
             self._host.cluster.faults.add(name, "self-check", what)
         if self._has_fallback:
@@ -488,7 +515,7 @@ class StageRunner:
             self.within_budget.set()
         self.set(state="loading", progress=0.0, kv_tokens=0)
         for step in self._take_lost_steps():
-            await self._nack(step, "not-ready", "it loads again, with a smaller KV cache")
+            await self._nack(step, "not-ready", f"it loads again, {self._must_reload}")
 
     def _select_executor(self) -> Selection:
         host, index = self._host, self.stage.device
@@ -513,7 +540,7 @@ class StageRunner:
 
     async def _serve(self, executor: WorkerExecutor, selection: Selection, fetched: Path) -> None:
         """Load the layers and serve until the executor dies, which raises `ExecutorDied`. Returns
-        if its KV cache can shrink only by loading them again."""
+        if they must be loaded again, though nothing has failed here."""
         settings, (working_bytes, memory_limit) = self._host.settings, self._memory()
         spec = LoadSpec(
             path=str(fetched),
@@ -527,6 +554,8 @@ class StageRunner:
             memory_limit=memory_limit,
             offload_bytes=0 if self.drafts else settings.kv_offload_bytes,
             offload_directory=str(settings.files.kv_offload),
+            shard=self.shard,
+            collective=self.stage.collective,
         )
         info = await executor.load(
             spec, lambda done: self._progress(FETCH_SHARE + done * (1 - FETCH_SHARE))
@@ -539,7 +568,8 @@ class StageRunner:
         if expected is not None and (fault := difference(info.baseline, expected)):
             self._fault = fault
             raise ExecutorDied(FAILED_CHECK + fault)
-        self._executor, self._sent_quant, self._must_reload = executor, None, False
+        self._executor, self._sent_quant, self._must_reload = executor, None, ""
+        self._has_loaded = True
         self._checks = CheckSchedule(trio.current_time())
         self._hidden_bytes = info.hidden_bytes
         if self.report.skipped:
@@ -551,7 +581,7 @@ class StageRunner:
         if info.warning:
             log.warning("%s is served, but %s", self.model.name, info.warning)
         self.set(
-            state="ready",
+            **self._state_when_loaded(),
             # Until its test is over, a warning from the first stage would mean that it failed. What
             # the test has found is true after a restart, too.
             warning="" if self.report.untested else self.report.warning or info.warning,
@@ -570,13 +600,10 @@ class StageRunner:
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,
             kv_kept=0,
-            reason="",
         )
         async with trio.open_nursery() as nursery:
             self._serving = nursery.cancel_scope
-            nursery.start_soon(self._forward_results)
-            nursery.start_soon(self._report_offload, executor)
-            nursery.start_soon(self._watch_memory, executor)
+            self._start_tasks(nursery, executor)
             size = CacheSize(info.kv_tokens, info.max_requests, clipped=info.clipped)
             nursery.start_soon(self._follow_budget, executor, spec.kv_bytes, size)
             death = await executor.wait_died()
@@ -586,6 +613,15 @@ class StageRunner:
             raise ExecutorDied(FAILED_CHECK + self._fault)
         if not self._must_reload:
             raise ExecutorDied(death)
+
+    def _state_when_loaded(self) -> dict[str, str]:
+        return {"state": "ready", "reason": ""}
+
+    def _start_tasks(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
+        """Start what runs as long as the executor serves."""
+        nursery.start_soon(self._forward_results)
+        nursery.start_soon(self._report_offload, executor)
+        nursery.start_soon(self._watch_memory, executor)
 
     async def _follow_budget(
         self, executor: WorkerExecutor, kv_bytes: int, size: CacheSize
@@ -610,7 +646,7 @@ class StageRunner:
                 return  # `_serve` notices it too.
             except ExecutorError as error:
                 log.warning("stage %s loads again: %s", self._label(), error)
-                self._must_reload = True
+                self._must_reload = "with a smaller KV cache"
                 self._serving.cancel()
                 return
             self._idle_since = trio.current_time()

@@ -11,6 +11,7 @@ from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.source import ModelSource
+from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import (
     HeadReport,
@@ -56,6 +57,7 @@ class StageHost(StageContext):
         self._reconciled: Plan | None = None
         self._progressed = ChangeSignal()
         self._plan_changed = trio.Event()
+        serve_group_calls(network, self._runners)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan. Returns at once; `run` loads the stages, and reports show progress."""
@@ -72,7 +74,7 @@ class StageHost(StageContext):
     def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
         """Report the test result of a pipeline that begins here."""
         for runner in self._runners.values():
-            if runner.pipeline.id == pipeline and runner.stage.start == 0:
+            if runner.pipeline.id == pipeline and runner.is_first:
                 runner.publish_test(passed=passed, warning=warning)
 
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
@@ -81,12 +83,13 @@ class StageHost(StageContext):
         models = self._plan.models if self._plan else ()
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
         for (key, _), runner in self._runners.items():
-            head = heads.get(key) if runner.stage.start == 0 else None
+            head = heads.get(key) if runner.is_first else None
             runner.publish(head or HeadReport(), retires=key in retiring)
         now = trio.current_time()
         faults = self.cluster.faults.recent(now)
-        # A draft model is slow whenever the stages beside it have much to do.
-        stages = [runner for runner in self._runners.values() if not runner.drafts]
+        # A draft model is slow whenever the stages beside it have much to do. A group does not tell
+        # which of its ranks or links is slow.
+        stages = [each for each in self._runners.values() if not (each.drafts or each.shard)]
         slow = self._slowdown.update({each.loaded: each.report.slow for each in stages}, now)
         self.cluster.update(quarantined=self.backoff.quarantined(now), faults=faults, slow=slow)
 
@@ -140,18 +143,21 @@ class StageHost(StageContext):
 
     async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
         wanted = {
-            (pipeline.id, stage.device): (model, pipeline, stage)
+            (pipeline.id, own.device): (model, pipeline, stage.on_rank(rank), stage.shard(rank))
             for model in plan.models
             for pipeline in (*model.all_pipelines, *spare_stages(model))
             for stage in pipeline.stages
-            if stage.node == self.network.peer_id
+            for rank, own in enumerate(stage.ranks)
+            if own.node == self.network.peer_id
         }
         for model, line in self.drafts(plan):
-            wanted[line.id, line.stages[0].device] = model, line, line.stages[0]
+            wanted[line.id, line.stages[0].device] = model, line, line.stages[0], None
         if self.cluster.record.drain_forced:
             # This does not wait for a new plan: the leader may be busy or out of reach.
             wanted = {}
-        needed = {key: loaded_by(model, stage) for key, (model, _, stage) in wanted.items()}
+        needed = {
+            key: loaded_by(model, stage, shard) for key, (model, _, stage, shard) in wanted.items()
+        }
         # A pipeline keeps the id of its draft's stage when another model becomes its draft.
         spare = [
             self._runners.pop(key)
@@ -159,14 +165,14 @@ class StageHost(StageContext):
             if runner.loaded != needed.get(key)
         ]
         missing = []
-        for key, (model, pipeline, stage) in wanted.items():
+        for key, (model, pipeline, stage, shard) in wanted.items():
             if key in self._runners:
                 continue
             # A draft model has a smaller KV cache.
             alike = (each for each in spare if each.drafts == pipeline.id.startswith(DRAFT_PREFIX))
             reusable = next((runner for runner in alike if runner.loaded == needed[key]), None)
             if reusable is None:
-                missing.append((model, pipeline, stage))
+                missing.append((model, pipeline, stage, shard))
             else:
                 spare.remove(reusable)
                 # `bind` publishes the reports of all runners.
@@ -185,8 +191,13 @@ class StageHost(StageContext):
             await self._wait_for_shrinking()
         for runner, stage in kept.items():
             runner.resize(stage)
-        for model, pipeline, stage in missing:
-            runner = StageRunner(self, model, pipeline, stage)
+        for model, pipeline, stage, shard in missing:
+            if shard is None:
+                runner = StageRunner(self, model, pipeline, stage)
+            else:
+                runner = (OtherRank if shard.rank else FirstRank)(
+                    self, model, pipeline, stage, shard
+                )
             self._runners[pipeline.id, stage.device] = runner
             nursery.start_soon(runner.run)
         self.report_changed()

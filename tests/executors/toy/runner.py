@@ -43,9 +43,7 @@ class ToyRunner:
 
     @np.errstate(all="ignore")  # The engine reports values that are not finite.
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
-        weights, x = self._weights, from_wire(batch.inputs, batch.body)
-        if self.config.first:
-            x = weights["model.embed_tokens.weight"][x]
+        weights, x = self._weights, self._inputs(batch)
         for layer in self._layers:
             name = f"model.layers.{layer}."
             x = x + self._attention(self._norm(x, name + "input_layernorm"), layer, batch)
@@ -58,6 +56,10 @@ class ToyRunner:
         lm_head = "lm_head" if "lm_head.weight" in weights else "model.embed_tokens"
         by_row = dict(enumerate(np.split(x, batch.query_start_loc[1:-1])))
         return ForwardOutput(self._linear(x[batch.logits_indices], lm_head), by_row)
+
+    def _inputs(self, batch: ForwardBatch) -> Array:
+        x = from_wire(batch.inputs, batch.body)
+        return self._weights["model.embed_tokens.weight"][x] if self.config.first else x
 
     def _attention(self, x: Array, layer: int, batch: ForwardBatch) -> Array:
         name, head_dim = f"model.layers.{layer}.self_attn.", self._hf.head_dim

@@ -1,0 +1,128 @@
+"""Keeps a worker's link to the other ranks, and tells the daemon when the group breaks."""
+
+import logging
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from pxd.executors.group.collective import GroupBroken
+from pxd.executors.group.rank_messages import receive_message
+from pxd.executors.group.shard_engine import RankFailed, ShardEngine
+from pxd.executors.group.socket_collective import SocketCollective
+from pxd.executors.protocol import ExecutorError, StepOutput, StepRejected
+from pxd.executors.step_errors import code_of
+from pxd.executors.watchdog import MAX_S
+from pxd.executors.worker_messages import Command, Following, GroupBroke, JoinGroup
+from pxd.process.worker_socket import FrameSocket
+from pxd.wire import MAX_REASON, Buffer, NackCode, Step
+
+log = logging.getLogger("pxd.executors")
+
+HANDSHAKE_S = 20.0
+SILENCE_S = MAX_S
+"""A first step may compile for that long. The daemons know better when a rank is gone."""
+IDLE_POLL_S = 0.5
+"""How often rank 0 looks at its link between steps. To wait on it would take its daemon's core."""
+FOLLOWING_EVERY_S = 1.0
+
+
+class GroupMembership:
+    """Stands between the worker and its `ShardEngine`. `frames` lead to the daemon."""
+
+    def __init__(self, engine: ShardEngine, frames: FrameSocket[Command]) -> None:
+        self._engine, self._frames = engine, frames
+        self._link: SocketCollective | None = None
+        self._reason = "its group is not linked"
+        self._reported_at = -math.inf
+
+    @property
+    def is_linked(self) -> bool:
+        return self._link is not None
+
+    def join(self, command: JoinGroup) -> None:
+        """Take the sockets that came with `command`. Raises `ExecutorError`."""
+        sockets, link = self._frames.take_sockets(len(command.link.peers)), None
+        self.leave()
+        try:
+            link = SocketCollective(command.link, sockets, HANDSHAKE_S)
+            link.handshake()
+            link.timeout = SILENCE_S
+            self._engine.join(link, command.link, command.collective, command.is_last)
+        except Exception as error:
+            if link is not None:
+                link.close(str(error))
+            raise ExecutorError(str(error)) from error
+        self._link = link
+
+    def leave(self, failure: str = "") -> None:
+        if (link := self._link) is not None:
+            self._link, self._reason = None, f"its group broke: {failure or 'it was ended'}"
+            link.close(failure)
+            self._engine.leave()
+
+    def step(self, step: Step, body: Buffer) -> StepOutput:
+        """Run a step from the daemon. Raises `StepRejected`."""
+        if (link := self._link) is not None:
+            with self._breaking():
+                if link.rank:
+                    raise GroupBroken("its session has ended")
+                return self._engine.lead(link, step, body)
+        raise StepRejected("executor-died", self._reason)
+
+    def wait(self, seconds: float) -> bool:
+        """Whether the daemon or another rank has sent something within so long."""
+        if (link := self._link) is None:
+            return self._frames.wait(seconds)
+        if link.rank == 0:
+            return self._frames.wait(seconds) or link.wait((), 0) is not None
+        if self._frames.wait(0):
+            return True
+        return link.wait((self._frames.fileno(),), seconds) is not None or self._frames.wait(0)
+
+    def serve(self) -> bool:
+        """Wait until the daemon has a command, or do the next thing that the link asks for. Returns
+        whether that was to run tokens."""
+        if (link := self._link) is None:
+            return False
+        with self._breaking():
+            if link.rank:
+                return self._follow(link)
+            while not self._frames.wait(IDLE_POLL_S):
+                if (sender := link.wait((), 0)) is not None:
+                    link.receive(sender, 0)  # which says why, if it is gone
+                    raise GroupBroken(f"rank {sender} is out of step")
+        return False
+
+    def _follow(self, link: SocketCollective) -> bool:
+        # The daemon and rank 0 take turns, so that neither can starve the other.
+        if link.wait((self._frames.fileno(),), 0 if self._frames.wait(0) else math.inf) is None:
+            return False
+        # What has come may be the all-reduce of a rank that got the step earlier.
+        link.timeout = HANDSHAKE_S
+        message, body = receive_message(link)
+        link.timeout = SILENCE_S
+        has_tokens = isinstance(message, Step) and bool(message.rows)
+        if has_tokens and (now := time.monotonic()) >= self._reported_at + FOLLOWING_EVERY_S:
+            self._reported_at = now
+            self._frames.send(Following())
+        self._engine.follow(message, body)
+        return has_tokens
+
+    @contextmanager
+    def _breaking(self) -> Iterator[None]:
+        """Leave the group after an error, unless the other ranks know of it."""
+        try:
+            yield
+        except StepRejected:
+            raise
+        except GroupBroken as error:
+            self._break(str(error), error.code if isinstance(error, RankFailed) else None)
+        except Exception as error:
+            log.exception("this rank failed")
+            self._break(f"{type(error).__name__}: {error}", code_of(error))
+
+    def _break(self, reason: str, own_failure: NackCode | None) -> None:
+        reason = reason[: MAX_REASON // 2]
+        self._frames.send(GroupBroke(reason, own_failure))
+        self.leave(reason)

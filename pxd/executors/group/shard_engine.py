@@ -1,0 +1,196 @@
+"""The engine of one rank. All ranks of a group run the same steps, and so keep the same state.
+
+Rank 0 checks each step, sends it to the others, and only then runs it. They send nothing back but
+their all-reduces. Whatever happens to one rank alone must not go unnoticed by the rest:
+
+- If rank 0 rejects a step, the others get only what it has applied of that.
+- If its result is not finite, it tells them to drop the same requests.
+- Any other error, on any rank, breaks the group.
+- Self-checks run without the collective. Each rank resizes its KV cache and offloads its blocks as
+  a stage of a pipeline does, and the head keeps to what all of them can do.
+"""
+
+import dataclasses
+from collections.abc import Collection, Sequence
+
+import numpy as np
+
+from pxd.executors.engine import Engine
+from pxd.executors.group.collective import (
+    Collective,
+    GroupBroken,
+    NativeCollectiveRunner,
+    ShardedRunner,
+)
+from pxd.executors.group.rank_messages import (
+    IMAGE_LIMITS,
+    Discard,
+    RankMessage,
+    StepEmbeddings,
+    receive_message,
+    send_message,
+)
+from pxd.executors.group.socket_collective import SocketCollective
+from pxd.executors.protocol import ExecutorError, StepOutput, StepRejected
+from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
+from pxd.wire import (
+    Buffer,
+    CollectiveKind,
+    LinkSpec,
+    Row,
+    Step,
+    Tensor,
+)
+
+
+class RankFailed(GroupBroken):
+    """This rank could not run a step that the others run."""
+
+    def __init__(self, error: StepRejected) -> None:
+        super().__init__(error.reason)
+        self.code = error.code
+
+
+class ShardEngine(Engine):
+    """Runs a `ShardedRunner`. Until it joins a group, `step` runs alone, which serves for trials.
+
+    After `GroupBroken` from any method, call `leave`.
+    """
+
+    _link: SocketCollective | None = None
+    _collective: Collective | None = None
+    _latest: Step | None = None
+    _is_last = False
+
+    def join(
+        self, link: SocketCollective, spec: LinkSpec, kind: CollectiveKind, last: bool
+    ) -> None:
+        """Begin with an empty KV cache. `last` says whether the group is a pipeline's last stage.
+        Raises `ExecutorError`, and whatever the backend's collective does."""
+        runner = self._sharded()
+        collective: Collective = link
+        if kind != "tls":
+            if not isinstance(runner, NativeCollectiveRunner):
+                raise ExecutorError(f"this executor has no collective {kind!r}")
+            collective = runner.open_collective(kind, spec, link)
+        self.leave()
+        runner.set_collective(collective)
+        self._link, self._collective, self._is_last = link, collective, last
+
+    def leave(self) -> None:
+        """Forget all requests and prefixes, and keep the weights."""
+        runner = self._sharded()
+        runner.set_collective(None)
+        self._link = self._collective = self._latest = self._cache_limits = None
+        self._end_session(runner)
+
+    def lead(self, link: SocketCollective, step: Step, body: Buffer) -> StepOutput:
+        """On rank 0, run a step on all ranks. Raises `StepRejected` if the group can go on, and
+        else `GroupBroken`."""
+        try:
+            self.admit(step, body)
+        except StepRejected as error:
+            if step.moves:  # which may have been applied or not
+                raise RankFailed(error) from error
+            send_message(link, _applied_of(step))
+            raise
+        send_message(link, step, body)
+        try:
+            return self.run(step, body)
+        except StepRejected as error:
+            # Only results are checked for that, so all all-reduces are over.
+            if error.code != "not-finite":
+                raise RankFailed(error) from error
+            send_message(link, Discard())
+            raise
+
+    def follow(self, message: RankMessage, body: Buffer) -> None:
+        """On another rank, do what rank 0 has sent. Raises `GroupBroken`."""
+        if isinstance(message, Discard) and self._latest is not None:
+            self._discard(self._loaded(), self._latest)
+        elif isinstance(message, Step):
+            self._latest = message
+            self._expect_images(message)
+            try:
+                self.step(message, body)
+            except StepRejected as error:
+                raise RankFailed(error) from error
+        else:
+            raise GroupBroken("rank 0 is out of step")
+
+    def probe(self) -> StepOutput:
+        link, self._link = self._link, None
+        self._sharded().set_collective(None)
+        try:
+            return super().probe()
+        finally:
+            self._link = link
+            self._sharded().set_collective(self._collective)
+
+    def _sharded(self) -> ShardedRunner:
+        if not isinstance(self.runner, ShardedRunner):
+            raise ExecutorError("this executor cannot be a rank of a group")
+        return self.runner
+
+    def _open_async(self, _runner: ModelRunner) -> None:
+        """The other ranks could not know the token that rank 0 decodes early."""
+
+    def _pools(self, _runner: ModelRunner) -> bool:
+        """The same on all ranks: a runner may split a batch by its pooled requests."""
+        return self._is_last
+
+    def _expect_images(self, step: Step) -> None:
+        """Only rank 0 has the encodings. Here they are empty, and `_batch` receives its part."""
+        running = (self._requests.get(row.request) for row in step.rows)
+        images = [each.images for each in running if each] + [n.images for n in step.new_requests]
+        self.encoded_images = {
+            span.digest: np.empty((1, span.count, 0), np.float32)
+            for spans in images
+            for span in spans
+        }
+
+    def _batch(
+        self,
+        runner: ModelRunner,
+        rows: Sequence[Row],
+        inputs: Tensor,
+        body: Buffer,
+        pooled: Collection[int] = (),
+    ) -> ForwardBatch:
+        batch, link = super()._batch(runner, rows, inputs, body, pooled), self._link
+        if link is None or batch.images is None or (own := batch.images.embeddings) is None:
+            return batch
+        if link.rank == 0:
+            send_message(
+                link, StepEmbeddings(Tensor("f32", own.shape)), own.astype("<f4").tobytes()
+            )
+            return batch
+        message, data = receive_message(link, IMAGE_LIMITS)
+        if not isinstance(message, StepEmbeddings) or message.tensor.shape[1] != own.shape[1]:
+            raise GroupBroken("rank 0 did not send the embeddings of the step's images")
+        embeddings = np.frombuffer(data, "<f4").reshape(message.tensor.shape)
+        images = dataclasses.replace(batch.images, embeddings=embeddings)
+        return dataclasses.replace(batch, images=images)
+
+    def _rejection(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
+        if isinstance(error, GroupBroken):
+            raise error
+        return super()._rejection(runner, step, error)
+
+    def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
+        if self._link is not None and self._link.rank:
+            return ()
+        return super()._result(runner, step, output)
+
+
+def _applied_of(step: Step) -> Step:
+    """The part of a rejected step that `Engine.admit` has applied."""
+    return Step(
+        pipeline=step.pipeline,
+        session=step.session,
+        step=step.step,
+        rows=(),
+        tensor=Tensor("i32", (0,)),
+        releases=step.releases,
+        cache_limits=step.cache_limits,
+    )

@@ -1,0 +1,387 @@
+"""Runs the ranks of a group: links their executors, and links them again after a failure.
+
+Each rank is a stage with a report of its own. When the others report `ready`, rank 0 asks them to
+link, and is itself `ready` only while the link holds. Any daemon breaks the group by closing its
+sockets, which ends the all-reduces of all ranks. Only an executor that dies or hangs counts against
+its node; the others keep their weights.
+"""
+
+import logging
+import re
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from typing import Annotated
+
+import msgspec
+import trio
+
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.records import StageReport
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.worker_messages import Following, GroupEvent, JoinGroup
+from pxd.executors.worker_process import WorkerExecutor
+from pxd.p2p.group_link import LINK_ID_BYTES, new_link_id, open_link
+from pxd.p2p.network import CallFailed, Method, Network, NetworkError
+from pxd.serving.cluster import ChangeSignal
+from pxd.serving.pipeline.group_offload import GroupOffload, OffloadReport
+from pxd.serving.pipeline.link_watch import wait_until_cut
+from pxd.serving.pipeline.stage import StageContext, StageRunner
+from pxd.serving.readiness import stage_report
+from pxd.wire import MAX_REASON, CopyDone, DeviceIndex, Identifier, Shard
+
+log = logging.getLogger("pxd.serving.stage")
+
+CALL_TIMEOUT_S = 10.0
+JOIN_TIMEOUT_S = 120.0
+"""A backend's own collective may take long to start, or hang."""
+LEAVE_TIMEOUT_S = 30.0
+"""An executor notices a closed link at its next all-reduce."""
+WATCH_EVERY_S = 0.5
+SUSPECTED_POLLS = STOPPED_POLLS = 4
+"""Most suspicions are refuted sooner, and a break costs the prefix cache. Polls are counted, so
+that time in which this daemon did not run either does not count."""
+LAST_WORDS_S = 0.2
+"""How long the executor has to say why a link has ended."""
+RETRY_S = (0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
+FAILED_AFTER_S = 15.0
+"""A group has failed if it cannot be linked for so long, though all ranks have loaded."""
+WAITING = "waiting for the other ranks of its group"
+
+
+class LinkRequest(msgspec.Struct, frozen=True):
+    """Rank 0 asks the rank on `device` to open a link."""
+
+    pipeline: Identifier
+    device: DeviceIndex
+    link_id: Annotated[bytes, msgspec.Meta(min_length=LINK_ID_BYTES, max_length=LINK_ID_BYTES)]
+
+
+class RankOffload(msgspec.Struct, frozen=True):
+    """Another rank's report, for rank 0 on `device`."""
+
+    device: DeviceIndex
+    report: OffloadReport
+
+
+LINK: Method[LinkRequest, None] = Method("group.link", LinkRequest, type(None), limit=512)
+OFFLOAD: Method[RankOffload, None] = Method("group.offload", RankOffload, type(None))
+
+
+def serve_group_calls(network: Network, runners: Mapping[tuple[str, int], StageRunner]) -> None:
+    """`runners` are this node's at any time, by pipeline and device."""
+
+    async def link(peer: str, request: LinkRequest) -> None:
+        runner = runners.get((request.pipeline, request.device))
+        if not isinstance(runner, OtherRank) or peer != runner.group.node:
+            raise CallFailed("unknown-pipeline", "it has no rank of that group")
+        runner.invite(request.link_id)
+
+    async def offload(peer: str, request: RankOffload) -> None:
+        runner = runners.get((request.report.pipeline, request.device))
+        if isinstance(runner, FirstRank):
+            await runner.take_offload(peer, request.report)
+
+    network.serve(LINK, link)
+    network.serve(OFFLOAD, offload)
+
+
+class _Rank(StageRunner, ABC):
+    """What all ranks do."""
+
+    def __init__(
+        self,
+        host: StageContext,
+        model: ModelPlan,
+        pipeline: PipelinePlan,
+        stage: StagePlan,
+        shard: Shard,
+    ) -> None:
+        self._rank = shard.rank
+        self._link: trio.CancelScope | None = None
+        """Cancelling it closes the link, or ends the attempt to open one."""
+        self._why_broken = ""
+        self._invited = ChangeSignal()
+        self._has_joined = False
+        """Whether the executor has got the latest link."""
+        super().__init__(host, model, pipeline, stage, shard)
+
+    def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
+        self._break("the plan has changed")
+        self.group = pipeline.stages[pipeline.stage_on(self.stage.node, self.stage.device)]
+        super().bind(model, pipeline)
+
+    def _start_tasks(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
+        super()._start_tasks(nursery, executor)
+        executor.on_group_event = self._take_event
+        nursery.start_soon(self._keep_linked, executor)
+        nursery.start_soon(self._watch_executor, executor)
+
+    @abstractmethod
+    async def _keep_linked(self, executor: WorkerExecutor) -> None: ...
+
+    @abstractmethod
+    async def _before_link(self, link_id: bytes) -> None:
+        """Raises `NetworkError`."""
+
+    @abstractmethod
+    def _linked(self) -> None: ...
+
+    def _break(self, why: str) -> None:
+        if self._link is not None and not self._link.cancel_called:
+            self._why_broken = why
+            self._link.cancel()
+
+    def _take_event(self, event: GroupEvent) -> None:
+        if isinstance(event, Following):
+            self._submitted += 1
+            self._host.cluster.frame_arrived()
+            self._used()
+            return
+        if event.own_failure is not None:
+            self._step_failed(event.own_failure)
+        self._break(self._with_names(event.reason))
+
+    def _name_of(self, rank: int) -> str:
+        return self._host.cluster.name_of(self.group.ranks[rank].node)
+
+    def _with_names(self, reason: str) -> str:
+        """Executors know each other only by rank."""
+        ranks = f"[0-{len(self.group.other_ranks)}]"
+        return re.sub(rf"rank ({ranks})\b", lambda at: self._name_of(int(at[1])), reason)
+
+    async def _run_link(self, executor: WorkerExecutor, link_id: bytes) -> str:
+        """Open a link and keep it until the group breaks. Returns why it did."""
+        network, nodes = self._host.network, [rank.node for rank in self.group.ranks]
+        is_last = self.group is self.pipeline.stages[-1]
+        self._has_joined = False
+        with ExitStack() as links:
+            async with trio.open_nursery() as nursery:
+                self._link = nursery.cancel_scope
+                nursery.start_soon(self._watch_members)
+                try:
+                    await self._before_link(link_id)
+                    idle = await open_link(network, link_id + b"idle", nodes, self._rank)
+                    links.enter_context(closing(idle))
+                    for peer, connection in zip(idle.spec.peers, idle.sockets, strict=True):
+                        nursery.start_soon(self._watch_path, peer.rank, connection)
+                    link = await open_link(network, link_id, nodes, self._rank)
+                    links.enter_context(closing(link))
+                    self._has_joined = True
+                    with trio.fail_after(JOIN_TIMEOUT_S):
+                        command = JoinGroup(link.spec, self.group.collective, is_last)
+                        await executor.join_group(command, link.sockets)
+                except (NetworkError, ExecutorError, ExecutorDied) as error:
+                    self._break(self._with_names(str(error)))
+                except trio.TooSlowError:
+                    self._break(f"its executor did not join within {JOIN_TIMEOUT_S:g} s")
+                else:
+                    if not nursery.cancel_scope.cancel_called:
+                        self._linked()
+        return self._why_broken
+
+    async def _leave(self, executor: WorkerExecutor) -> None:
+        """After `_run_link`, see to it that the executor no longer waits for the others."""
+        if not self._has_joined:
+            return
+        if self.stage.collective == "tls":
+            try:
+                with trio.fail_after(LEAVE_TIMEOUT_S):
+                    await executor.leave_group()
+                return
+            except (ExecutorError, trio.TooSlowError):
+                executor.kill_as_hung("it did not leave its group when that broke")
+            except ExecutorDied:
+                pass  # `_serve` notices it too.
+        elif not executor.has_ended:
+            # The others start once in a process, and spin for ever on a rank that is gone.
+            self._must_reload = f"as its group broke: {self._why_broken}"
+            self._serving.cancel()
+        await trio.sleep_forever()
+
+    async def _watch_path(self, rank: int, connection: socket.socket) -> None:
+        await wait_until_cut(connection)
+        await trio.sleep(LAST_WORDS_S)
+        self._break(f"lost the link to {self._name_of(rank)}")
+
+    async def _watch_members(self) -> None:
+        cluster, suspected = self._host.cluster, 0
+        others = {rank.node for rank in self.group.ranks} - {self.stage.node}
+        while True:
+            await trio.sleep(WATCH_EVERY_S)
+            members = {node: cluster.members.get(node) for node in sorted(others)}
+            silent = {
+                node: not (member and member.live)
+                for node, member in members.items()
+                if member is None or member.state != "alive"
+            }
+            suspected = suspected + 1 if silent else 0
+            if any(silent.values()) or suspected >= SUSPECTED_POLLS:
+                self._break(f"{', '.join(map(cluster.name_of, silent))} does not answer")
+            elif not silent and not self._others_are_ready():
+                self._break("another rank is no longer ready")
+
+    def _others_are_ready(self) -> bool:
+        """As far as this rank has to know."""
+        return True
+
+    async def _watch_executor(self, executor: WorkerExecutor) -> None:
+        stopped = 0
+        while True:
+            await trio.sleep(WATCH_EVERY_S)
+            stopped = stopped + 1 if executor.is_stopped else 0
+            if stopped >= STOPPED_POLLS:
+                executor.kill_as_hung("it was suspended while its group needed it")
+            elif executor.is_overdue:
+                # If it only waits for another rank, it replies now, and is not killed.
+                self._break("a step took far too long")
+
+
+class FirstRank(_Rank):
+    """Rank 0, which is all that the head and the other stages see of a group."""
+
+    _is_linked = False
+
+    def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
+        self._is_linked = False
+        if self._executor is not None:
+            self.set(**self._state_when_loaded())
+        super().bind(model, pipeline)
+        self._offload = GroupOffload(len(self.group.ranks))
+
+    def _state_when_loaded(self) -> dict[str, str]:
+        self._is_linked = False
+        if self.report.state == "restarting":
+            return {}
+        return {"state": "loading", "reason": WAITING}
+
+    async def _keep_linked(self, executor: WorkerExecutor) -> None:
+        failures, failing_since = 0, 0.0
+        while True:
+            pipeline = self.pipeline
+            if await self._wait_for_others():
+                failures = 0
+            failing_since = failing_since if failures else trio.current_time()
+            breaks = self.report.breaks
+            why = self._mismatch() or await self._run_link(executor, new_link_id())
+            if self.report.breaks > breaks or self.pipeline is not pipeline:
+                failures = 0
+                if self._latest is not None and self._latest.pipeline == self.pipeline.id:
+                    # A head on another node may miss the report, and count on KV that is gone.
+                    await self._nack(self._latest, "executor-died", f"its group broke: {why}")
+            else:
+                failures += 1
+                log.warning("the group of %s cannot be linked: %s", self._label(), why)
+                if trio.current_time() >= failing_since + FAILED_AFTER_S:
+                    reason = f"its group cannot be linked: {why}"
+                    self.set(state="failed", reason=reason[:MAX_REASON])
+            await self._leave(executor)
+            await trio.sleep(RETRY_S[min(failures, len(RETRY_S) - 1)])
+
+    def _other_reports(self) -> list[StageReport | None]:
+        """None for a rank whose node does not answer."""
+        members = self._host.cluster.members
+        return [
+            stage_report(member.record, self.pipeline.id, rank.device)
+            if (member := members.get(rank.node)) and member.state == "alive"
+            else None
+            for rank in self.group.other_ranks
+        ]
+
+    def _others_are_ready(self) -> bool:
+        return all(report and report.state == "ready" for report in self._other_reports())
+
+    async def _wait_for_others(self) -> bool:
+        """Wait until they have loaded. Returns whether they had not."""
+        waited = False
+        while not self._others_are_ready():
+            waited = True
+            await self._host.cluster.changed.event.wait()
+        return waited
+
+    def _mismatch(self) -> str:
+        """Other kinds of executors cut a layer differently, so their sums would be wrong."""
+        for rank, report in enumerate(self._other_reports(), 1):
+            if report is not None and report.executor != self.report.executor:
+                return f"{self._name_of(rank)} runs {report.executor}, not {self.report.executor}"
+        return ""
+
+    async def _before_link(self, link_id: bytes) -> None:
+        for number, rank in enumerate(self.group.other_ranks, 1):
+            request = LinkRequest(self.pipeline.id, rank.device, link_id)
+            try:
+                await self._host.network.call(rank.node, LINK, request, timeout=CALL_TIMEOUT_S)
+            except NetworkError as error:
+                raise NetworkError(f"{self._name_of(number)}: {error}") from error
+
+    def _linked(self) -> None:
+        log.info("the group of %s is linked", self._label())
+        self._is_linked, self._offload = True, GroupOffload(len(self.group.ranks))
+        self.set(state="ready", reason="")
+
+    def _break(self, why: str) -> None:
+        super()._break(why)
+        if self._is_linked:
+            self._is_linked = False
+            log.warning("the group of %s broke: %s", self._label(), why)
+            reason = f"its group broke: {why}"[:MAX_REASON]
+            self.set(state="restarting", reason=reason, breaks=self.report.breaks + 1)
+
+    async def _report_offload(self, executor: WorkerExecutor) -> None:
+        async for report in executor.offload:
+            own = msgspec.structs.replace(report, device=self.stage.device)
+            await self.take_offload(self.stage.node, own)
+
+    async def take_offload(self, peer: str, report: OffloadReport) -> None:
+        """Take a report from the rank on `peer` and the report's device."""
+        ranks = [(rank.node, rank.device) for rank in self.group.ranks]
+        if (peer, report.device) in ranks and (
+            joined := self._offload.add(ranks.index((peer, report.device)), report)
+        ):
+            await self._send_to_head(msgspec.structs.replace(joined, device=self.stage.device))
+
+
+class OtherRank(_Rank):
+    """A rank whose executor gets its steps from rank 0. It is `ready` once it has loaded."""
+
+    def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
+        self._link_id: bytes | None = None
+        super().bind(model, pipeline)
+
+    def invite(self, link_id: bytes) -> None:
+        """Have it open a link, in place of any other. Raises `CallFailed`."""
+        if self._executor is None:
+            raise CallFailed("not-ready", "its executor has not loaded yet")
+        self._break("rank 0 has begun a new link")
+        self._link_id = link_id
+        self._invited.notify()
+
+    async def _keep_linked(self, executor: WorkerExecutor) -> None:
+        while True:
+            while self._link_id is None:
+                await self._invited.event.wait()
+            link_id, self._link_id = self._link_id, None
+            why = await self._run_link(executor, link_id)
+            log.info("stage %s has left its group: %s", self._label(), why)
+            await self._leave(executor)
+
+    async def _before_link(self, link_id: bytes) -> None:
+        """Rank 0 has asked all ranks."""
+
+    def _linked(self) -> None:
+        log.info("stage %s is rank %d of its group", self._label(), self._rank)
+
+    async def _report_offload(self, executor: WorkerExecutor) -> None:
+        async for report in executor.offload:
+            if isinstance(report, CopyDone):
+                self._checks.offloaded(trio.current_time())
+            own = msgspec.structs.replace(report, device=self.stage.device)
+            request = RankOffload(self.group.device, own)
+            try:
+                await self._host.network.call(
+                    self.group.node, OFFLOAD, request, timeout=CALL_TIMEOUT_S
+                )
+            except NetworkError as error:
+                # The head would wait for it.
+                self._break(f"cannot reach {self._name_of(0)}: {error}")
