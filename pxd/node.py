@@ -27,6 +27,7 @@ from pxd.executors.unusable_gpu import UNUSED_GPU
 from pxd.notify import announced, notify
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.address.announced import parse_announced
+from pxd.p2p.address.link_ends import parse_trusted_links
 from pxd.p2p.address.multiaddrs import for_tickets
 from pxd.p2p.gossip import Gossip, GossipEvent
 from pxd.p2p.libp2p_network import Libp2pNetwork
@@ -127,6 +128,7 @@ class Node:
             join=who.join,
             relay=settings.relay,
             announced=parse_announced(settings.announce),
+            trusted_links=parse_trusted_links(settings.trusted_link),
         )
         saved = StateFile(settings.files, who.state, who.unsaved)
         self.gossip = Gossip(
@@ -257,6 +259,7 @@ class Node:
         nursery.start_soon(audit, self.cluster)
         nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
         nursery.start_soon(self._link_prober.run)
+        nursery.start_soon(self._link_prober.all_reduces.run)
         nursery.start_soon(self.served_models.run)
         nursery.start_soon(self._model_manager.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
@@ -425,6 +428,9 @@ class Node:
 
     async def doctor(self) -> DoctorReport:
         return await self._doctor.examine()
+
+    async def time_links(self) -> None:
+        await self._link_prober.all_reduces.refresh()
 
     def planning(self) -> Planning | None:
         return planning(self.cluster.plan, self.cluster.members)

@@ -196,6 +196,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "ADDRESSES",
         ),
     ] = ""
+    trusted_link: Annotated[
+        str,
+        Option(
+            "Let the ranks of a group use MLX's ring, RDMA or NCCL on these interfaces or "
+            "subnets, comma-separated, if the other machine names the link, too. These have no "
+            "encryption and no authentication: whoever can reach this machine may read or change "
+            "answers. Name only a cable between your own machines.",
+            "LINKS",
+        ),
+    ] = ""
     name: Annotated[str, Option("Give this node a name.", "NAME", default="the host's name")]
     memory: Annotated[
         float | None,

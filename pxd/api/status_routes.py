@@ -50,8 +50,10 @@ class StatusRoutes:
     async def events(self, _: Request) -> Response:
         return json_response({"events": self._daemon.events.current()}, headers=NOT_STORED)
 
-    async def planning(self, _: Request) -> Response:
+    async def planning(self, request: Request) -> Response:
         """The current inputs of a plan, for `pxd plan`."""
+        if request.query_params.get("time_links") == "true":
+            await self._daemon.time_links()
         planning = self._daemon.planning()
         if planning is None:
             raise ApiError(

@@ -221,6 +221,7 @@ def build_settings(**options: Any) -> Settings:
     """Build settings from the given options. Raises `UsageError`."""
     from pxd.identity import Ticket
     from pxd.p2p.address.announced import parse_announced
+    from pxd.p2p.address.link_ends import parse_trusted_links
 
     for name, hint in get_type_hints(Settings, include_extras=True).items():
         option = hint.__metadata__[0]
@@ -259,6 +260,7 @@ def build_settings(**options: Any) -> Settings:
             "`pxd key create --parallel N` limits clients"
         )
     _checked("--announce", parse_announced, settings.announce)
+    _checked("--trusted-link", parse_trusted_links, settings.trusted_link)
     _checked("--devices", parse_devices, settings.devices)
     if settings.is_endpoint and settings.tensor_parallel > 1:
         raise UsageError("--tp: with --memory 0, this machine holds no layers")

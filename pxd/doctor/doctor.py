@@ -20,6 +20,7 @@ from pxd.doctor import (
     local_network,
     multicast,
     multicast_probe,
+    rdma,
     reachability,
     refused_peers,
     slow_links,
@@ -31,11 +32,13 @@ from pxd.doctor.facts import gather, interfaces
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
+from pxd.doctor.trusted_links import trusted_links
 from pxd.executors.devices import measure_first
 from pxd.executors.executor_choice import with_preferred
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.p2p.address.local_network_privacy import is_denied
+from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, ClockProber
 from pxd.p2p.nat.dial_back import DIAL, DialBackService
@@ -128,7 +131,7 @@ class Doctor:
             cluster = self._cluster
             facts = gather(self._network, cluster.members, self._status(), self._settings)
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
-            firewalls, asked, loops, offsets, machine, files, gpu = await all_within(
+            firewalls, asked, loops, offsets, machine, files, gpu, mac = await all_within(
                 DEADLINE_S,
                 partial(firewall.detect, _ports(*facts.ports)),
                 partial(reachability.ask, self._network, facts),
@@ -137,6 +140,7 @@ class Doctor:
                 _in_thread(disk_and_memory.measure, self._settings.data_dir),
                 _in_thread(versions_and_files.files, facts, sources),
                 _in_thread(hardware.gpu_maker),
+                rdma.detect,
             )
         device = next(iter(facts.own.devices), None)
         # Other programs do not fill a graphics card's own memory.
@@ -157,6 +161,8 @@ class Doctor:
             *(files or ()),
             *(run_check(clocks.clocks, offsets) if facts.connected else ()),
             *run_check(slow_links.links, facts),
+            *run_check(trusted_links, self._settings.trusted_link, local_addresses()),
+            *run_check(rdma.rdma, mac, self._settings.trusted_link, local_addresses()),
             *run_check(disk_and_memory.disk, machine),
             *run_check(disk_and_memory.memory, machine, offered),
             *([ENDPOINT] if device is None else run_check(executors, device, no_gpu, maker)),
@@ -185,7 +191,7 @@ async def examine_alone(
     means that one runs and holds its ports."""
     began = time.monotonic()
     port = parse_endpoint(DEFAULT_LISTEN)[1]
-    firewalls, loops, device, machine, taken, gpu = await all_within(
+    firewalls, loops, device, machine, taken, gpu, mac = await all_within(
         ALONE_DEADLINE_S,
         partial(firewall.detect, _ports(port, port + 1)),
         partial(multicast_probe.test_all, interfaces()),
@@ -193,6 +199,7 @@ async def examine_alone(
         _in_thread(disk_and_memory.measure, settings.data_dir),
         partial(_taken, [port, port + 1]),
         _in_thread(hardware.gpu_maker),
+        rdma.detect,
     )
     found = [
         first,
@@ -200,6 +207,7 @@ async def examine_alone(
         *run_check(firewall.firewall, firewalls, None, port),
         *(_denial() or run_check(multicast.loopback, loops, firewalls)),
         *_neighbours(loops or ()),
+        *run_check(rdma.rdma, mac, None, local_addresses()),
         *run_check(disk_and_memory.disk, machine),
         *run_check(disk_and_memory.memory, machine, None),
         *run_check(executors, *(device or (None, "it took too long")), gpu or ""),

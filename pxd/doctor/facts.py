@@ -16,6 +16,7 @@ from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import direct
+from pxd.planning.links import GroupPath
 from pxd.serving.status_types import ClusterStatus
 from pxd.settings import Settings
 from pxd.views.formats import unique_names
@@ -40,6 +41,7 @@ class Peer(msgspec.Struct, frozen=True):
     relayed: bool = False
     here: bool = False
     """Whether it runs on this machine."""
+    group: GroupPath = GroupPath()
 
     @property
     def live(self) -> bool:
@@ -97,6 +99,10 @@ def is_inner(interface: LocalAddress) -> bool:
     return interface.inside or interface.medium is Medium.TUNNEL
 
 
+def _path(record: NodeRecord, peer: str) -> GroupPath:
+    return next((link.group for link in record.links if link.peer == peer), GroupPath())
+
+
 def gather(
     network: Libp2pNetwork,
     members: Mapping[str, Member],
@@ -126,6 +132,7 @@ def gather(
                 bandwidth=bandwidths.get(peer),
                 relayed=peer in relayed,
                 here=host is not None and (host in own_hosts or host.startswith("127.")),
+                group=_path(own, peer).worst(_path(member.record, own.id)),
             )
         )
     return Facts(

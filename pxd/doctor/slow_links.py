@@ -21,7 +21,8 @@ def _line(peer: Peer) -> str:
         else "bandwidth not measured yet"
     )
     way = ", through a relay" * peer.relayed or ", on this machine" * peer.here
-    return f"{peer.name}: {rtt}, {speed}{way}"
+    group = f"; an all-reduce takes {peer.group.p90 * 1000:.2f} ms" * bool(peer.group.p90)
+    return f"{peer.name}: {rtt}, {speed}{way}{group}{', trusted' * peer.group.trusted}"
 
 
 def links(facts: Facts) -> list[Finding]:

@@ -49,6 +49,7 @@ from pxd.p2p.network import (
 from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
 from pxd.p2p.transport.noise import Libp2pIdentity
 from pxd.p2p.transport.tcp import COMMON, SMALLEST, limit_segments, listen, listen_beside
+from pxd.planning.links import GroupPath
 
 log = logging.getLogger("pxd.p2p")
 
@@ -196,6 +197,21 @@ class Libp2pNetwork:
         """How this node is connected with `peer` now; None if it is not."""
         session = self._sessions.get(peer)
         return session.connection.route if session and session.alive else None
+
+    def hosts_of(self, peer: str) -> tuple[str, str] | None:
+        """The IP addresses at this end of the connection with `peer` and at the other, as in
+        `host_of`."""
+        session = self._sessions.get(peer)
+        if session is None or not session.alive:
+            return None
+        return session.connection.local_host, session.connection.host
+
+    def group_path(self, peer: str) -> GroupPath:
+        """What the connection with `peer` says about a link to it, without timing one."""
+        route, hosts = self.route_of(peer), self.hosts_of(peer)
+        if route is None or hosts is None:
+            return GroupPath()
+        return GroupPath(route.path == "direct", self._link_ends.is_wireless(*hosts))
 
     def relayed(self) -> frozenset[str]:
         """Peers that are connected only through a relay."""

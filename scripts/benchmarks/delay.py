@@ -2,8 +2,10 @@
 
 Every program has a network namespace with a TUN interface. A thread carries the packets from one to
 the other and delays them: netem, which could do the same, is missing in many kernels.
+Without a delay, a packet takes about 30 µs.
 """
 
+import ctypes
 import heapq
 import itertools
 import os
@@ -14,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -22,11 +24,14 @@ from typing import Self
 import psutil
 
 from scripts.benchmarks.errors import BenchError, CannotRun
+from scripts.benchmarks.in_namespace import VNET_HEADER_BYTES
 from scripts.benchmarks.processes import Program
 
 NETWORK = "10.213.77"
-PACKET_BYTES = 65536
+PACKET_BYTES = VNET_HEADER_BYTES + 65536
 ATTACH_TIMEOUT_S = 30.0
+MAX_LATE_S = 100e-6
+PR_SET_TIMERSLACK = 29
 
 
 class Switch:
@@ -37,6 +42,8 @@ class Switch:
 
     def __init__(self) -> None:
         self.delay_s = 0.0
+        self._late_s = 0.0
+        """How late its thread usually wakes up. It aims that much earlier."""
         self._ports: dict[bytes, int] = {}
         self._under_way: list[tuple[float, int, int, bytes]] = []
         self._numbers = itertools.count()
@@ -70,6 +77,7 @@ class Switch:
         os.write(self._wake_write, b".")
 
     def _run(self) -> None:
+        _wake_on_time()
         while not self._over:
             timeout = None
             if self._under_way:
@@ -84,7 +92,7 @@ class Switch:
             self._deliver()
 
     def _take(self, descriptor: int) -> None:
-        due = time.monotonic() + self.delay_s
+        due = time.monotonic() + self.delay_s - self._late_s
         while True:
             try:
                 packet = os.read(descriptor, PACKET_BYTES)
@@ -95,19 +103,29 @@ class Switch:
                 self._ports = {k: v for k, v in self._ports.items() if v != descriptor}
                 os.close(descriptor)
                 return
-            receiver = self._ports.get(packet[16:20]) if packet[0] >> 4 == 4 else None
+            header = packet[VNET_HEADER_BYTES : VNET_HEADER_BYTES + 20]
+            receiver = self._ports.get(header[16:]) if header[0] >> 4 == 4 else None
             if receiver is not None:
                 heapq.heappush(self._under_way, (due, next(self._numbers), receiver, packet))
 
     def _deliver(self) -> None:
         now = time.monotonic()
         while self._under_way and self._under_way[0][0] <= now:
-            _, _, receiver, packet = heapq.heappop(self._under_way)
+            due, _, receiver, packet = heapq.heappop(self._under_way)
+            self._late_s += (min(now - due, self.delay_s, MAX_LATE_S) - self._late_s) / 16
             try:
                 os.write(receiver, packet)
             except OSError:
                 # The receiver is gone.
                 continue
+
+
+def _wake_on_time() -> None:
+    """By default Linux wakes a thread up to 50 µs late, and on a busy core milliseconds."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(PR_SET_TIMERSLACK, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        with suppress(PermissionError):  # Only root may.
+            os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
 
 
 class Host:

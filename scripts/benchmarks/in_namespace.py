@@ -21,6 +21,11 @@ CLONE_NEWNET = 0x40000000
 TUNSETIFF = 0x400454CA
 IFF_TUN = 0x0001
 IFF_NO_PI = 0x1000
+IFF_VNET_HDR = 0x4000
+TUNSETOFFLOAD = 0x400454D0
+TUN_F_CSUM, TUN_F_TSO4 = 0x1, 0x2
+VNET_HEADER_BYTES = 10
+"""What comes before each packet. With it, the segments of one write travel as one packet."""
 
 SIOCGIFFLAGS = 0x8913
 SIOCSIFFLAGS = 0x8914
@@ -50,7 +55,9 @@ def leave() -> None:
 def open_interface(address: str) -> int:
     """Make the interface and bring it up, loopback, too; returns the other end."""
     other_end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-    fcntl.ioctl(other_end, TUNSETIFF, struct.pack("16sH22x", INTERFACE, IFF_TUN | IFF_NO_PI))
+    mode = IFF_TUN | IFF_NO_PI | IFF_VNET_HDR
+    fcntl.ioctl(other_end, TUNSETIFF, struct.pack("16sH22x", INTERFACE, mode))
+    fcntl.ioctl(other_end, TUNSETOFFLOAD, TUN_F_CSUM | TUN_F_TSO4)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         fcntl.ioctl(control, SIOCSIFADDR, _request(INTERFACE, _internet(address)))
         fcntl.ioctl(control, SIOCSIFNETMASK, _request(INTERFACE, _internet("255.255.255.0")))

@@ -496,6 +496,8 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return self.examined
 
+    async def time_links(self) -> None: ...
+
     def planning(self) -> Planning | None:
         return self.plans
 

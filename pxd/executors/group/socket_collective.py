@@ -76,6 +76,7 @@ class SocketCollective:
         self.rank, self.size = spec.rank, len(spec.peers) + 1
         self.timeout = timeout
         """Seconds for which a rank may be silent while this one waits for it."""
+        self.spin_s = SPIN_S
         self._peers: list[_Peer] = []
         self._number = 0
         self._frames = _Frames(self.size, 0)
@@ -115,7 +116,7 @@ class SocketCollective:
                 except OSError as error:
                     raise self._break(f"no TLS with rank {peer.rank}: {error}") from error
             wanted = ((peer.socket.fileno(), event) for peer, event in events.items())
-            if events and not _poll(wanted, deadline - time.monotonic()):
+            if events and not _poll(wanted, deadline - time.monotonic(), 0.0):
                 raise self._silent(next(iter(events)))
         # In TLS 1.3, a client learns only from its first read that it was refused.
         self.all_reduce(np.zeros(1, np.float32))
@@ -171,7 +172,8 @@ class SocketCollective:
         for peer in self._peers:
             if peer.has_decrypted_data():
                 return peer.rank
-        ready = _poll(((each, select.POLLIN) for each in (*ranks, *descriptors)), seconds)
+        wanted = ((each, select.POLLIN) for each in (*ranks, *descriptors))
+        ready = _poll(wanted, seconds, self.spin_s)
         return next((ranks[each] for each, _ in ready if each in ranks), None)
 
     def abort(self, reason: str = "the link was closed") -> None:
@@ -259,7 +261,7 @@ class SocketCollective:
             )
             for peer in peers
         ]
-        if not _poll(wanted, self.timeout):
+        if not _poll(wanted, self.timeout, self.spin_s):
             raise self._silent(peers[0])
 
     def _unexpected(self, peer: _Peer, begun: memoryview, header: Sequence[int]) -> GroupBroken:
@@ -291,12 +293,14 @@ def _describe(kind: int, number: int, size: int) -> str:
     return f"a message before all-reduce {number}"
 
 
-def _poll(wanted: Iterable[tuple[int, int]], seconds: float) -> list[tuple[int, int]]:
+def _poll(
+    wanted: Iterable[tuple[int, int]], seconds: float, spin_s: float
+) -> list[tuple[int, int]]:
     """Wait for events on descriptors, at first without sleeping. Empty if none came in time."""
     poller = select.poll()
     for descriptor, events in wanted:
         poller.register(descriptor, events)
-    until = time.monotonic() + min(SPIN_S, seconds)
+    until = time.monotonic() + min(spin_s, seconds)
     while not (ready := poller.poll(0)):
         if time.monotonic() >= until:
             return poller.poll(None if seconds == math.inf else max(0.0, 1000 * seconds))

@@ -2,9 +2,10 @@
 
 import ipaddress
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 
 from pxd.p2p.address.own_addresses import LocalAddress, Medium, OwnAddresses
+from pxd.p2p.address.rdma import active_rdma_devices
 from pxd.wire import LinkEnd
 
 _INTERFACE = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,14}")
@@ -31,22 +32,22 @@ def _parse(text: str) -> TrustedLink:
     )
 
 
-class LinkEnds:
-    """`rdma_devices` returns the usable RDMA devices by interface."""
+def is_declared(links: Sequence[TrustedLink], local: LocalAddress) -> bool:
+    """Whether an address of this machine is on one of `links`, and needs no zone: the engines
+    cannot use such addresses."""
+    return not local.needs_zone and any(
+        each == local.interface if isinstance(each, str) else local.ip in each for each in links
+    )
 
-    def __init__(
-        self,
-        own: OwnAddresses,
-        trusted: Sequence[TrustedLink] = (),
-        rdma_devices: Callable[[], Mapping[str, str]] = dict,
-    ) -> None:
+
+class LinkEnds:
+    def __init__(self, own: OwnAddresses, trusted: Sequence[TrustedLink] = ()) -> None:
         self._own = own
         self._trusted = trusted
-        self._rdma_devices = rdma_devices
 
-    def is_wireless(self, host: str) -> bool:
-        """Whether traffic from this machine's address `host` goes over Wi-Fi."""
-        if (local := self._find(host)) is None:
+    def is_wireless(self, host: str, remote: str) -> bool:
+        """Whether traffic from this machine's address `host` to `remote` leaves it over Wi-Fi."""
+        if (local := self._find(host)) is None or self._find(remote):
             return False
         if local.medium is not Medium.TUNNEL:
             return local.medium is Medium.WIRELESS
@@ -60,12 +61,14 @@ class LinkEnds:
         """Whether another machine's address is on a trusted link."""
         return any(self._trusts(local, host) for local in self._own.locals)
 
-    def describe(self, host: str, remote: str, port: int) -> LinkEnd:
+    async def describe(self, host: str, remote: str, port: int) -> LinkEnd:
         """This end of a connection from the address `host` to `remote`. `port` is free here."""
-        local, wireless = self._find(host), self.is_wireless(host)
+        local, wireless = self._find(host), self.is_wireless(host, remote)
         if local is None or not self._trusts(local, remote):
             return LinkEnd(wireless)
-        rdma = self._rdma_devices().get(local.interface, "")
+        # JACCL finds a device's address only if its interface has one of IPv4.
+        devices = await active_rdma_devices() if local.ip.version == 4 else {}
+        rdma = devices.get(local.interface, "")
         return LinkEnd(wireless, local.host, port, local.interface, rdma)
 
     @staticmethod
@@ -86,14 +89,6 @@ class LinkEnds:
             ip = ipaddress.ip_address(remote)
         except ValueError:
             return False  # A name may lead anywhere.
-        # Never beyond a router. The engines cannot use addresses that need a zone.
-        return (
-            local.reaches(remote)
-            and not local.needs_zone
-            and any(
-                each == local.interface
-                if isinstance(each, str)
-                else local.ip in each and ip in each
-                for each in self._trusted
-            )
-        )
+        # Never beyond a router, nor beyond the declared subnet.
+        links = [each for each in self._trusted if isinstance(each, str) or ip in each]
+        return local.reaches(remote) and is_declared(links, local)

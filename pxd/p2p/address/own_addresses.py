@@ -3,6 +3,7 @@
 import fcntl
 import ipaddress
 import logging
+import os
 import re
 import socket
 import struct
@@ -162,7 +163,9 @@ def _medium(name: str) -> Medium:
         return Medium.THUNDERBOLT
     if TUNNEL.match(name):
         return Medium.TUNNEL
-    return Medium.WIRELESS if _WIRELESS.match(name) or _is_mac_wifi(name) else Medium.WIRED
+    # On Linux, an interface may have any name.
+    is_wifi = _WIRELESS.match(name) or os.path.exists(f"/sys/class/net/{name}/phy80211")
+    return Medium.WIRELESS if is_wifi or _is_mac_wifi(name) else Medium.WIRED
 
 
 def _is_mac_wifi(name: str) -> bool:

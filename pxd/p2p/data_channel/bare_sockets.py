@@ -129,7 +129,7 @@ class BareSockets:
         first, so neither daemon reads what is meant for an executor."""
         try:
             with trio.move_on_after(CONNECT_TIMEOUT) as scope:
-                own = self._ends.describe(*stream.hosts(), wish.port)
+                own = await self._ends.describe(*stream.hosts(), wish.port)
                 hello = msgspec.msgpack.encode(_Hello(wish.certificate, own))
                 frame = len(hello).to_bytes(2), hello
                 if dialled:

@@ -13,8 +13,10 @@ from pxd.cluster.records import MAX_LINKS, PeerLink
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
+from pxd.planning.links import GroupPath
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
+from pxd.serving.status.all_reduce_probe import AllReduceProber
 
 log = logging.getLogger("pxd.serving.prober")
 
@@ -47,10 +49,16 @@ class LinkProber:
         self._models = models
         self._measurements: dict[str, _Measurement] = {}
         self.meter = BandwidthProber(network, self._is_busy)
+        self.all_reduces = AllReduceProber(network, cluster, self._is_busy, self._publish_paths)
 
     def _is_busy(self) -> bool:
         loading = any(stage.state == "loading" for stage in self._cluster.record.stages)
         return loading or self._models.sharing or self._cluster.works
+
+    def _publish_paths(self) -> None:
+        links = self._links()
+        if _paths(links) != _paths(self._cluster.record.links):
+            self._cluster.update(links=links)
 
     async def run(self) -> None:
         while True:
@@ -106,6 +114,7 @@ class LinkProber:
                 peer,
                 member.rtt,
                 self._measurements[peer].gbs if peer in self._measurements else 0.0,
+                self.all_reduces.path_to(peer),
             )
             for peer, member in self._cluster.members.items()
             if member.live and member.rtt is not None and peer != self._cluster.me
@@ -122,9 +131,13 @@ class LinkProber:
         self._measurements[peer] = _Measurement(last.host, gbs, trio.current_time() + pause)
 
 
+def _paths(links: tuple[PeerLink, ...]) -> list[tuple[str, GroupPath]]:
+    return [(link.peer, link.group) for link in links]
+
+
 def _have_changed(published: tuple[PeerLink, ...], now: tuple[PeerLink, ...]) -> bool:
     """Whether the change is worth a new record, which travels to every node."""
-    return [link.peer for link in published] != [link.peer for link in now] or any(
+    return _paths(published) != _paths(now) or any(
         abs(new.rtt - old.rtt) > max(MIN_CHANGE * old.rtt, MIN_CHANGE_S)
         or abs(new.bandwidth - old.bandwidth) > MIN_CHANGE * old.bandwidth
         for old, new in zip(published, now, strict=True)

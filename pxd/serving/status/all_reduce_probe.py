@@ -1,0 +1,217 @@
+"""Times all-reduces with other nodes, while a model prefers latency or when `pxd plan` asks.
+
+Two nodes open a link just as the ranks of a group would, so they time the path that it would take.
+The one with the lesser id begins, and publishes the result.
+"""
+
+import logging
+import math
+import random
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+import trio
+
+from pxd.executors.group.collective import GroupBroken
+from pxd.executors.group.socket_collective import SocketCollective
+from pxd.executors.group.time_all_reduces import time_all_reduces
+from pxd.p2p.group_link import LINK_ID_BYTES, new_link_id, open_link
+from pxd.p2p.libp2p_network import Libp2pNetwork
+from pxd.p2p.network import CallFailed, Method, NetworkError, PeerUnreachable
+from pxd.planning.links import GroupPath
+from pxd.serving.cluster import Cluster
+from pxd.serving.status.path_history import KEPT, PathHistory
+
+log = logging.getLogger("pxd.serving.prober")
+
+MAX_PEERS = 8
+"""How many of the nearest nodes one node times."""
+CHECK_EVERY_S = (0.3, 0.7)
+SILENCE_S, TIMEOUT_S = 5.0, 30.0
+REFRESH_S = 6.0
+"""How long `pxd plan` waits for new times."""
+
+
+class TimingRequest(msgspec.Struct, frozen=True):
+    link_id: Annotated[bytes, msgspec.Meta(max_length=LINK_ID_BYTES)]
+    urgent: bool
+    """Whether to time the link even on a busy node."""
+
+
+TIME: Method[TimingRequest, bool] = Method("pxd.link.time", TimingRequest, bool, limit=128)
+"""Returns whether the called node was busy."""
+REFRESH: Method[None, int] = Method("pxd.link.refresh", type(None), int, limit=16)
+"""Returns the version of the record that has the results."""
+
+
+class AllReduceProber:
+    """`publish` puts what `path_to` returns into this node's record."""
+
+    def __init__(
+        self,
+        network: Libp2pNetwork,
+        cluster: Cluster,
+        is_busy: Callable[[], bool],
+        publish: Callable[[], None],
+    ) -> None:
+        self._network = network
+        self._cluster = cluster
+        self._is_busy = is_busy
+        self._publish = publish
+        self._histories: dict[str, PathHistory] = {}
+        self._turn = trio.Lock()
+        network.serve(TIME, self._serve_time)
+        network.serve(REFRESH, self._serve_refresh)
+
+    def path_to(self, peer: str) -> GroupPath:
+        """Without a connection, the last path counts."""
+        history, hosts = self._histories.get(peer), self._network.hosts_of(peer)
+        if history is not None and hosts in (None, history.hosts):
+            return history.path
+        return self._network.group_path(peer)
+
+    async def run(self) -> None:
+        before: set[str] = set()
+        while True:
+            changed, wanted = self._cluster.changed.event, self._latency_models()
+            if wanted - before:
+                self._expire()
+            before = wanted
+            if not wanted:
+                await changed.wait()
+                continue
+            for peer, history in self._current_histories().items():
+                now, urgent = trio.current_time(), history.is_urgent(trio.current_time())
+                if urgent or (history.is_due(now, self._rtt(peer)) and not self._is_busy()):
+                    await self._time(peer, history, urgent=urgent)
+            self._publish()
+            await trio.sleep(random.uniform(*CHECK_EVERY_S))
+
+    async def refresh(self) -> None:
+        """Have all nodes time their links, and wait a while for their records."""
+        cluster, versions = self._cluster, {}
+        nodes = sorted(record.id for record in cluster.live_records() if record.devices)
+        with trio.move_on_after(REFRESH_S):
+            # One after another, as a node times one link at a time.
+            for node in nodes[:-1]:
+                try:
+                    versions[node] = await self._network.call(
+                        node, REFRESH, None, timeout=REFRESH_S
+                    )
+                except NetworkError as error:
+                    log.debug("%s did not time its links: %s", node, error)
+            while any(each.version < versions.get(each.id, 0) for each in cluster.live_records()):
+                await cluster.changed.event.wait()
+
+    async def _serve_refresh(self, _peer: str, _: None) -> int:
+        self._expire()
+        for peer, history in self._current_histories().items():
+            for _attempt in range(KEPT * history.is_due(trio.current_time(), self._rtt(peer))):
+                if not (await self._time(peer, history, urgent=True) and history.seems_slower):
+                    break
+        self._publish()
+        return self._cluster.record.version
+
+    def _latency_models(self) -> set[str]:
+        cluster = self._cluster
+        planned = cluster.plan.models if cluster.plan else ()
+        names = {*cluster.choice.names, *(model.name for model in planned)}
+        return {name for name in names if cluster.options_of(name).prefer == "latency"}
+
+    def _expire(self) -> None:
+        for history in self._histories.values():
+            history.expire()
+
+    def _rtt(self, peer: str) -> float:
+        member = self._cluster.members.get(peer)
+        return (member and member.rtt) or math.inf
+
+    def _current_histories(self) -> dict[str, PathHistory]:
+        """Those of the nodes that this one is to time. A new path or process has a new history."""
+        cluster, network = self._cluster, self._network
+        found: dict[str, PathHistory] = {}
+        wireless = {
+            record.id
+            for record in cluster.live_records()
+            if any(link.peer == cluster.me and link.group.wireless for link in record.links)
+        }
+        self._histories = {p: each for p, each in self._histories.items() if p in cluster.members}
+        for record in sorted(cluster.live_records(), key=lambda each: self._rtt(each.id)):
+            peer, hosts, path = (
+                record.id,
+                network.hosts_of(record.id),
+                network.group_path(record.id),
+            )
+            if not (peer > cluster.me and hosts and record.devices and cluster.record.devices):
+                continue
+            if not path.direct or path.wireless or peer in wireless or len(found) == MAX_PEERS:
+                continue
+            history = self._histories.get(peer)
+            if history is None or (history.hosts, history.started) != (hosts, record.started):
+                history = self._histories[peer] = PathHistory(hosts, record.started)
+            found[peer] = history
+        return found
+
+    async def _time(self, peer: str, history: PathHistory, *, urgent: bool) -> bool:
+        """Returns whether that worked."""
+        request, paths, busy = TimingRequest(new_link_id(), urgent), [], [self._is_busy()]
+        errors: list[Exception] = []
+
+        async def here() -> None:
+            paths.append(await self._take_part(request.link_id, (self._cluster.me, peer), 0))
+
+        async def there() -> None:
+            busy.append(await self._network.call(peer, TIME, request, timeout=TIMEOUT_S))
+
+        try:
+            async with self._turn, trio.open_nursery() as nursery:
+                nursery.start_soon(here)
+                nursery.start_soon(there)
+        except* (NetworkError, GroupBroken) as group:
+            errors += group.exceptions
+        now = trio.current_time()
+        if not errors:
+            history.add(paths[0], now, self._rtt(peer), busy=any(busy) or self._is_busy())
+            log.debug("timed all-reduces with %s: %s", peer, paths[0])
+            return True
+        log.debug("did not time all-reduces with %s: %s", peer, errors[0])
+        code = errors[0].code if isinstance(errors[0], CallFailed) else ""
+        if code == "busy":
+            history.postpone(now)
+        else:
+            blocked = code == "unreachable" or isinstance(errors[0], PeerUnreachable)
+            history.fail(now, blocked=blocked and peer in self._network.peers())
+        return False
+
+    async def _serve_time(self, peer: str, request: TimingRequest) -> bool:
+        busy = self._is_busy()
+        if self._turn.locked() or (busy and not request.urgent):
+            raise CallFailed("busy", "it has other work")
+        async with self._turn:
+            try:
+                await self._take_part(request.link_id, (peer, self._cluster.me), 1)
+            except (NetworkError, GroupBroken) as error:
+                raise CallFailed("broken", str(error)) from error
+        return busy or self._is_busy()
+
+    async def _take_part(self, link_id: bytes, nodes: tuple[str, str], rank: int) -> GroupPath:
+        """Raises `NetworkError` and `GroupBroken`."""
+        link = await open_link(self._network, link_id, nodes, rank)
+        here, there = link.spec.peers[0].here, link.spec.peers[0].there
+        collective = SocketCollective(*link, timeout=SILENCE_S)
+        try:
+            with trio.move_on_after(TIMEOUT_S):
+                times = await trio.to_thread.run_sync(
+                    time_all_reduces, collective, abandon_on_cancel=True
+                )
+                return GroupPath(
+                    True,
+                    here.wireless or there.wireless,
+                    *times,
+                    trusted=bool(here.host),
+                    rdma=bool(here.rdma_device and there.rdma_device),
+                )
+            raise GroupBroken(f"it took more than {TIMEOUT_S:g} s")
+        finally:
+            collective.abort()

@@ -1,0 +1,82 @@
+"""Decides when to time the all-reduces on a path, and which result to publish. Pure.
+
+Other work can only make a path seem slower. So a better result counts at once, and a worse one only
+when it has come `KEPT` times in a row: plans must not change because somebody compiles a program.
+"""
+
+import math
+
+import msgspec
+
+from pxd.planning.links import GroupPath
+
+KEPT = 3
+SOON_S, BUSY_S, FAILED_S, SETTLED_S = 2.0, 15.0, 30.0, 300.0
+"""Pauses: while a result is in doubt, the same on a busy node, after a failure, and otherwise."""
+MIN_CHANGE, MIN_CHANGE_S = 0.25, 20e-6
+"""A time must change by both to be worth a new record."""
+MIN_RTT_CHANGE_S = 0.001
+
+
+class PathHistory:
+    """Of the connection between two IP addresses, `hosts`, to the process that `started` then."""
+
+    def __init__(self, hosts: tuple[str, str], started: float) -> None:
+        self.hosts, self.started = hosts, started
+        self.path = GroupPath()
+        """What to publish."""
+        self._results: list[GroupPath] = []
+        self._timed = self._not_before = -math.inf
+        self._rtt = math.inf
+        self._is_doubtful = True
+
+    @property
+    def seems_slower(self) -> bool:
+        """Whether the last result is worse than the published one."""
+        return bool(self._results) and _exceeds(self._results[-1].p90, self.path.p90)
+
+    def is_urgent(self, now: float) -> bool:
+        """Whether to time the path even if a node is busy."""
+        return len(self._results) < KEPT and now >= max(self._not_before, self._timed + BUSY_S)
+
+    def is_due(self, now: float, rtt: float) -> bool:
+        """Whether to time it if both nodes are idle. `rtt` is that of membership's pings."""
+        moved = abs(rtt - self._rtt) > max(MIN_RTT_CHANGE_S, min(rtt, self._rtt))
+        soon = self._is_doubtful or self.seems_slower or len(self._results) < KEPT
+        pause = SOON_S if soon else BUSY_S if moved else SETTLED_S
+        return now >= max(self._not_before, self._timed + pause)
+
+    def expire(self) -> None:
+        self._is_doubtful = True
+
+    def add(self, result: GroupPath, now: float, rtt: float, *, busy: bool) -> None:
+        self._timed, self._rtt, self._is_doubtful = now, rtt, busy
+        if busy and len(self._results) == KEPT and result.p90 > self.path.p90:
+            return
+        self._results = [*self._results, result][-KEPT:]
+        fastest = min(self._results, key=lambda each: each.p90)
+        bandwidth = max(each.bandwidth for each in self._results)
+        old = self.path
+        if not (
+            _exceeds(fastest.p90, old.p90)
+            or _exceeds(old.p90, fastest.p90)
+            or abs(bandwidth - old.bandwidth) > MIN_CHANGE * old.bandwidth
+        ):
+            fastest, bandwidth = old, old.bandwidth
+        self.path = msgspec.structs.replace(
+            result, median=fastest.median, p90=fastest.p90, bandwidth=bandwidth
+        )
+
+    def postpone(self, now: float) -> None:
+        """Note that the other node had no time."""
+        self._not_before = now + (SOON_S if self._results else 0.0)
+
+    def fail(self, now: float, *, blocked: bool) -> None:
+        """Note a failure. `blocked` means that neither node reaches the other's data port."""
+        self._not_before = now + (FAILED_S if blocked or self._results else SOON_S)
+        if blocked:
+            self.path, self._results = GroupPath(direct=False), []
+
+
+def _exceeds(seconds: float, other: float) -> bool:
+    return seconds - other > max(MIN_CHANGE * other, MIN_CHANGE_S)
