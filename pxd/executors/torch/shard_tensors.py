@@ -38,6 +38,9 @@ def _cut_of_expert(name: str, layout: ShardLayout) -> Cut | None:
 def _cut(name: str, tensor: LazyTensor, cut: Cut) -> LazyTensor:
     shape = tensor.get_shape()
     if len(shape) < -cut.axis or shape[cut.axis] != cut.parts * cut.size:
+        if len(shape) == 3 and shape[-3 - cut.axis] == cut.parts * cut.size:
+            # As in Qwen3-VL's files. transformers tells by the shape, which a cut may make square.
+            return _CutTensor(tensor, cut, transposed=True)
         raise ModelRefused(f"{name} cannot be sharded: its shape is not that in the model")
     if isinstance(tensor, Derived) and len(shape) == 3:  # experts, of `gate_proj` and `up_proj`
         each = cut._replace(parts=cut.parts // len(tensor.parts) or 1)
@@ -49,11 +52,12 @@ def _cut(name: str, tensor: LazyTensor, cut: Cut) -> LazyTensor:
 
 
 class _CutTensor:
-    def __init__(self, whole: LazyTensor, cut: Cut) -> None:
-        self._whole, self._cut = whole, cut
+    def __init__(self, whole: LazyTensor, cut: Cut, *, transposed: bool = False) -> None:
+        self._whole, self._cut, self._transposed = whole, cut, transposed
 
     def get_shape(self) -> list[int]:
-        return self._cut.shape(self._whole.get_shape())
+        shape = self._whole.get_shape()
+        return self._cut.shape([shape[0], shape[2], shape[1]] if self._transposed else shape)
 
     def get_dtype(self) -> str:
         return self._whole.get_dtype()
@@ -61,10 +65,15 @@ class _CutTensor:
     def __getitem__(self, index: Any) -> torch.Tensor:
         if len(shape := self.get_shape()) < 3:
             return self._part(self._whole[...])[index]
-        experts = self._part(self._whole[0]).expand(shape).contiguous()
+        experts = self._expert(0).expand(shape).contiguous()
         for number in range(1, len(experts)):
-            experts[number] = self._part(self._whole[number])
+            experts[number] = self._expert(number)
         return experts[index]
+
+    def _expert(self, number: int) -> torch.Tensor:
+        whole = self._whole
+        one = whole.expert(number)[...] if isinstance(whole, QuantizedTensor) else whole[number]
+        return self._part(one.mT if self._transposed else one)
 
     def _part(self, whole: torch.Tensor) -> torch.Tensor:
         """A copy, since a view would keep the whole in memory."""

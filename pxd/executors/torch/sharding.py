@@ -196,7 +196,7 @@ class ShardingPlan:
                 parts = [
                     f"{parent}.{name}" for name in _weighted(self._model.get_submodule(parent))
                 ]
-                if all(part in outputs for part in parts):
+                if len(parts) > 1 and all(part in outputs for part in parts):
                     outputs |= dict.fromkeys(parts, parent)
         return tuple(dict.fromkeys(outputs.values()))
 
