@@ -36,6 +36,7 @@ OTHERS = {
     "GLM-4.5": Family("glm4_moe"),
     "DeepSeek V2": Family("deepseek_v2"),
     "Gemma 3": Family("gemma3_text"),
+    "Gemma 4 E2B": Family("gemma4_text"),
 }
 """Each divides in a way of its own."""
 

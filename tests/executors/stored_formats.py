@@ -314,7 +314,18 @@ FORMATS = {
             strategy="channel",
         ),
     ],
-    "compressed-tensors with `actorder`": [_packed(4, 32)._replace(change=reordered_integers)],
+    "compressed-tensors with `actorder`": [
+        _compressed(
+            "pack-quantized",
+            reordered_integers,
+            num_bits=4,
+            type="int",
+            symmetric=True,
+            strategy="group",
+            group_size=32,
+            actorder="group",
+        )
+    ],
     "NVFP4 of compressed-tensors and ModelOpt": [
         _compressed(
             "nvfp4-pack-quantized",

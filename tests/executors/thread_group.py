@@ -4,6 +4,7 @@ import itertools
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,19 +41,21 @@ class MemoryCollective:
 
 
 class ThreadGroup:
-    """Stands for an `Engine` in a `ScheduledPipeline`. All ranks get every step."""
+    """Stands for an `Engine` in a `ScheduledPipeline`. All ranks get every step; rank 0 runs
+    in the calling thread."""
 
     def __init__(self, kinds: Sequence[str], spec: LoadSpec, shares: Sequence[int]) -> None:
         """The ranks' engines are of `kinds` by turns. Raises `ExecutorError`."""
-        self._threads = [ThreadPoolExecutor(1) for _ in shares]
+        self._threads = [ThreadPoolExecutor(1) for _ in shares[1:]]
         self.ranks: list[Any] = []
         parts, barrier = [None] * len(shares), threading.Barrier(len(shares), timeout=TIMEOUT_S)
         self.collectives = [MemoryCollective(n, parts, barrier) for n in range(len(shares))]
         infos = []
-        for rank, thread in enumerate(self._threads):
+        for rank in range(len(shares)):
             engine: Any = Backend(kinds[rank % len(kinds)]).engine(lambda _: None)
             own = replace(spec, shard=Shard(rank, tuple(shares)))
-            infos.append(thread.submit(engine.load, own, lambda _: None).result())
+            load = partial(engine.load, own, lambda _: None)
+            infos.append(self._threads[rank - 1].submit(load).result() if rank else load())
             engine.runner.set_collective(self.collectives[rank])
             self.ranks.append(engine)
             engine.encoded_images = self.ranks[0].encoded_images
@@ -74,10 +77,15 @@ class ThreadGroup:
                 self.collectives[0].barrier.abort()
                 raise
 
-        pairs = zip(self._threads, self.ranks, strict=True)
-        outputs = [future.result() for future in [each.submit(run, rank) for each, rank in pairs]]
+        pairs = zip(self._threads, self.ranks[1:], strict=True)
+        others = [thread.submit(run, engine) for thread, engine in pairs]
+        try:
+            output = run(self.ranks[0])
+        finally:
+            for other in others:
+                other.result()
         assert len({len(collective.shapes) for collective in self.collectives}) == 1
-        return outputs[0]
+        return output
 
 
 def load_groups(

@@ -144,7 +144,7 @@ def load_stage(
     layout = None
     if shard is not None:
         layout = ShardingPlan(skeleton, checkpoint.layers, quantization).layout(shard)
-        tensors.named = cut_tensors(tensors.named, layout)
+        tensors.named = cut_tensors(tensors.named, layout, skeleton)
         layout.narrow(skeleton)
     plan = plan_stages(skeleton, checkpoint)
     check_cuts(checkpoint, splits_with_images(plan.splits, vision), start, end)

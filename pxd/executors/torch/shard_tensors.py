@@ -1,38 +1,40 @@
 """Cuts a stage's tensors for one rank while they are read, one matrix at a time."""
 
-import re
 from typing import Any
 
 import torch
+from transformers.conversion_mapping import get_model_conversion_mapping
+from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
 
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch.mlx_layout import Derived
 from pxd.executors.torch.repack import LazyTensor, LazyTensors, QuantizedTensor
 from pxd.executors.torch.sharding import Cut, ShardLayout
 
-_EXPERT = re.compile(r"(.*\.experts)\.\d+\.(gate_proj|up_proj|down_proj|w[123])\.weight")
 
-
-def cut_tensors(tensors: LazyTensors, layout: ShardLayout) -> dict[str, LazyTensor]:
-    """Tensors that the layout does not name stay whole; if the model's are narrower, the loader
-    refuses them. Raises `ModelRefused`."""
-    made = dict(tensors)
+def cut_tensors(tensors: LazyTensors, layout: ShardLayout, skeleton: Any) -> dict[str, LazyTensor]:
+    """Cut tensors under their names in the files, before transformers renames and joins them.
+    Raises `ModelRefused`."""
+    made, known = dict(tensors), skeleton.state_dict()
+    transforms = get_model_conversion_mapping(skeleton)
+    renamings = [each for each in transforms if isinstance(each, WeightRenaming)]
+    converters = [each for each in transforms if isinstance(each, WeightConverter)]
+    by_source = {source: each for each in converters for source in each.source_patterns}
     for name, tensor in tensors.items():
-        if name in layout.zeroed:
+        own, source = rename_source_key(
+            name, renamings, converters, skeleton.base_model_prefix, known
+        )
+        if own not in known:
+            own, source = name, None
+        if own in layout.zeroed:
             made[name] = Derived([tensor], tensor.get_shape(), torch.zeros_like)
-        elif cut := layout.cuts.get(name) or _cut_of_expert(name, layout):
-            made[name] = _cut(name, tensor, cut)
+        elif cut := layout.cuts.get(own):
+            if source is not None and known[own].ndim < 3:
+                raise ModelRefused(f"{name} cannot be sharded: transformers rearranges it")
+            # Most files have a tensor for each expert and projection.
+            apart = source is not None and len(by_source[source].source_patterns) > 1
+            made[name] = _cut(name, tensor, cut._replace(parts=1) if apart else cut)
     return made
-
-
-def _cut_of_expert(name: str, layout: ShardLayout) -> Cut | None:
-    """Most files have a tensor for each expert and projection, which transformers joins."""
-    if not (match := _EXPERT.fullmatch(name)):
-        return None
-    for path in (match[1], match[1].replace(".block_sparse_moe.", ".mlp.")):
-        if down := layout.cuts.get(f"{path}.down_proj"):
-            return down if match[2] in ("down_proj", "w2") else down._replace(axis=-2)
-    return None
 
 
 def _cut(name: str, tensor: LazyTensor, cut: Cut) -> LazyTensor:

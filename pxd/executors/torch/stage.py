@@ -234,7 +234,7 @@ class TorchStage:
             kwargs["inputs_embeds"] = hidden[..., : self.stream_size]
             if self._embeds_ngrams:  # only in the first stage, but the model asks for token ids
                 kwargs["ple_input_ids"] = positions[None]
-        if not self.last:
+        if self._range[1] < self._plan.layers:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None
         applied = (
