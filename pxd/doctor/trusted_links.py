@@ -16,15 +16,15 @@ def trusted_links(setting: str, among: Sequence[LocalAddress]) -> list[Finding]:
         own = [each for each in among if is_declared((link,), each)]
         if not own:
             names = sorted({each.interface for each in among if not each.inside})
-            text = f"the trusted link {link} has no address here, so groups use TLS"
+            text = f"the trusted link {link} has no address here, so it is not used"
             remedy = "plug its cable in and give it an address, or change `pxd config trusted-link`"
             details = (f"this machine has {formats.listed(names)}",) if names else ()
-            found.append(findings.warning("trusted-link", text, remedy, details))
+            found.append(findings.warning("trusted", text, remedy, details))
         elif any(each.medium is Medium.WIRELESS for each in own):
             text = f"the trusted link {link} includes Wi-Fi, over which no group is formed"
             remedy = "name only a cable in `pxd config trusted-link`"
-            found.append(findings.warning("trusted-link", text, remedy))
+            found.append(findings.warning("trusted", text, remedy))
         else:
             text = f"groups may use {link} without encryption, if the other end trusts it, too"
-            found.append(findings.ok("trusted-link", text))
+            found.append(findings.ok("trusted", text))
     return found

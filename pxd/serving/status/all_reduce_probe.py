@@ -57,7 +57,7 @@ class AllReduceProber:
     ) -> None:
         self._network = network
         self._cluster = cluster
-        self._is_busy = is_busy
+        self._has_work = is_busy
         self._publish = publish
         self._histories: dict[str, PathHistory] = {}
         self._turn = trio.Lock()
@@ -65,9 +65,10 @@ class AllReduceProber:
         network.serve(REFRESH, self._serve_refresh)
 
     def path_to(self, peer: str) -> GroupPath:
-        """Without a connection, the last path counts."""
+        """The path to a member. Without a connection, the last one counts."""
         history, hosts = self._histories.get(peer), self._network.hosts_of(peer)
-        if history is not None and hosts in (None, history.hosts):
+        started = self._cluster.members[peer].record.started
+        if history is not None and hosts in (None, history.hosts) and started == history.started:
             return history.path
         return self._network.group_path(peer)
 
@@ -119,6 +120,11 @@ class AllReduceProber:
         names = {*cluster.choice.names, *(model.name for model in planned)}
         return {name for name in names if cluster.options_of(name).prefer == "latency"}
 
+    def _is_busy(self) -> bool:
+        # The daemons of a group's other ranks see no requests, but their executors compute.
+        heads = {record.id for record in self._cluster.live_records() if record.running}
+        return self._has_work() or not heads.isdisjoint(self._cluster.partners)
+
     def _expire(self) -> None:
         for history in self._histories.values():
             history.expire()
@@ -150,6 +156,7 @@ class AllReduceProber:
             history = self._histories.get(peer)
             if history is None or (history.hosts, history.started) != (hosts, record.started):
                 history = self._histories[peer] = PathHistory(hosts, record.started)
+            history.note_addresses((cluster.record.addresses, record.addresses))
             found[peer] = history
         return found
 

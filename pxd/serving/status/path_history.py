@@ -29,6 +29,14 @@ class PathHistory:
         self._timed = self._not_before = -math.inf
         self._rtt = math.inf
         self._is_doubtful = True
+        self._addresses: object = None
+        self._has_moved = False
+
+    def note_addresses(self, addresses: object) -> None:
+        """A link may take a trusted cable that the connection does not. So time it again when a
+        node gains or loses an address."""
+        self._has_moved |= addresses != self._addresses
+        self._addresses = addresses
 
     @property
     def seems_slower(self) -> bool:
@@ -37,7 +45,8 @@ class PathHistory:
 
     def is_urgent(self, now: float) -> bool:
         """Whether to time the path even if a node is busy."""
-        return len(self._results) < KEPT and now >= max(self._not_before, self._timed + BUSY_S)
+        is_unsure = len(self._results) < KEPT and now >= self._timed + BUSY_S
+        return (is_unsure or self._has_moved) and now >= self._not_before
 
     def is_due(self, now: float, rtt: float) -> bool:
         """Whether to time it if both nodes are idle. `rtt` is that of membership's pings."""
@@ -51,6 +60,9 @@ class PathHistory:
 
     def add(self, result: GroupPath, now: float, rtt: float, *, busy: bool) -> None:
         self._timed, self._rtt, self._is_doubtful = now, rtt, busy
+        self._has_moved = False
+        if _kind(result) != _kind(self.path):
+            self.path, self._results = result, []
         if busy and len(self._results) == KEPT and result.p90 > self.path.p90:
             return
         self._results = [*self._results, result][-KEPT:]
@@ -76,6 +88,10 @@ class PathHistory:
         self._not_before = now + (FAILED_S if blocked or self._results else SOON_S)
         if blocked:
             self.path, self._results = GroupPath(direct=False), []
+
+
+def _kind(path: GroupPath) -> tuple[bool, ...]:
+    return path.direct, path.wireless, path.trusted, path.rdma
 
 
 def _exceeds(seconds: float, other: float) -> bool:

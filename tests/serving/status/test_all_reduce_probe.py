@@ -45,6 +45,14 @@ def test_a_settled_path_is_timed_rarely_unless_pings_show_a_change() -> None:
     assert history.is_due(BUSY_S, 0.005)
 
 
+def test_a_lost_cable_is_noticed_on_busy_nodes() -> None:
+    history = settled(FAST)
+    history.note_addresses("without the cable")
+    assert history.is_urgent(0.0)
+    history.add(wifi := GroupPath(wireless=True, median=3e-3, p90=5e-3), 0.0, 0.001, busy=True)
+    assert history.path == wifi
+
+
 def prober_of(network: Libp2pNetwork, *all_ids: str) -> AllReduceProber:
     members = {each: Seen(NodeRecord(id=each, name="n", devices=(Device(),))) for each in all_ids}
     return AllReduceProber(network, view(network.peer_id, members), lambda: True, lambda: None)
