@@ -60,6 +60,7 @@ from pxd.serving.plan.verify import audit
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.self_test import SelfTest
+from pxd.serving.speed_test import SpeedTest
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.events import latest
 from pxd.serving.status.former_members import with_former_members
@@ -170,6 +171,7 @@ class Node:
             nursery,
         )
         self._selftest = SelfTest(cluster, self.data_plane, self.models)
+        self._speed_test = SpeedTest(cluster, self.data_plane)
         self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self._contexts = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
@@ -254,6 +256,7 @@ class Node:
         nursery.start_soon(self.former_members.run)
         nursery.start_soon(self.planner.run)
         nursery.start_soon(self._selftest.run)
+        nursery.start_soon(self._speed_test.run)
         nursery.start_soon(self._drafts.run)
         nursery.start_soon(self._contexts.run)
         nursery.start_soon(audit, self.cluster)

@@ -209,6 +209,9 @@ class LinkSpec(msgspec.Struct, frozen=True):
     """All other ranks, in order."""
 
 
+Preference = Literal["throughput", "latency"]
+
+
 class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_defaults=True):
     """How people want a model to be served."""
 
@@ -217,7 +220,7 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
     kv_bits: KvBits = 16
     vision: Literal["auto", "on", "off"] = "auto"
     """Whether to load the vision encoder; `auto` leaves it out if memory is short."""
-    prefer: Literal["throughput", "latency"] = "throughput"
+    prefer: Preference = "throughput"
     """Whether to plan for the max tokens/s of all requests together, or of a single one."""
 
     def variant(self, own_context: int) -> ModelVariant:

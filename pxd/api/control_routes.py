@@ -28,7 +28,7 @@ from pxd.serving.operations.types import Bits, DrainSeconds, ModelChoiceResult
 from pxd.serving.status_types import MAX_FOUND, Leaving
 from pxd.views.sharing import with_address
 from pxd.views.stored import removal_sentences
-from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, Identifier, KvBits
+from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, Identifier, KvBits, ModelOptions, Preference
 
 BodyT = TypeVar("BodyT")
 
@@ -98,9 +98,10 @@ class UseBody(NamedBody):
     draft: Annotated[str, Meta(max_length=256)] = ""
     """Its draft model for speculative decoding, `auto` or `off`; empty changes nothing."""
     context: Annotated[int, Meta(ge=0, le=MAX_CONTEXT)] | None = None
-    """As in `ModelSettings`, like the next two. 0 unsets it, and None changes nothing."""
+    """As in `ModelSettings`, like the next three. 0 unsets it, and None changes nothing."""
     kv_bits: KvBits | None = None
     vision: Literal["on", "off"] | None = None
+    prefer: Preference | None = None
 
 
 class SettingsBody(ModelBody):
@@ -205,7 +206,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         return daemon.sharing.status()
 
     async def use(body: UseBody) -> object:
-        options = {"context": body.context, "kv_bits": body.kv_bits, "vision": body.vision}
+        options = {field: getattr(body, field) for field in ModelOptions.__struct_fields__}
         changes = {field: value or None for field, value in options.items() if value is not None}
         return await daemon.served_models.use(
             resolve(body.model),

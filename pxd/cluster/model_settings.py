@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.wire import MAX_CONTEXT, MAX_COUNT, Count, KvBits, ModelOptions, Name
+from pxd.wire import MAX_CONTEXT, MAX_COUNT, Count, KvBits, ModelOptions, Name, Preference
 
 MAX_SYSTEM_PROMPT = 100_000
 """In characters."""
@@ -57,12 +57,16 @@ class ModelSettings(
     context: Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)] | None = None
     kv_bits: KvBits | None = None
     vision: Literal["on", "off"] | None = None
+    prefer: Preference | None = None
 
     @property
     def options(self) -> ModelOptions:
         """The part that plans depend on."""
         return ModelOptions(
-            context=self.context or 0, kv_bits=self.kv_bits or 16, vision=self.vision or "auto"
+            context=self.context or 0,
+            kv_bits=self.kv_bits or 16,
+            vision=self.vision or "auto",
+            prefer=self.prefer or "throughput",
         )
 
 
@@ -80,6 +84,7 @@ _ALLOWED = {
     "context": f"{MIN_CONTEXT} to {MAX_CONTEXT} tokens",
     "kv_bits": "8 or 16",
     "vision": "on or off",
+    "prefer": "latency or throughput",
     **dict.fromkeys(("top_p", "min_p"), "a number from 0 to 1"),
     **dict.fromkeys(("presence_penalty", "frequency_penalty"), "a number from -2 to 2"),
 }

@@ -64,7 +64,7 @@ def flaw(plan: Plan) -> str:
 def _model_flaw(model: ModelPlan) -> str:
     if (model.state == "planned") != bool(model.pipelines):
         return f"its state is {model.state} with {len(model.pipelines)} pipelines"
-    devices = [stage.offer for pipeline in model.pipelines for stage in pipeline.stages]
+    devices = [device for pipeline in model.pipelines for device in _devices(pipeline)]
     if len(set(devices)) < len(devices):
         return "a device has two stages"
     spares = [(spare.offer, spare.start, spare.end) for spare in model.spares]
@@ -79,6 +79,8 @@ def _model_flaw(model: ModelPlan) -> str:
         if found := _pipeline_flaw(model, pipeline):
             return found
     for spare in model.spares:
+        if spare.other_ranks:
+            return "a spare is a group"
         if not spare.start < spare.end <= model.layers:
             return f"a spare holds layers [{spare.start}, {spare.end}) of {model.layers}"
     basis = model.basis
@@ -91,10 +93,17 @@ def _model_flaw(model: ModelPlan) -> str:
     return ""
 
 
+def _devices(pipeline: PipelinePlan) -> list[str]:
+    return [rank.offer for stage in pipeline.stages for rank in stage.ranks]
+
+
 def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
     stages = pipeline.stages
-    if len({stage.offer for stage in stages}) < len(stages):
+    if len(set(devices := _devices(pipeline))) < len(devices):
         return "a pipeline goes through a device twice"
+    for reached, stage in zip((0, *(each.end for each in stages)), stages, strict=False):
+        if stage.other_ranks and (stage.host_layers or stage.start != reached):
+            return "a group skips layers, or leaves experts to its host"
     if pipeline.id != pipeline_id(model.name, model.variant_id, stages):
         return f"{pipeline.id} is not the id of that pipeline"
     if not covers(pipeline.chain, model.layers):

@@ -24,8 +24,30 @@ def sizes_of(model: ModelPlan) -> StageSizes | None:
     return StageSizes(cost, model.basis.inputs.settings.min_kv_tokens)
 
 
+def rank_sizes(
+    model: ModelPlan, sizes: StageSizes | None, stage: StagePlan
+) -> list[tuple[StagePlan, StageSizes | None]]:
+    """Each rank of a stage as a stage of its own, with the sizes of its part of the model. `sizes`
+    are those of the whole."""
+    if not stage.other_ranks:
+        return [(stage, sizes)]
+    devices = {rank.offer for rank in stage.ranks}
+    offers = model.basis.inputs.offers if model.basis else ()
+    executor = next((offer.executor for offer in offers if offer.id in devices), "")
+    return [
+        (stage.on_rank(rank), sizes and sizes.of_rank(stage.shard(rank), executor))
+        for rank in range(len(stage.ranks))
+    ]
+
+
+def as_claimed(model: ModelPlan, stage: StagePlan) -> StagePlan:
+    """A stage with only the KV that it claims."""
+    ranks = rank_sizes(model, sizes_of(model), stage)
+    return stage.with_kv([claimed_kv(sizes, rank) for rank, sizes in ranks])
+
+
 def claimed_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
-    """The bytes of its KV cache that a stage does not give back."""
+    """The bytes of its KV cache that a stage or rank does not give back."""
     if sizes is None or not _is_within(sizes, stage):
         return stage.kv_bytes
     return min(stage.kv_bytes, sizes.min_kv(stage.start, stage.end))
@@ -36,9 +58,10 @@ def claims_of(
 ) -> Claims:
     """The memory that these pipelines of the model claim or, with `whole_cache`, may fill. Only KV
     counts if the model's sizes are unknown."""
-    claims, sizes = Claims(), sizes_of(model)
+    claims, whole = Claims(), sizes_of(model)
     offers = {offer.id: offer for offer in model.basis.inputs.offers} if model.basis else {}
-    for stage in (stage for pipeline in pipelines for stage in pipeline.stages):
+    stages = (stage for pipeline in pipelines for stage in pipeline.stages)
+    for stage, sizes in (rank for each in stages for rank in rank_sizes(model, whole, each)):
         claims[stage.offer] += stage.kv_bytes if whole_cache else claimed_kv(sizes, stage)
         if model.basis is None or sizes is None or not _is_within(sizes, stage):
             continue

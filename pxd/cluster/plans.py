@@ -1,11 +1,13 @@
 """Defines plans: which node holds which decoder layers of which model."""
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.planning.grouping.timings import Timings
+from pxd.planning.groups import group_id
 from pxd.planning.model import Chain, EncoderTask, ModelCost, node_and_device, offer_id
 from pxd.planning.result import Basis
 from pxd.wire import (
@@ -72,6 +74,11 @@ class RankPlan(msgspec.Struct, frozen=True):
     share: Annotated[int, msgspec.Meta(ge=1, le=1024)]
     kv_bytes: Count = 0
 
+    @property
+    def offer(self) -> str:
+        """The planner's name for the device."""
+        return offer_id(self.node, self.device)
+
 
 class StagePlan(msgspec.Struct, frozen=True):
     """Decoder layers [start, end) on one device of a node, or on a group whose rank 0 that is."""
@@ -110,6 +117,19 @@ class StagePlan(msgspec.Struct, frozen=True):
     def offer(self) -> str:
         """The planner's name for the device."""
         return offer_id(self.node, self.device)
+
+    @property
+    def holder(self) -> str:
+        """The planner's name for the device or the group."""
+        ranks = ((rank.offer, rank.share) for rank in self.ranks)
+        return group_id(ranks) if self.other_ranks else self.offer
+
+    def with_kv(self, sizes: Sequence[int]) -> "StagePlan":
+        """The same with these `kv_bytes`, one for each rank."""
+        replace = msgspec.structs.replace
+        others = zip(self.other_ranks, sizes[1:], strict=True)
+        ranks = tuple(replace(rank, kv_bytes=size) for rank, size in others)
+        return replace(self, kv_bytes=sizes[0], other_ranks=ranks)
 
     @classmethod
     def on(cls, offer: str, start: int, end: int, kv_bytes: int = 0) -> "StagePlan":
@@ -161,6 +181,15 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Why they run only its text, if they have a reason that other nodes may lack."""
 
 
+class GroupingPlan(msgspec.Struct, frozen=True):
+    """What was found out about groups. The other fields are those of `GroupingChoice`."""
+
+    timings: Timings = ()
+    gain: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
+    is_measured: bool = False
+    why_no_group: Reason = ""
+
+
 class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The plan for one model. A node may be in its pipelines, spares and retiring pipelines."""
 
@@ -209,6 +238,8 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     and those of models that failed or wait to be examined, have the default."""
     other_cost: ModelCost | None = None
     """If it can be loaded with and without a vision encoder, the cost that `basis` lacks."""
+    grouping: GroupingPlan | None = None
+    """None unless it prefers latency, or a node has `--tp`."""
 
     @property
     def variant_id(self) -> str:
@@ -255,7 +286,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def chain_of(stages: tuple[StagePlan, ...]) -> Chain:
-    return tuple((stage.offer, stage.start, stage.end) for stage in stages)
+    return tuple((stage.holder, stage.start, stage.end) for stage in stages)
 
 
 def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> str:
@@ -263,12 +294,8 @@ def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> s
 
     A chain that a new plan keeps has the same id in both epochs, so its requests go on.
     """
-    groups = [
-        (stage.collective, [(rank.node, rank.device, rank.share) for rank in stage.ranks])
-        for stage in stages
-        if stage.other_ranks
-    ]
-    content = msgspec.msgpack.encode((model, variant_id, chain_of(stages), *groups))
+    collectives = [stage.collective for stage in stages if stage.other_ranks]
+    content = msgspec.msgpack.encode((model, variant_id, chain_of(stages), *collectives))
     return hashlib.sha256(content).hexdigest()[:16]
 
 

@@ -69,7 +69,12 @@ def combine(found: Mapping[str, ModelDescription | ExecutorError]) -> ModelDescr
         for kind, answer in answers.items()
         if isinstance(answer, ExecutorError)
     )
-    return replace(other, refusals=tuple(refusals))
+    shardings = (
+        (kind, answer.sharding)
+        for kind, answer in answers.items()
+        if isinstance(answer, ModelDescription)
+    )
+    return replace(other, refusals=tuple(refusals), shardings=tuple(shardings))
 
 
 def _difference(own: ModelDescription, other: ModelDescription) -> str:

@@ -10,7 +10,7 @@ import msgspec
 
 from pxd.cluster.records import FastPath
 from pxd.engine.sampling import ConstraintError
-from pxd.planning.model import NO_SHARDING, Refusals, Sharding
+from pxd.planning.model import NO_SHARDING, Refusals, Sharding, Shardings
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,
@@ -149,6 +149,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     unsupported: Reason = ""  # why the model cannot be served in stages; empty if it can
     refusals: Refusals = ()  # of the node's other executors
     sharding: Sharding = NO_SHARDING
+    shardings: Shardings = ()  # of all the node's executors that run the model
     why_no_images: Reason = ""  # why it runs only the text of a model whose files let it see
 
 

@@ -6,19 +6,24 @@ for the context. The first one also has the vision encoder.
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import accumulate, pairwise
 
 import msgspec
 
 from pxd.engine.cache_sizes import CacheSizes
+from pxd.planning.groups import Group, narrowed
 from pxd.planning.model import MAX_SIZE, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.result import PlanInputs
+from pxd.wire import Shard
 
 
 class Budget(msgspec.Struct, frozen=True, order=True):
     """The limits of one node: bytes of stored weights, bytes of KV, number of layers, and `total`
     bytes of both, in which weights count `expansion` times. The host takes `host` stored bytes of
-    routed experts besides."""
+    routed experts besides.
+
+    That of a group has the budget of each of its `ranks`, their `shares` and their `executor`."""
 
     weights: int
     kv: int
@@ -26,6 +31,9 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     total: int = MAX_SIZE
     expansion: float = 1.0
     host: int = 0
+    ranks: tuple["Budget", ...] = ()
+    shares: tuple[int, ...] = ()
+    executor: str = ""
 
     def kv_beside(self, weights: int) -> int:
         """The bytes for KV that so many bytes of stored weights leave; negative if they exceed the
@@ -45,6 +53,36 @@ def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Bud
         expansion=offer.expansion,
         host=offer.host_memory,
     )
+
+
+def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> Budget:
+    """`budgets` are those of the offers. Ranks leave no experts to their hosts."""
+    ranks = tuple(msgspec.structs.replace(budgets[offer], host=0) for offer, _ in group.ranks)
+    return Budget(
+        weights=sum(each.weights for each in ranks),
+        kv=sum(each.kv for each in ranks),
+        layers=min(each.layers for each in ranks),
+        total=sum(each.total for each in ranks),
+        expansion=max(each.expansion for each in ranks),
+        ranks=ranks,
+        shares=tuple(share for _, share in group.ranks),
+        executor=executor,
+    )
+
+
+def budgets_of(inputs: PlanInputs) -> dict[str, Budget]:
+    """Of all groups, and of the offers that are in none. Raises ValueError for a group with an
+    offer that is missing or taken."""
+    offers = {offer.id: offer for offer in inputs.offers}
+    budgets = {id: budget_of(offer, inputs.model, inputs.settings) for id, offer in offers.items()}
+    for group in inputs.groups:
+        members = [offer for offer, _ in group.ranks]
+        if len(budgets.keys() & offers.keys() & {*members}) < len(members):
+            raise ValueError("a group has a device that is not on offer")
+        budgets[group.id] = group_budget(group, budgets, offers[members[0]].executor)
+        for offer in members:
+            del budgets[offer]
+    return budgets
 
 
 def fixed_bytes(offer: NodeOffer, settings: PlanSettings) -> int:
@@ -94,6 +132,17 @@ class StageSizes:
         )
         # A stage without attention has blocks, too. No larger stage may count for less than it.
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
+        self._of_ranks: dict[tuple[bool, int, int, str], StageSizes] = {}
+
+    def of_rank(self, shard: Shard | None, executor: str) -> "StageSizes":
+        """The sizes on one rank of a group; without a shard, these."""
+        if shard is None:
+            return self
+        key = shard.rank == 0, shard.shares[shard.rank], sum(shard.shares), executor
+        if key not in self._of_ranks:
+            model = narrowed(self.model, self.model.sharding_on(executor), shard)
+            self._of_ranks[key] = StageSizes(model, self.min_kv_tokens)
+        return self._of_ranks[key]
 
     def weights(self, start: int, end: int, host_layers: int = 0) -> int:
         """Bytes of layers [start, end) and of the model's ends that come with them, but for the
@@ -136,6 +185,11 @@ class StageSizes:
         return bisect_left(counts, True, key=lambda count: self._fits(budget, start, end, count))
 
     def fits(self, budget: Budget, start: int, end: int) -> bool:
+        if budget.ranks:
+            return all(
+                self.of_rank(Shard(rank, budget.shares), budget.executor).fits(own, start, end)
+                for rank, own in enumerate(budget.ranks)
+            )
         return end - start <= budget.layers and self._fits(
             budget, start, end, self.max_host_layers(budget, start, end)
         )

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
-from pxd.planning.capacity import StageSizes, budget_of
+from pxd.planning.capacity import StageSizes, budgets_of
 from pxd.planning.fallbacks import (
     holds_model,
     with_fallbacks,
@@ -69,8 +69,7 @@ def max_context(inputs: PlanInputs, low: int, high: int) -> int:
 
 def context_of_chain(inputs: PlanInputs, chain: Chain, high: int) -> int:
     """The longest context up to `high` that a pipeline holds, if it holds `min_kv_tokens`."""
-    model, settings = inputs.model, inputs.settings
-    budgets = {offer.id: budget_of(offer, model, settings) for offer in inputs.offers}
+    model, settings, budgets = inputs.model, inputs.settings, budgets_of(inputs)
 
     def holds(tokens: int) -> bool:
         sizes = StageSizes(model, tokens)

@@ -8,7 +8,7 @@ from bisect import bisect_left
 
 from msgspec.structs import replace
 
-from pxd.planning.capacity import StageSizes, budget_of
+from pxd.planning.capacity import StageSizes, budgets_of
 from pxd.planning.fixed_layers import has_fixed, holds_fixed, leave_out_unplaced
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
@@ -68,8 +68,7 @@ def holds_model(inputs: PlanInputs) -> bool:
     """Whether the offers hold one pipeline, and all the layers that are fixed."""
     if has_fixed(inputs):
         return holds_fixed(inputs)
-    model, settings = inputs.model, inputs.settings
-    budgets = {offer.id: budget_of(offer, model, settings) for offer in inputs.offers}
+    model, settings, budgets = inputs.model, inputs.settings, budgets_of(inputs)
     reached, _ = farthest_chain(StageSizes(model, settings.min_kv_tokens), budgets)
     return reached == model.layers
 

@@ -81,7 +81,7 @@ def fixed_pipelines(
     `kept` are pipelines that can go on serving. Those that honour their nodes' ranges stay, unless
     more nodes get their layers without them, or that gains a share of `min_gain` in tokens/s.
     """
-    offers = {offer.id: offer for offer in problem.inputs.offers}
+    offers = problem.offers
     chains: list[Chain] = []
     if has_fixed(problem.inputs):
         staying = [chain for chain in kept if _honours(chain, offers)]

@@ -56,6 +56,9 @@ class NodeOffer(msgspec.Struct, frozen=True):
 
     With `fixed_layers`, the offers of its node hold exactly these layers [start, end) together, or
     none if `left_out` says why. See `fixed_layers.py`.
+
+    The ranks of a group have the same `kind` of device, `executor` and `software`. `ranks` is the
+    size of the groups that `--tp` asks for.
     """
 
     id: NodeId
@@ -77,6 +80,10 @@ class NodeOffer(msgspec.Struct, frozen=True):
     device: Annotated[int, msgspec.Meta(ge=0, le=99)] = 0
     fixed_layers: tuple[Layer, Layer] | None = None
     left_out: Annotated[str, msgspec.Meta(max_length=300)] = ""
+    kind: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    software: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    ranks: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
 
     @property
     def node(self) -> str:
@@ -125,6 +132,12 @@ class Sharding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 NO_SHARDING = Sharding(refusal="its executor cannot shard it")
+
+Shardings = Annotated[
+    tuple[tuple[Annotated[str, msgspec.Meta(max_length=32)], Sharding], ...],
+    msgspec.Meta(max_length=8),
+]
+"""By kind of executor; an empty kind stands for any."""
 
 EncoderTask = Literal["", "embedding", "rerank"]
 """What an encoder is for, as its capability is called; empty for a model that writes text."""
@@ -190,10 +203,15 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     separable_experts: bool = True
     """Whether the routed experts can run apart from the rest of their layers."""
     refusals: Refusals = ()
-    sharding: Sharding = NO_SHARDING
+    shardings: Shardings = ()
     encoder: EncoderTask = ""
     vision: VisionCost | None = None
     """None if no vision encoder is loaded."""
+
+    def sharding_on(self, executor: str) -> Sharding:
+        """How a kind of executor divides it."""
+        known = dict(self.shardings)
+        return known.get(executor) or known.get("") or NO_SHARDING
 
     @property
     def vision_bytes(self) -> int:
@@ -260,7 +278,8 @@ CLASSIC_RATIOS = PlanSettings(weight_share=0.75, kv_share=0.2)
 class StageAllocation(msgspec.Struct, frozen=True):
     """Layers [start, end) on `node`, which take `weight_bytes` there and `kv_bytes` for the
     context, or for KV's share of memory. The routed experts of the first `host_layers` are on the
-    host. `weight_bytes` include all memory of the vision encoder."""
+    host. `weight_bytes` include all memory of the vision encoder. For a group, both are sums over
+    its `ranks`."""
 
     node: str
     start: int
@@ -268,10 +287,12 @@ class StageAllocation(msgspec.Struct, frozen=True):
     weight_bytes: int
     kv_bytes: int
     host_layers: int = 0
+    ranks: tuple["StageAllocation", ...] = ()
 
 
-Chain = Annotated[tuple[tuple[NodeId, Layer, Layer], ...], msgspec.Meta(max_length=1024)]
-"""(node, start layer, end layer) of each stage of a pipeline, in order."""
+_Holder = Annotated[str, msgspec.Meta(min_length=1, max_length=1200)]
+Chain = Annotated[tuple[tuple[_Holder, Layer, Layer], ...], msgspec.Meta(max_length=1024)]
+"""(offer or group, start layer, end layer) of each stage of a pipeline, in order."""
 
 
 def can_follow(reached: int, start: int, end: int) -> bool:

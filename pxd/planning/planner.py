@@ -139,6 +139,7 @@ def describe_plan(
         for cut in cuts
     ]
     used = {problem.nodes[node] for cut in cuts for node in cut.order}
+    used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
     left = [offer.id for offer in offers if offer.id not in used and not offer.fixed_layers]
     shortage = None
     if not cuts:
@@ -157,6 +158,14 @@ def describe_plan(
 def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAllocation:
     """The memory of a stage that fits its node."""
     sizes, budget = problem.sizes, problem.budgets[node]
+    if group := problem.groups.get(node):
+        ranks = []
+        for offer, shard in group.shards:
+            own = sizes.of_rank(shard, budget.executor)
+            weights, kv = own.resident(start, end, 1), own.min_kv(start, end)
+            ranks.append(StageAllocation(offer, start, end, weights, kv))
+        weights, kv = sum(r.weight_bytes for r in ranks), sum(r.kv_bytes for r in ranks)
+        return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks))
     on_host = sizes.host_layers(budget, start, end)
     kv = budget.kv if problem.inputs.settings.has_ratios else sizes.min_kv(start, end)
     return StageAllocation(node, start, end, sizes.resident(start, end, 1, on_host), kv, on_host)

@@ -101,11 +101,10 @@ def decide(basis: Basis) -> ClusterPlan:
 
 def _fits_beside(problem: Problem, chain: Chain, cuts: Sequence[Cut]) -> bool:
     """Whether the pipeline can serve while `cuts` load. Each stage has an executor of its own."""
-    offers, working = problem.inputs.offers, problem.inputs.settings.working_bytes
+    working = problem.inputs.settings.working_bytes
     left = {
-        offer.id: problem.budgets[offer.id].total - offer.overhead - working
-        for offer in offers
-        if offer.id in problem.budgets
+        node: budget.total - max(1, len(budget.ranks)) * (problem.offers[node].overhead + working)
+        for node, budget in problem.budgets.items()
     }
     new = [stage for cut in cuts for stage in as_chain(problem, cut)]
     for node, start, end in (*chain, *new):

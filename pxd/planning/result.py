@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.planning.groups import Group
 from pxd.planning.links import Link
 from pxd.planning.model import (
     Allocation,
@@ -95,6 +96,8 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     settings: PlanSettings
     links: Annotated[tuple[Link, ...], msgspec.Meta(max_length=65536)] = ()
     workload: Workload = Workload()
+    groups: Annotated[tuple[Group, ...], msgspec.Meta(max_length=1024)] = ()
+    """Each takes the place of its offers. They share none."""
 
 
 class Basis(msgspec.Struct, frozen=True, kw_only=True):

@@ -28,6 +28,7 @@ _DEFAULTS = {
     "context": "as much as fits",
     "kv_bits": "16",
     "vision": "on if it can see and memory allows",
+    "prefer": "throughput",
 }
 
 

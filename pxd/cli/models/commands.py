@@ -13,9 +13,11 @@ from pxd.cli.models.options import (
     Adapter,
     Called,
     Model,
+    Prefer,
     Quantize,
     WithVision,
     checked_bits,
+    checked_preference,
     known_model,
     resolved_model,
     vision_setting,
@@ -50,6 +52,7 @@ USE_HELP = with_examples(
     ("pxd models use Qwen/Qwen3-8B --draft Qwen/Qwen3-0.6B", "speculative decoding"),
     ("pxd models use Qwen/Qwen3-8B --context 32k", "or says how much memory is missing"),
     ("pxd models use qwen3.5:9b --no-vision", "text only, in less memory"),
+    ("pxd models use Qwen/Qwen3-8B --prefer latency", "one answer as fast as possible"),
 )
 STOP_HELP = with_examples(
     "Unload a model, and no longer pin it. Running requests may finish; for a pinned model they "
@@ -101,6 +104,7 @@ def use(
         ),
     ] = None,
     vision: WithVision = None,
+    prefer: Prefer = None,
     no_wait: progress.NoWait = False,
     node: Node = None,
     data_dir: DataDir = None,
@@ -127,6 +131,7 @@ def use(
         "context": None if context is None else context_tokens(context),
         "kv_bits": _kv_bits(kv_bits),
         "vision": vision_setting(vision),
+        "prefer": checked_preference(prefer),
     }
     result = add_remove.call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
     say(result, _chosen(result), as_json=as_json)

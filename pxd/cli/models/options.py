@@ -1,7 +1,7 @@
 """Defines and checks the arguments that name a model, which several commands share."""
 
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, get_args
 
 import typer
 
@@ -11,6 +11,7 @@ from pxd.cli.options import (
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_names import with_adapter, without_affixes
 from pxd.serving.operations.types import BITS
+from pxd.wire import Preference
 
 Model = Annotated[
     str,
@@ -47,6 +48,14 @@ WithVision = Annotated[
         show_default=False,
     ),
 ]
+Prefer = Annotated[
+    str | None,
+    typer.Option(
+        metavar="latency|throughput",
+        help="latency makes one answer as fast as possible, with tensor parallelism where that "
+        "pays. throughput, the default, serves most tokens per second in all.",
+    ),
+]
 Called = Annotated[
     str,
     typer.Option(
@@ -81,6 +90,12 @@ def known_model(name: str) -> str:
 
 def vision_setting(flag: bool | None) -> str | None:
     return None if flag is None else "on" if flag else "off"
+
+
+def checked_preference(prefer: str | None) -> str | None:
+    if prefer is not None and prefer not in get_args(Preference):
+        raise UsageError(f"--prefer: give latency or throughput, not {prefer!r}")
+    return prefer
 
 
 def checked_bits(bits: int | None) -> int | None:

@@ -10,7 +10,7 @@ import typer
 from pxd.cli.access import confirmed_by
 from pxd.cli.context_option import context_tokens
 from pxd.cli.http_client import Client
-from pxd.cli.models.options import WithVision, vision_setting
+from pxd.cli.models.options import Prefer, WithVision, vision_setting
 from pxd.cli.options import (
     DataDir,
     Json,
@@ -95,6 +95,7 @@ def set_settings(
         int | None, typer.Option(metavar="8|16", help="Bits per value in the KV cache.")
     ] = None,
     vision: WithVision = None,
+    prefer: Prefer = None,
     alias: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME", help="Another name for it. Repeat the option for several."),
@@ -120,6 +121,7 @@ def set_settings(
         "reasoning": reasoning,
         "kv_bits": kv_bits,
         "vision": vision_setting(vision),
+        "prefer": prefer,
     }
     values: dict[str, Any] = {field: value for field, value in given.items() if value is not None}
     if context is not None:

@@ -90,6 +90,13 @@ def best_cuts(
     return [_best_of(problem, estimated, relaxations) for estimated in picks]
 
 
+def fastest_ends(problem: Problem, order: Order) -> tuple[int, ...]:
+    """Where the stages end for the least time per token of one request; empty if they do not
+    fit."""
+    seconds, ends = _Steps(problem, [order], problem.decode(1), 1).shortest_way(float("inf"))
+    return ends if np.isfinite(seconds) else ()
+
+
 def _best_of(
     problem: Problem, estimated: dict[Order, tuple[float, Load]], relaxations: Sequence[float]
 ) -> Cut | None:

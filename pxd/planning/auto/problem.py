@@ -14,7 +14,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from pxd.planning.capacity import Budget, StageSizes, budget_of
+from pxd.planning.capacity import Budget, StageSizes, budgets_of
+from pxd.planning.groups import work_of
 from pxd.planning.links import Links
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
@@ -45,15 +46,17 @@ class NodeClass(msgspec.Struct, frozen=True, order=True):
     tflops: float
     bandwidth: float
     measured: MeasuredSpeed
+    group: str = ""
+    """The id of a group. Its speeds are those at which it gets through whole layers."""
 
 
 class Problem:
     """Inputs in canonical order (most memory first, then by id) with everything looked up.
 
-    `nodes` are those that can hold anything of the model at all; a node is its index in it, and
-    `kinds[node]` its row in the tables. A point where the model may be cut is its index in
-    `cuts`. Raises ValueError for two offers of one node, or a model whose layers do not fit
-    together.
+    `nodes` are the offers and groups that can hold anything of the model at all; a node is its
+    index in it, and `kinds[node]` its row in the tables. A point where the model may be cut is its
+    index in `cuts`. Raises ValueError for two offers of one node, or a model whose layers do not
+    fit together.
     """
 
     def __init__(self, inputs: PlanInputs, links: Links | None = None) -> None:
@@ -67,20 +70,22 @@ class Problem:
         by_id = {offer.id: offer for offer in inputs.offers}
         if len(by_id) != len(inputs.offers):
             raise ValueError("two offers of the same node")
-        budgets = {node: budget_of(offer, model, inputs.settings) for node, offer in by_id.items()}
+        budgets = budgets_of(inputs)
+        self.groups = {group.id: group for group in inputs.groups}
+        self.offers = by_id | {id: by_id[each.ranks[0][0]] for id, each in self.groups.items()}
+        """By id; for a group, that of rank 0."""
         usable = [node for node in budgets if self.sizes.holds_any(budgets[node])]
         usable.sort(key=lambda node: (-budgets[node].weights, -budgets[node].layers, node))
         self.nodes = tuple(usable)
         self.budgets = {node: budgets[node] for node in usable}
-        self.skipping = {node for node in usable if by_id[node].skips_layers}
+        self.skipping = {node for node in usable if node in by_id and by_id[node].skips_layers}
         """The nodes whose stage may overlap the previous one."""
         self.index_of = {node: index for index, node in enumerate(usable)}
         self.cut_at = {layer: index for index, layer in enumerate(self.cuts)}
-        speeds = known_speeds([by_id[node] for node in usable])
-        kinds = [
-            NodeClass(budgets[node], *speed, by_id[node].measured or MeasuredSpeed(0, 0))
-            for node, speed in zip(usable, speeds, strict=True)
-        ]
+        devices = [node for node in usable if node in by_id]
+        devices += [offer for group in inputs.groups for offer, _ in group.ranks]
+        self._speeds = dict(zip(devices, known_speeds([by_id[id] for id in devices]), strict=True))
+        kinds = [self._class_of(node) for node in usable]
         self.kind_list = sorted(set(kinds), reverse=True)
         row_of = {kind: index for index, kind in enumerate(self.kind_list)}
         self.kinds = tuple(row_of[kind] for kind in kinds)
@@ -88,7 +93,7 @@ class Problem:
         self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
         """Equal for interchangeable nodes."""
         several = {offer.node for offer in inputs.offers if offer.device}
-        machines = enumerate(by_id[node].node for node in usable)
+        machines = enumerate(self.offers[node].node for node in usable)
         self._machines = {index: machine for index, machine in machines if machine in several}
 
         self.prompt, self.output = _clipped(inputs)
@@ -104,6 +109,23 @@ class Problem:
         self._windows = floats([window or np.inf for window in model.windows or nothing])
         self._decode: dict[int, Tables] = {}
         self._balanced: dict[int, Tables] = {}
+
+    def _class_of(self, node: str) -> NodeClass:
+        budget, nothing = self.budgets[node], MeasuredSpeed(0, 0)
+        if (group := self.groups.get(node)) is None:
+            return NodeClass(budget, *self._speeds[node], self.offers[node].measured or nothing)
+        units = sum(budget.shares)
+        ranks = [(self._speeds[id], work_of(self.model, own / units)) for id, own in group.ranks]
+        tflops, bandwidth = (min(speeds[i] / work for speeds, work in ranks) for i in (0, 1))
+        return NodeClass(budget, tflops, bandwidth, nothing, node)
+
+    def _with_all_reduces(self, sums: Floats, positions: int) -> Floats:
+        """Add the time of the groups' all-reduces to `sums`, (kind, cut)."""
+        if not self.groups:
+            return sums
+        groups = (self.groups.get(kind.group) for kind in self.kind_list)
+        each = floats([group.layer_s(self.model, positions) if group else 0 for group in groups])
+        return sums + each[:, None] * floats(self.cuts)
 
     def machines(self, order: Sequence[int]) -> frozenset[str]:
         """The machines of these offers, as far as they have several devices."""
@@ -159,7 +181,8 @@ class Problem:
         """A decode step of `batch` requests, half-way through their outputs."""
         if batch not in self._decode:
             sums, beside = self._decode_roofline(batch)
-            self._decode[batch] = sums * self._decode_scale[:, None], beside * self._decode_scale
+            sums = self._with_all_reduces(sums * self._decode_scale[:, None], batch)
+            self._decode[batch] = sums, beside * self._decode_scale
         return self._decode[batch]
 
     def balanced(self, batch: int) -> Tables:
@@ -173,6 +196,7 @@ class Problem:
                 for read in (0.0, batch * self.prompt / self.output)
             )
             layers = decoding * self._decode_scale
+            layers += self._with_all_reduces(np.zeros_like(sums), batch)[:, -1]
             share = decoding / np.maximum(all_work, np.finfo(float).tiny)
             sums = sums.copy()
             sums[:, -1] = layers + (sums[:, -1] - layers) * share
@@ -207,7 +231,7 @@ class Problem:
         sums, beside = self._tables(flops, moved, 0.0, 0.0)
         measured = [kind.measured.prefill_s * self.chunk for kind in self.kind_list]
         scale = self._scales((sums, beside), measured)
-        return sums * scale[:, None], beside * scale
+        return self._with_all_reduces(sums * scale[:, None], self.chunk), beside * scale
 
     def hops(self, order: Sequence[int], positions: int = 1) -> list[float]:
         """Seconds of the hop after each stage, for the hidden states of some positions.
@@ -215,7 +239,7 @@ class Problem:
         From the last stage it carries the token back to the first.
         """
         size = positions * self.model.hidden_size * self.model.activation_bytes
-        names = [self.nodes[node] for node in order]
+        names = [self.offers[self.nodes[node]].id for node in order]
         onward = [self.links.transfer(a, b, size) for a, b in pairwise(names)]
         return [*onward, self.links.transfer(names[-1], names[0], 0)]
 
@@ -253,6 +277,9 @@ class Problem:
             rate = kind.tflops * 1e12 * self.model.compute_scale
             width = kind.bandwidth * 1e9
             sums[row] = self._upto(np.maximum(flops / rate, moved / width))
+            if kind.group:
+                tflops, bandwidth = self._speeds[self.offers[kind.group].id]
+                rate, width = tflops * 1e12 * self.model.compute_scale, bandwidth * 1e9
             sums[row, -1] += max(lm_head_flops / rate, lm_head_moved / width)
         return sums, np.full(len(self.kind_list), STAGE_OVERHEAD_S)
 

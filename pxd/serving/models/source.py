@@ -652,6 +652,7 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
         "splits": description.splits,
         "separable_experts": description.separable_experts,
         "refusals": description.refusals,
+        "shardings": description.shardings or (("", description.sharding),),
         "hidden_size": description.hidden_size,
         "context": description.context,
     }

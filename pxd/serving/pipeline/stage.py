@@ -245,6 +245,7 @@ class StageRunner:
             kv_pressure=0,
             stalled=False,
             kv=None,
+            tested_token_s=0.0,
             **msgspec.structs.asdict(HeadMetrics()),
         )
         # A spare may get no other step for a long time.

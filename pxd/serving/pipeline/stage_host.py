@@ -77,6 +77,12 @@ class StageHost(StageContext):
             if runner.pipeline.id == pipeline and runner.is_first:
                 runner.publish_test(passed=passed, warning=warning)
 
+    def publish_speed(self, pipeline: str, token_s: float) -> None:
+        """Report the result of the speed test of a pipeline that begins here."""
+        for runner in self._runners.values():
+            if runner.pipeline.id == pipeline and runner.stage.start == 0:
+                runner.set(tested_token_s=token_s)
+
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
         it about once a second."""

@@ -1,8 +1,8 @@
 """Gives the memory that no stage claims to the KV caches of the pipelines.
 
-All stages of a pipeline get the same number of tokens. Pipelines that share a node rise together
-until it is full (max-min fairness): first to their contexts, then beyond, for concurrent requests
-and the prefix cache. Spares and encoders keep what they claim.
+All stages and ranks of a pipeline get the same number of tokens. Pipelines that share a node rise
+together until it is full (max-min fairness): first to their contexts, then beyond, for concurrent
+requests and the prefix cache. Spares and encoders keep what they claim.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from pxd.cluster.plan_memory import Claims, all_claims, claimed_kv, sizes_of
+from pxd.cluster.plan_memory import Claims, all_claims, as_claimed, claimed_kv, rank_sizes, sizes_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
 from pxd.engine.cache_sizes import MAX_RUNNING
@@ -23,20 +23,21 @@ from pxd.planning.model import covers
 class _Cache:
     """The KV cache of a pipeline; `tokens` is 0 while it has only what it claims."""
 
-    pipeline: PipelinePlan
-    sizes: StageSizes
+    stages: list[list[tuple[StagePlan, StageSizes | None]]]
+    """The ranks of each."""
     context: int
     tokens: int = 0
-
-    def kv_bytes(self, stage: StagePlan, tokens: int) -> int:
-        return max(claimed_kv(self.sizes, stage), self.sizes.kv(stage.start, stage.end, tokens))
 
     def growth(self, tokens: int) -> Claims:
         """The bytes that it takes to hold so many tokens, beyond those that it has."""
         more = Claims()
-        for stage in self.pipeline.stages:
-            more[stage.offer] += self.kv_bytes(stage, tokens) - self.kv_bytes(stage, self.tokens)
+        for rank, sizes in (each for ranks in self.stages for each in ranks):
+            more[rank.offer] += _kv_bytes(rank, sizes, tokens) - _kv_bytes(rank, sizes, self.tokens)
         return +more
+
+
+def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
+    return max(claimed_kv(sizes, rank), sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
 
 
 def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> list[ModelPlan]:
@@ -45,7 +46,10 @@ def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> li
     free = usable - all_claims(models)
     free -= Claims({node: size for node, size in drafts.items() if size <= free[node]})
     caches = {
-        pipeline.id: _Cache(pipeline, sizes, whole_blocks(model.max_context or AGENT_CONTEXT))
+        pipeline.id: _Cache(
+            [rank_sizes(model, sizes, stage) for stage in pipeline.stages],
+            whole_blocks(model.max_context or AGENT_CONTEXT),
+        )
         for model in models
         if (sizes := sizes_of(model)) is not None and not model.encoder
         for pipeline in model.all_pipelines
@@ -57,7 +61,10 @@ def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> li
     def filled(pipeline: PipelinePlan) -> PipelinePlan:
         if (cache := caches.get(pipeline.id)) is None:
             return pipeline
-        stages = (replace(s, kv_bytes=cache.kv_bytes(s, cache.tokens)) for s in pipeline.stages)
+        stages = (
+            stage.with_kv([_kv_bytes(*rank, cache.tokens) for rank in ranks])
+            for stage, ranks in zip(pipeline.stages, cache.stages, strict=True)
+        )
         return replace(pipeline, stages=tuple(stages))
 
     return [
@@ -65,7 +72,7 @@ def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> li
             model,
             pipelines=tuple(map(filled, model.pipelines)),
             retiring=tuple(map(filled, model.retiring)),
-            spares=tuple(replace(s, kv_bytes=claimed_kv(sizes_of(model), s)) for s in model.spares),
+            spares=tuple(as_claimed(model, spare) for spare in model.spares),
         )
         for model in models
     ]

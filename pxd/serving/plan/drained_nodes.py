@@ -1,6 +1,7 @@
 """Says what the drain of a node does to the models that need it."""
 
 from pxd.cluster.plans import ModelPlan, Plan
+from pxd.planning.groups import devices_of
 from pxd.planning.model import node_and_device
 from pxd.serving.readiness import Members, readiness
 
@@ -13,7 +14,7 @@ def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
     return [
         model.name
         for model in models
-        if any(stage.node == node for line in model.retiring for stage in line.stages)
+        if any(node in line.nodes for line in model.retiring)
         and model.state != "stopped"
         # Such a model is soon unloaded if it does not fit.
         and not model.on_demand
@@ -32,7 +33,7 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
         return False
     forced = {node for node, each in members.items() if each.live and each.record.drain_forced}
     chains = model.basis.previous if model.basis else ()
-    before = {node_and_device(offer)[0] for chain in chains for offer, *_ in chain}
+    before = {node_and_device(offer)[0] for chain in chains for offer in devices_of(chain)}
     return bool(forced & before if before else forced)
 
 

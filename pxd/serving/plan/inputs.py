@@ -10,6 +10,7 @@ from pxd.cluster.records import Device, NodeRecord, StageReport
 from pxd.executors.backends import KINDS
 from pxd.executors.executor_per_model import executors_for, planned_executor
 from pxd.planning.context import settings_for
+from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
 from pxd.planning.model import Chain, MeasuredSpeed, ModelCost, NodeOffer, offer_id
 from pxd.planning.result import Basis, PlanInputs, Spare
@@ -81,7 +82,7 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     At other times there are none: a plan that is loading is not given up for a worse one.
     """
     there = {offer.id for offer in inputs.offers}
-    broken = any(node not in there for chain in chains_before(current) for node, *_ in chain)
+    broken = any(not there >= devices_of(chain) for chain in chains_before(current))
     lines = current.all_pipelines
     lost = any(readiness(pipeline, members).lost for pipeline in lines)
     recovering = lost or (current.basis is not None and bool(current.basis.loaded))
@@ -93,7 +94,7 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
         (offer_id(node, report.device), report.start, report.end)
         for node in {offer.node for offer in inputs.offers}
         for report in members[node].record.stages
-        if report.model == current.name and report.state == "ready"
+        if report.model == current.name and report.state == "ready" and report.shard is None
     }
     return tuple(Spare(*stage) for stage in sorted(planned & ready))
 
@@ -113,7 +114,7 @@ def _apart(pipelines: tuple[PipelinePlan, ...]) -> tuple[PipelinePlan, ...]:
     used: set[str] = set()
     kept = []
     for pipeline in pipelines:
-        devices = {stage.offer for stage in pipeline.stages}
+        devices = devices_of(pipeline.chain)
         if not devices & used:
             used |= devices
             kept.append(pipeline)
@@ -143,6 +144,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
             record.id,
             tuple((each.offer, each.tflops, each.bandwidth) for each in record.devices),
             record.max_layers,
+            record.tensor_parallel,
             record.slow > 0,
             tuple(each.model for each in record.quarantined),
         )
@@ -216,12 +218,12 @@ def _present(members: Members) -> Iterator[NodeRecord]:
 def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeOffer:
     device = record.devices[index]
     reports = (each for each in record.stages if (each.model, each.device) == (model, index))
-    report = next((each for each in reports if each.decode_s > 0), None)
+    report = next((each for each in reports if each.decode_s > 0 and each.shard is None), None)
     # Speeds that a stage measured since the node became slow already include the slowness.
     slow = max(1.0, record.slow if report is None else report.slow)
     able = executors_for(device, cost) or device.executors
     kinds = [KINDS[name] for name in able if name in KINDS]
-    planned = KINDS.get(planned_executor(record, index, model, cost))
+    planned = KINDS.get(executor := planned_executor(record, index, model, cost))
     expands = planned and (planned.expands_float8 if cost.float8 else planned.expands_quantized)
     packs = device.packs and (device.kind == "cpu" or not cost.packs_only_on_cpus)
     offloads = device.has_own_memory and all(kind.offloads_experts for kind in kinds[-1:])
@@ -242,6 +244,10 @@ def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeO
         fallback=record.is_fallback(index),
         host=next((offer_id(record.id, each) for each in hosts), None),
         overhead=stage_overhead(device, cost) + executor_overhead,
+        kind=device.kind,
+        executor=executor,
+        software=record.software,
+        ranks=1 if record.is_fallback(index) else record.tensor_parallel,
     )
 
 

@@ -26,6 +26,7 @@ from pxd.executors.ready_executors import NO_EXECUTOR
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
 from pxd.planning.capacity import max_copies
+from pxd.planning.groups import devices_of
 from pxd.planning.model import Chain
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
@@ -35,6 +36,7 @@ from pxd.serving.models.stored import lacks_vision_encoder
 from pxd.serving.plan.choose_vision import choose_vision
 from pxd.serving.plan.divide_kv import divide_kv
 from pxd.serving.plan.early_describer import EarlyDescriber
+from pxd.serving.plan.group_trials import GroupTrials
 from pxd.serving.plan.inputs import (
     Key,
     able_members,
@@ -117,6 +119,7 @@ class Planner:
         """The `_view` and the `_demand` of the last plan."""
         self._failures: dict[str, _Failure] = {}
         self._full_replans: dict[str, _FullReplan] = {}
+        self._trials: dict[str, GroupTrials] = {}
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -130,6 +133,7 @@ class Planner:
                 rest = await self._replan()
             else:
                 self._full_replans.clear()
+                self._trials.clear()
                 self._examiner.keep({})
                 self._residency = Residency()
             due = trio.current_time() + rest
@@ -218,7 +222,8 @@ class Planner:
         rest = min(
             [rest, *(last.again - now for last in self._full_replans.values() if last.again > now)]
         )
-        rest = max(0.0, min(rest, decision.again - now))
+        again = min([decision.again, *(trials.due for trials in self._trials.values())])
+        rest = max(0.0, min(rest, again - now))
         refused = sorted(decision.refusals.items())[:MAX_REFUSALS]
         refusals = tuple((name, reason[:MAX_REASON]) for name, reason in refused)
         if before is not None and _is_same(models, before.models) and refusals == before.refusals:
@@ -284,8 +289,15 @@ class Planner:
         self._full_replans = {
             name: self._full_replans[name] for name in names if name in self._full_replans
         }
+        self._trials = {
+            name: self._trials.get(name) or GroupTrials()
+            for name in names
+            if self._wants_groups(name)
+        }
         for name in names:
             current, options = self._cluster.planned(name), self._cluster.options_of(name)
+            if name in self._trials:
+                self._trials[name].due = math.inf
             known = await self._known(name, current, options)
             if isinstance(known, Examined):
                 known = await self._with_verdicts(name, known, current)
@@ -294,13 +306,20 @@ class Planner:
                 fixed.append(known)
         return requests, fixed
 
+    def _wants_groups(self, name: str) -> bool:
+        is_asked = any(record.tensor_parallel > 1 for record in self._cluster.live_records())
+        return is_asked or self._cluster.options_of(name).prefer == "latency"
+
     async def _known(
         self, name: str, current: ModelPlan | None, options: ModelOptions
     ) -> Examined | ModelPlan:
         planned = _from_plan(current, options) if current else None
         if current is None or planned is None:
             return await self._examine(name, options)
-        if current.why_no_images == NOT_EXAMINED or are_replaced(current, self._cluster.members):
+        # Plans of the last release do not say how a model is sharded.
+        is_old = self._wants_groups(name) and not planned.cost.shardings
+        is_old |= current.why_no_images == NOT_EXAMINED
+        if is_old or are_replaced(current, self._cluster.members):
             known = await self._examine(name, options)
             if isinstance(known, Examined):
                 return known
@@ -376,10 +395,18 @@ class Planner:
         due = self._full_replan_due(name, self._inputs(known, same or plans[0]), same and current)
         if current and current.why_no_images == NOT_EXAMINED and not why:
             due = True, False  # Its stages were cut without the encoder in mind.
-        first, *others = (
+        if current and current.options.prefer != options.prefer:
+            due = True, False
+        requests = [
             self._request_for(plan, known, current if plan is same else None, *due)
             for plan in plans
-        )
+        ]
+        if trials := self._trials.get(name):
+            inputs, now = self._inputs(known, same or plans[0]), trio.current_time()
+            goal = trials.goal(inputs, same and current, self._cluster.members, now)
+            goal = msgspec.structs.replace(goal, prefers_latency=options.prefer == "latency")
+            requests = [msgspec.structs.replace(each, grouping=goal) for each in requests]
+        first, *others = requests
         return msgspec.structs.replace(first, without_vision=next(iter(others), None))
 
     def _why_left_out(
@@ -475,7 +502,7 @@ class Planner:
         self._full_replans[name] = last
         pipelines = current.pipelines if current else ()
         before = chains_before(current) if current else ()
-        if any(node not in there for chain in before for node, *_ in chain):
+        if any(not there >= devices_of(chain) for chain in before):
             return False, False
         if any(is_starting(pipeline, self._cluster.members) for pipeline in pipelines):
             return False, False
@@ -541,7 +568,7 @@ def _is_same(models: list[ModelPlan], others: tuple[ModelPlan, ...]) -> bool:
 def _describe_chain(model: ModelPlan) -> str:
     return " | ".join(
         " -> ".join(
-            f"{stage.offer} {layer_range(stage.start, stage.end)}" for stage in pipeline.stages
+            f"{stage.holder} {layer_range(stage.start, stage.end)}" for stage in pipeline.stages
         )
         for pipeline in model.pipelines
     )

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from pxd.cluster.plan_memory import Claims, claimed_kv, claims_of, sizes_of, usable_bytes
+from pxd.cluster.plan_memory import Claims, as_claimed, claims_of, usable_bytes
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelChoice
 from pxd.serving.plan.inputs import quarantined_for
@@ -97,8 +97,7 @@ class Rollout:
 
 def _as_claimed(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
     """A pipeline with only the KV that it claims now: the new plan may be for a longer context."""
-    sizes = sizes_of(model)
-    stages = (msgspec.structs.replace(s, kv_bytes=claimed_kv(sizes, s)) for s in pipeline.stages)
+    stages = (as_claimed(model, stage) for stage in pipeline.stages)
     return msgspec.structs.replace(pipeline, stages=tuple(stages))
 
 
@@ -113,7 +112,7 @@ def _spares(
     beside them and beside retiring pipelines."""
     kept: dict[tuple[str, int, int], StagePlan] = {}
     stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
-    layers = Counter({stage.offer: stage.end - stage.start for stage in stages})
+    layers = Counter({rank.offer: s.end - s.start for s in stages for rank in s.ranks})
     for spare in (*unused, *model.spares):
         member, link = members.get(spare.node), (spare.offer, spare.start, spare.end)
         if member is None or link in kept:
@@ -140,14 +139,15 @@ def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
 
 def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterator[StagePlan]:
     """Loaded stages of the previous plan that no pipeline of the model needs now. Stages of nodes
-    that are away are included, as they may still be loaded when the nodes return."""
+    that are away are included, as they may still be loaded when the nodes return. A shard
+    is of no use alone."""
     if old is None or old.variant_id != model.variant_id or model.state in ("outgoing", "stopped"):
         return
     needed = {link for pipeline in model.all_pipelines for link in pipeline.chain}
     stages = (stage for pipeline in old.all_pipelines for stage in pipeline.stages)
     for stage in (*stages, *old.spares):
         member = members.get(stage.node)
-        if (stage.offer, stage.start, stage.end) in needed or member is None:
+        if (stage.offer, stage.start, stage.end) in needed or member is None or stage.other_ranks:
             continue
         needed.add((stage.offer, stage.start, stage.end))
         record = member.record
@@ -160,7 +160,7 @@ def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterat
         worth = {"ready"} if model.pipelines else {"ready", "loading", "restarting"}
         if any(
             (report.model, report.start, report.end) == (model.name, stage.start, stage.end)
-            and report.device == stage.device
+            and (report.device, report.shard) == (stage.device, None)
             and report.state in worth
             for report in record.stages
         ):
@@ -180,7 +180,7 @@ def is_replaced(model: ModelPlan, members: Members) -> bool:
 def _grace(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> float:
     if model.state == "stopped":
         return math.inf if model.on_demand else STOP_GRACE_S
-    nodes = (members.get(stage.node) for stage in pipeline.stages)
+    nodes = map(members.get, pipeline.nodes)
     return LEAVE_GRACE_S if any(node and node.record.leaving for node in nodes) else GRACE_S
 
 
@@ -223,7 +223,7 @@ def _candidates(
 def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, int]]:
     """The stages of new pipelines if all of them are already loaded; else none."""
     stages = [stage for pipeline in old.pipelines for stage in pipeline.stages]
-    held = {(stage.offer, stage.start, stage.end) for stage in (*stages, *old.spares)}
+    held = {(stage.holder, stage.start, stage.end) for stage in (*stages, *old.spares)}
     before = {pipeline.id for pipeline in old.pipelines}
     new = {
         link for pipeline in model.pipelines if pipeline.id not in before for link in pipeline.chain

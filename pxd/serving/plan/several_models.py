@@ -11,17 +11,30 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from pxd.cluster.plan_memory import Claims, all_claims
-from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan, pipeline_id, spare_stages
+from pxd.cluster.plans import (
+    GroupingPlan,
+    ModelPlan,
+    PipelinePlan,
+    RankPlan,
+    StagePlan,
+    pipeline_id,
+    spare_stages,
+)
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import longest
 from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
 from pxd.planning.fixed_layers import explain_left_out
+from pxd.planning.grouping.goal import WAITING, GroupingGoal
+from pxd.planning.grouping.latency import choose_fastest
+from pxd.planning.grouping.requested import asks_for_groups, with_requested_groups
+from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import advise_no_vision
 from pxd.serving.plan.inputs import beside
+from pxd.wire import MAX_REASON
 
 
 class PlanRequest(msgspec.Struct, frozen=True):
@@ -39,6 +52,8 @@ class PlanRequest(msgspec.Struct, frozen=True):
     """Of the nodes, by id."""
     without_vision: "PlanRequest | None" = None
     """The same without the vision encoder, while `choose_vision.py` has yet to decide."""
+    grouping: GroupingGoal | None = None
+    """None unless it prefers latency, or a node has `--tp`."""
 
 
 def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan]:
@@ -154,8 +169,9 @@ def kept_pipelines(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
     if not there:
         return None
     inputs = beside(request.basis.inputs, reserved)
-    basis = with_kept_context(
-        msgspec.structs.replace(request.basis, inputs=inputs, rebalance=False)
+    goal = request.grouping and msgspec.structs.replace(request.grouping, waits=WAITING)
+    basis, _ = _settled(
+        msgspec.structs.replace(request.basis, inputs=inputs, rebalance=False), goal
     )
     problem = Problem(basis.inputs)
     stay = tuple(line for line in there if is_served(problem, line.chain))
@@ -169,10 +185,10 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
     if secured is not None:
         previous += tuple(p.chain for p in secured.pipelines if p.chain not in previous)
     inputs = beside(request.basis.inputs, taken)
-    basis = with_kept_context(
-        msgspec.structs.replace(request.basis, inputs=inputs, previous=previous)
+    basis, grouping = _settled(
+        msgspec.structs.replace(request.basis, inputs=inputs, previous=previous), request.grouping
     )
-    plan = msgspec.structs.replace(request.model, basis=basis)
+    plan = msgspec.structs.replace(request.model, basis=basis, grouping=grouping)
     made = decide(basis)
     if made.shortage is not None:
         left_out = explain_left_out(basis.inputs, plan.name).items()
@@ -183,6 +199,18 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
             plan, state="waiting", waits_for="memory", reason=reason[:2000]
         )
     return _with_pipelines(plan, made, request.before)
+
+
+def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPlan | None]:
+    """Decide on the context and the groups."""
+    if goal is not None and asks_for_groups(basis.inputs):
+        choice = with_requested_groups(basis, goal)
+    elif goal is not None and goal.prefers_latency:
+        choice = choose_fastest(basis, goal)
+    else:
+        return with_kept_context(basis), None
+    gain, why = round(min(choice.gain, 1e6), 2), choice.why_no_group[:MAX_REASON]
+    return choice.basis, GroupingPlan(goal.timings, gain, choice.is_measured, why)
 
 
 def _fits_as_text(plan: ModelPlan) -> str:
@@ -204,6 +232,17 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
 
     def staged(node: str, start: int, end: int) -> StagePlan:
         needs = allocate_stage(problem, node, start, end)
+        if group := problem.groups.get(node):
+            first, *others = (
+                RankPlan(*node_and_device(offer), share, own.kv_bytes)
+                for (offer, share), own in zip(group.ranks, needs.ranks, strict=True)
+            )
+            return msgspec.structs.replace(
+                StagePlan.on(first.offer, start, end, first.kv_bytes),
+                share=first.share,
+                other_ranks=tuple(others),
+                collective=group.collective,
+            )
         limit = problem.sizes.max_host_layers(problem.budgets[node], start, end)
         host_layers = max(needs.host_layers, min(on_host.get((node, start, end), 0), limit))
         stage = StagePlan.on(node, start, end, needs.kv_bytes)

@@ -123,7 +123,7 @@ def resident_of(model: ModelPlan, members: Members) -> Resident:
     if not model.pipelines:
         if model.state == "failed":
             return Resident("failed", model.reason)
-        holders = (members.get(stage.node) for line in model.retiring for stage in line.stages)
+        holders = (members.get(node) for line in model.retiring for node in line.nodes)
         drained = any(each and each.record.drained for each in holders)
         return Resident("does-not-fit", model.reason, holds_up_drain=drained)
     states = [readiness(pipeline, members) for pipeline in model.all_pipelines]

@@ -152,7 +152,12 @@ class Leader:
         stages: dict[str, list[StageReport]] = {name: [] for name in self.cluster.members}
         for model in self.plan.models:
             for pipeline in (*model.all_pipelines, *spare_stages(model)):
-                for stage in pipeline.stages:
+                ranks = [
+                    (stage.on_rank(rank), stage.shard(rank))
+                    for stage in pipeline.stages
+                    for rank in range(len(stage.ranks))
+                ]
+                for stage, shard in ranks:
                     held = self._held(stage, pipeline)
                     report = held or StageReport(
                         model=model.name,
@@ -160,6 +165,7 @@ class Leader:
                         device=stage.device,
                         start=stage.start,
                         end=stage.end,
+                        shard=shard,
                         state=state,  # type: ignore[arg-type]
                         kv_tokens=1024,
                         takes_images=not model.why_no_images,

@@ -1,0 +1,1 @@
+"""Decides which devices form groups: for `--prefer latency`, and for `--tp`."""

@@ -1,0 +1,175 @@
+"""Lists the groups that some offers could form, with their shares and their all-reduce times."""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import combinations
+
+from pxd.planning.capacity import StageSizes, budget_of
+from pxd.planning.groups import VALUE_BYTES, Group, Rank
+from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
+from pxd.planning.model import NodeOffer
+from pxd.planning.result import PlanInputs
+from pxd.wire import CollectiveKind, Shard
+
+MAX_PLANNED_RANKS = 4
+"""Every rank sends to every other, so more do not pay."""
+FASTEST = 6
+"""Of each kind of device, only so many are tried."""
+UNEQUAL_GAIN = 1.1
+"""Speeds are not known well enough for unequal shares that gain less."""
+
+DEVICE_WAIT_S = {"metal": 180e-6, "cuda": 40e-6, "rocm": 40e-6}
+"""What it adds to an all-reduce that the CPU must wait for the GPU (Metal: mlx#4438)."""
+LOCAL_PATH = GroupPath(median=30e-6, p90=50e-6, bandwidth=1.0, trusted=True)
+"""Between two devices of one node."""
+RDMA_S, RDMA_BANDWIDTH = 30e-6, 5.0
+"""Seconds and GB/s of JACCL, and of NCCL inside a machine (omlx#3118)."""
+
+
+class Candidates:
+    """The possible groups for a model. `seconds` are each offer's for a token of all layers.
+
+    A group with a device in `without_backends` uses TLS. With `untimed`, links that have not been
+    timed count as usable.
+    """
+
+    def __init__(
+        self,
+        inputs: PlanInputs,
+        seconds: Mapping[str, float],
+        without_backends: frozenset[str] = frozenset(),
+        *,
+        untimed: bool = False,
+    ) -> None:
+        self._inputs, self._seconds = inputs, seconds
+        self._without_backends, self._untimed = without_backends, untimed
+        self._offers = {offer.id: offer for offer in inputs.offers}
+        self._links = Links(inputs.links, inputs.offers)
+        self._sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
+
+    def alike(self) -> list[list[NodeOffer]]:
+        """Sets of offers that could be ranks of one group but for their links, fastest first."""
+        found: dict[tuple[str, str, str], list[NodeOffer]] = {}
+        for id in sorted(self._seconds, key=lambda id: (self._seconds[id], id)):
+            offer = self._offers[id]
+            is_sharded = self._inputs.model.sharding_on(offer.executor).units > 1
+            if is_sharded and not (offer.fallback or offer.host_memory):
+                found.setdefault((offer.kind, offer.executor, offer.software), []).append(offer)
+        return [offers for offers in found.values() if len(offers) > 1]
+
+    def path(self, a: NodeOffer, b: NodeOffer) -> GroupPath:
+        return LOCAL_PATH if a.node == b.node else self._links.group_path(a.node, b.node)
+
+    def all(self, barred: frozenset[str] = frozenset()) -> Iterator[Group]:
+        """The groups without an offer in `barred`; some in several ways to share."""
+        for alike in self.alike():
+            offers = [each for each in alike if each.id not in barred and not each.slow]
+            paired = [a for a in offers if any(self.joins(a, b) for b in offers if b is not a)]
+            for count in range(2, MAX_PLANNED_RANKS + 1):
+                for members in combinations(paired[:FASTEST], count):
+                    if all(self.joins(a, b) for a, b in combinations(members, 2)):
+                        yield from self.of(members)
+
+    def of(self, offers: Sequence[NodeOffer]) -> Iterator[Group]:
+        """The groups of exactly these offers, the one that holds most first."""
+        return filter(None, map(self.linked, self._shared(offers)))
+
+    def why_unlinked(self, name: Callable[[str], str]) -> str:
+        """Why the links allow no group of offers that are `alike`; empty if they allow one. `name`
+        is a node's for people."""
+        pairs = [(a, b, self.path(a, b)) for each in self.alike() for a, b in combinations(each, 2)]
+        if not pairs or any(self.joins(a, b) for a, b, _ in pairs):
+            return ""
+        a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
+        both = " and ".join(sorted((name(a.node), name(b.node))))
+        if not path.direct:
+            return f"{both} do not reach each other directly"
+        if path.wireless:
+            return f"{both} are linked over Wi-Fi; that takes a cable"
+        return f"the link between {both} is not timed yet"
+
+    def joins(self, a: NodeOffer, b: NodeOffer) -> bool:
+        path = self.path(a, b)
+        return path.direct and not path.wireless and bool(path.p90 or self._untimed)
+
+    def linked(self, ranks: Sequence[Rank]) -> Group | None:
+        """These ranks as a group over their present links; None if they cannot be one. A link that
+        is not timed does not end a group: a node may only have started again."""
+        offers = [self._offers[id] for id, _ in ranks if id in self._offers]
+        paths = [self.path(a, b) for a, b in combinations(offers, 2)]
+        kinds = {(offer.kind, offer.executor, offer.software) for offer in offers}
+        if len(offers) < len(ranks) or len(kinds) > 1:
+            return None
+        if any(path.wireless or not path.direct for path in paths):
+            return None
+        if self._inputs.model.sharding_on(offers[0].executor).units != sum(s for _, s in ranks):
+            return None
+        collective = self._collective(offers, paths)
+        seconds = max(path.p90 for path in paths)
+        bandwidth = min(path.bandwidth or DEFAULT_BANDWIDTH for path in paths)
+        if collective == "jaccl" or (collective == "nccl" and {*paths} == {LOCAL_PATH}):
+            seconds, bandwidth = RDMA_S, RDMA_BANDWIDTH
+        elif collective == "ring":
+            seconds *= 2 * (len(ranks) - 1)
+        more = self._inputs.model.hidden_size * VALUE_BYTES * (len(ranks) - 1) - TOKEN_BYTES
+        seconds += max(0, more) / (bandwidth * 1e9)
+        seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
+        return Group(tuple(ranks), min(seconds, 1e3), bandwidth, collective)
+
+    def _collective(
+        self, offers: Sequence[NodeOffer], paths: Sequence[GroupPath]
+    ) -> CollectiveKind:
+        has_failed = any(offer.id in self._without_backends for offer in offers)
+        if has_failed or not all(path.trusted for path in paths):
+            return "tls"
+        if offers[0].executor == "mlx":
+            return "jaccl" if all(path.rdma for path in paths) else "ring"
+        return "nccl" if offers[0].kind == "cuda" else "tls"
+
+    def _shared(self, offers: Sequence[NodeOffer]) -> Iterator[tuple[Rank, ...]]:
+        """Shares by speed, as far as each rank then holds all layers. If no shares allow that, by
+        speed alone and by memory alone. Rank 0 is the fastest or the largest."""
+        model, settings = self._inputs.model, self._inputs.settings
+        sharding, count = model.sharding_on(offers[0].executor), len(offers)
+        units = sharding.units
+        if units < count or (sharding.equal_only and units % count):
+            return
+        if sharding.equal_only:
+            yield tuple((offer.id, units // count) for offer in offers)
+            return
+        budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
+
+        def most(rank: int, id: str) -> int:
+            def exceeds(share: int) -> bool:
+                shares = (units - share, share) if rank else (share, units - share)
+                own = self._sizes.of_rank(Shard(min(rank, 1), shares), offers[0].executor)
+                return not own.fits(budgets[id], 0, model.layers)
+
+            return bisect_left(range(1, units), True, key=exceeds)
+
+        ids = [offer.id for offer in offers]
+        limits = {id: most(rank, id) for rank, id in enumerate(ids)}
+        if all(limits.values()) and sum(limits.values()) >= units:
+            yield self._by_speed(ids, units, limits)
+            return
+        by_speed = self._by_speed(ids, units, dict.fromkeys(ids, units))
+        ids.sort(key=lambda id: -budgets[id].total)
+        by_memory = _apportioned(ids, units, lambda id, share: share / max(1, budgets[id].total))
+        yield from dict.fromkeys((by_memory, by_speed))
+
+    def _by_speed(self, ids: list[str], units: int, limits: Mapping[str, int]) -> tuple[Rank, ...]:
+        def load(id: str, share: int) -> float:
+            return share * self._seconds[id] if share <= limits[id] else float("inf")
+
+        even = _apportioned(ids, units, lambda _, share: share)
+        best = _apportioned(ids, units, load)
+        even_s, best_s = (max(load(*rank) for rank in ranks) for ranks in (even, best))
+        return best if even_s > best_s * UNEQUAL_GAIN else even
+
+
+def _apportioned(ids: list[str], units: int, load: Callable[[str, int], float]) -> tuple[Rank, ...]:
+    """Give each at least one unit, so that the greatest `load` of an offer's share is least."""
+    shares = dict.fromkeys(ids, 1)
+    for _ in range(units - len(ids)):
+        shares[min(ids, key=lambda id: load(id, shares[id] + 1))] += 1
+    return tuple(shares.items())

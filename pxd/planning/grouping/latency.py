@@ -1,0 +1,253 @@
+"""Chooses the pipeline that makes one answer fastest, and says why it has no group.
+
+A running cluster first tests the fastest pipeline without a group. A group is formed if its
+estimate gains enough over that, and stays if its own test confirms a gain. Tests replace estimates
+from then on, so going back is just another choice. The rest of the nodes are left to `replan.py`.
+"""
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.estimate import estimate
+from pxd.planning.auto.problem import Problem
+from pxd.planning.context import AGENT_CONTEXT, context_of_chain, for_tokens
+from pxd.planning.fixed_layers import has_fixed
+from pxd.planning.grouping.candidates import Candidates
+from pxd.planning.grouping.goal import FIXED, TESTING, GroupingChoice, GroupingGoal
+from pxd.planning.grouping.search import LatencySearch, token_seconds
+from pxd.planning.grouping.timings import PipelineTiming, calibrated, layout_of
+from pxd.planning.groups import Group, devices_of, has_group, ranks_of
+from pxd.planning.model import Chain
+from pxd.planning.replan import CONTEXT_GAIN, INSERT_GAIN, is_served, with_kept_context
+from pxd.planning.result import Basis, PlanInputs
+
+FORM_GAIN = 1.25
+"""How much faster a group must be by its estimate."""
+TRY_GAIN = 1.1
+"""The same for the first group that is tried against a single tested device. Estimates err by more
+than the difference, and such a trial costs little."""
+KEEP_GAIN = 1.08
+"""How much faster it must be by its test. With the test's error, the choice is then within a tenth
+of the better one. Once it has passed, it stays while it is not slower."""
+LINK_CHANGE = 0.1
+"""A test stands until the links change the time per token by this part."""
+MAX_PROMPT_LOSS = 1.5
+"""How much longer the part of a prompt that is not cached may take."""
+
+
+class _Option(NamedTuple):
+    """A pipeline that fits, with its expected time per token, and its test if it has had one."""
+
+    seconds: float
+    chain: Chain
+    groups: tuple[Group, ...]
+    timing: PipelineTiming | None
+
+
+def _seconds(option: _Option) -> float:
+    return option.seconds
+
+
+def choose_fastest(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
+    """Decide on the context and the first pipeline. `replan.decide` then makes the plan."""
+    plain = with_kept_context(basis)
+    if plain.inputs.model.encoder:
+        return GroupingChoice(plain, why_no_group="encoders are not sharded")
+    if has_fixed(plain.inputs):
+        return GroupingChoice(plain, why_no_group=FIXED)
+    return _Chooser(basis, plain, goal).choose()
+
+
+def links_seconds(chain: Chain, groups: Iterable[Group], inputs: PlanInputs) -> float:
+    """What the all-reduces of a pipeline take for each token."""
+    each = {group.id: group.layer_s(inputs.model) for group in groups}
+    return sum(each.get(name, 0.0) * (end - start) for name, start, end in chain)
+
+
+class _Chooser:
+    """`plain` is `basis` with the context and the fallbacks that it has without any group."""
+
+    def __init__(self, basis: Basis, plain: Basis, goal: GroupingGoal) -> None:
+        self._plain, self._goal, self._settings = plain, goal, basis.inputs.settings
+        self._inputs = calibrated(plain.inputs, goal.timings)
+        self._timings = {layout_of(each.chain): each for each in goal.timings if each.token_s}
+        self._searches: dict[int, tuple[LatencySearch, Candidates]] = {}
+        self._context = tokens = plain.inputs.settings.min_kv_tokens
+        # Every rank has an embedding and a process, so a group holds a little less.
+        floor = max(tokens // 2, AGENT_CONTEXT) if tokens >= AGENT_CONTEXT else 0
+        self._floor = max(floor or int(tokens * (1 - CONTEXT_GAIN)), self._settings.min_kv_tokens)
+
+    def choose(self) -> GroupingChoice:
+        goal, previous = self._goal, self._plain.previous
+        tokens = self._floor if self._plain.rebalance else self._settings.min_kv_tokens
+        held = min(self._options(filter(has_group, previous), tokens), key=_seconds, default=None)
+        if goal.waits and previous and held is None:
+            why = self._why_impossible() or goal.waits
+            unchanged = replace(self._plain, rebalance=False, second=False)
+            return GroupingChoice(unchanged, why_no_group=why)
+        alone = self._fastest_alone()
+        if held is not None and not self._stays(held, alone):
+            held = None
+        if held is not None and (goal.waits or (goal.live and held.timing is None)):
+            return self._chosen(held, alone)
+        if alone is not None and goal.live and not (held or alone.timing):
+            return self._chosen(alone, alone, self._why_impossible() or TESTING)
+        grouped = self._grouped(self._context) or self._grouped(self._floor)
+        rival = held or alone
+        better = [each for each in grouped if rival is None or self._beats(each, rival, alone)]
+        if (best := min(better, key=_seconds, default=rival)) is None:
+            return GroupingChoice(self._plain)
+        return self._chosen(best, alone, "" if best.groups else self._why_not(grouped, best))
+
+    def _at(self, tokens: int) -> tuple[LatencySearch, Candidates]:
+        if tokens not in self._searches:
+            search = LatencySearch(for_tokens(self._inputs, tokens))
+            found = Candidates(search.inputs, search.seconds, self._goal.without_backends)
+            self._searches[tokens] = search, found
+        return self._searches[tokens]
+
+    def _options(self, chains: Iterable[Chain], tokens: int) -> Iterator[_Option]:
+        """Those of `chains` that can serve with so much context."""
+        for chain in dict.fromkeys(chains):
+            if self._goal.has_failed(chain) or (found := self._estimate(chain, tokens)) is None:
+                continue
+            seconds, groups = found
+            timing = self._timings.get(layout_of(chain))
+            links_s = links_seconds(chain, groups, self._inputs)
+            is_slow = any(o.slow and o.id in devices_of(chain) for o in self._inputs.offers)
+            if timing is not None and not is_slow:
+                change = 0.0 if chain in self._plain.previous else links_s - timing.links_s
+                seconds = timing.token_s + change * (abs(change) >= LINK_CHANGE * timing.token_s)
+                seconds = max(seconds, timing.token_s / 100)
+            elif groups:
+                seconds = links_s + (seconds - links_s) * self._group_error()
+            yield _Option(seconds, chain, groups, timing)
+
+    def _estimate(self, chain: Chain, tokens: int) -> tuple[float, tuple[Group, ...]] | None:
+        search, candidates = self._at(tokens)
+        ranks = [found for name, _, _ in chain if len(found := ranks_of(name)) > 1]
+        groups = tuple(filter(None, map(candidates.linked, ranks)))
+        count = sum(len(ranks_of(name)) for name, _, _ in chain)
+        if len(groups) < len(ranks) or len(devices_of(chain)) < count:
+            return None
+        problem = search.problem(devices_of(chain), groups)
+        return (token_seconds(problem, chain), groups) if is_served(problem, chain) else None
+
+    def _group_error(self) -> float:
+        """How many times longer than estimated the tested groups have computed, at worst."""
+        errors = [1.0]
+        for timing in self._timings.values():
+            if has_group(timing.chain) and (found := self._estimate(timing.chain, self._floor)):
+                expected = found[0] - links_seconds(timing.chain, found[1], self._inputs)
+                errors.append((timing.token_s - timing.links_s) / expected)
+        return max(errors)
+
+    def _fastest_alone(self) -> _Option | None:
+        """The fastest pipeline without a group. One that runs is preferred."""
+        known = (*self._plain.previous, *(each.chain for each in self._timings.values()))
+        chains = [chain for chain in known if not has_group(chain)]
+        options = self._options([*chains, *self._at(self._context)[0].chains()], self._context)
+
+        def seconds(option: _Option) -> float:
+            runs = option.chain in self._plain.previous
+            return option.seconds * (1 if runs or option.chain in chains else 1 + INSERT_GAIN)
+
+        return min(options, key=seconds, default=None)
+
+    def _grouped(self, tokens: int) -> list[_Option]:
+        search, candidates = self._at(tokens)
+        found = candidates.all(self._goal.unsteady)
+        groups = [group for group in found if not self._goal.has_failed(((group.id, 0, 0),))]
+        tested = [
+            each.chain
+            for each in self._timings.values()
+            if has_group(each.chain) and self._goal.unsteady.isdisjoint(devices_of(each.chain))
+        ]
+        return list(self._options([*tested, *search.chains(groups)], tokens)) if groups else []
+
+    def _stays(self, held: _Option, alone: _Option | None) -> bool:
+        if held.timing is None or alone is None:
+            return True
+        return held.seconds <= alone.seconds >= held.timing.best_s * KEEP_GAIN
+
+    def _beats(self, option: _Option, rival: _Option, alone: _Option | None) -> bool:
+        if layout_of(option.chain) == layout_of(rival.chain):
+            return False
+        gains = rival.seconds >= option.seconds * self._needed(option, rival)
+        return gains and (alone is None or self._prompt_loss(option, alone) <= MAX_PROMPT_LOSS)
+
+    def _needed(self, option: _Option, rival: _Option) -> float:
+        if option.timing is not None:
+            return KEEP_GAIN
+        is_first = not any(has_group(each.chain) for each in self._timings.values())
+        return TRY_GAIN if is_first and rival.timing and len(rival.chain) == 1 else FORM_GAIN
+
+    def _prompt_loss(self, option: _Option, alone: _Option) -> float:
+        """How many times longer the workload's prompt takes; infinity if its whole answer is then
+        later. An agent's prompts are far longer, but mostly cached."""
+        inputs = for_tokens(self._plain.inputs, self._settings.min_kv_tokens)
+        seconds = []
+        for each in (option, alone):
+            problem = Problem(replace(inputs, groups=each.groups))
+            seconds.append(estimate(problem, as_cut(problem, each.chain)).ttft_s)
+        saved = (alone.seconds - option.seconds) * inputs.workload.output
+        return seconds[0] / seconds[1] if seconds[0] - seconds[1] < saved else math.inf
+
+    def _chosen(self, best: _Option, alone: _Option | None, why: str = "") -> GroupingChoice:
+        inputs = replace(self._plain.inputs, groups=best.groups)
+        shortest = for_tokens(inputs, self._settings.min_kv_tokens)
+        devices = devices_of(best.chain)
+        others = (c for c in self._plain.previous if devices.isdisjoint(devices_of(c)))
+        basis = Basis(
+            inputs=for_tokens(inputs, context_of_chain(shortest, best.chain, self._context)),
+            previous=(best.chain, *others),
+            spares=self._plain.spares,
+        )
+        if not best.groups or alone is None:
+            return GroupingChoice(basis, why_no_group=why)
+        is_tested = best.timing is not None and best.seconds == best.timing.token_s
+        return GroupingChoice(basis, alone.seconds / best.seconds, is_tested and bool(alone.timing))
+
+    def _why_impossible(self) -> str:
+        """Why the devices and links allow no group at all; empty if they allow one."""
+        _, candidates = self._at(self._floor)
+        model = self._inputs.model
+        offers = [offer for offer in self._inputs.offers if not offer.fallback]
+        shardings = [model.sharding_on(offer.executor) for offer in offers]
+        refusals = [each.refusal or "it has one KV head" for each in shardings if each.units < 2]
+        if refusals and len(offers) - len(refusals) < 2:
+            return refusals[0]
+        if len(offers) < 2:
+            return "that takes a second machine or GPU"
+        if any(offer.host_memory or offer.fallback_layers for offer in self._inputs.offers):
+            return "" if candidates.alike() else "a part of it is on the CPU beside a GPU"
+        apart = "no two devices with room for it have the same kind, executor and software"
+        return candidates.why_unlinked(self._goal.name) if candidates.alike() else apart
+
+    def _why_not(self, grouped: list[_Option], alone: _Option) -> str:
+        if why := self._why_impossible():
+            return why
+        if self._goal.failures:
+            return f"the one that was tried failed: {self._goal.failures[-1].failure}"
+        offers = self._inputs.offers
+        if not grouped and (late := [o for o in offers if o.id in self._goal.unsteady]):
+            return f"{self._goal.name(late[0].node)} has only just come back"
+        if not grouped and (slow := [offer for offer in offers if offer.slow]):
+            return f"{self._goal.name(slow[0].node)} is slower than usual now"
+        if not grouped:
+            limited = any(offer.max_layers is not None for offer in offers)
+            room = "memory or `--max-layers`" if limited else "memory"
+            return f"no shares of its heads suit the machines' {room}"
+        best = min(grouped, key=_seconds)
+        gain = alone.seconds / best.seconds
+        if gain >= self._needed(best, alone):
+            return "prompts would take too long over this link; that takes a faster cable"
+        if best.timing is not None:
+            gain = alone.seconds / best.timing.token_s
+            return f"the one that was tried was {gain:.2f} times as fast"
+        link_ms = max(group.all_reduce_s for group in best.groups) * 1e3
+        return f"it would be about {gain:.1f} times as fast, with all-reduces of {link_ms:.2g} ms"

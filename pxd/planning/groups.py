@@ -1,0 +1,100 @@
+"""Defines groups for the planner, which treats each as one device, and their size and speed.
+
+A layer that takes `T` on one device takes `T·(s + (1 - s)·share) + 2·c` on a rank, and the slowest
+rank counts. `s` is the work that every rank does whole, and `c` the time of an all-reduce.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+
+from pxd.planning.model import Chain, ModelCost, NodeId, Seconds, Sharding, Speed
+from pxd.wire import MAX_RANKS, CollectiveKind, Shard
+
+ALL_REDUCES = 2
+"""For each layer: after attention, and after the MLP."""
+VALUE_BYTES = 4
+"""Ranks add up in float32."""
+UNDIVIDED_DENSE, UNDIVIDED_EXPERTS = 0.05, 0.2
+"""`s`: norms, routers and starting kernels. With the output projection, which only rank 0 runs,
+that is the 0.1 and 0.25 that published speeds fit (exo#2070)."""
+
+Rank = tuple[NodeId, Annotated[int, msgspec.Meta(ge=1, le=1024)]]
+"""An offer, and its share."""
+
+
+class Group(msgspec.Struct, frozen=True):
+    """Offers that run one stage together. `all_reduce_s` is for one position; each further one goes
+    over the slowest link at `bandwidth` GB/s."""
+
+    ranks: Annotated[tuple[Rank, ...], msgspec.Meta(min_length=2, max_length=MAX_RANKS)]
+    all_reduce_s: Seconds
+    bandwidth: Speed
+    collective: CollectiveKind = "tls"
+
+    @property
+    def id(self) -> str:
+        return group_id(self.ranks)
+
+    @property
+    def shards(self) -> list[tuple[str, Shard]]:
+        """Each rank's offer, and what it loads."""
+        shares = tuple(share for _, share in self.ranks)
+        return [(offer, Shard(rank, shares)) for rank, (offer, _) in enumerate(self.ranks)]
+
+    def layer_s(self, model: ModelCost, positions: float = 1) -> float:
+        """Seconds that the all-reduces of one layer take."""
+        size = (positions - 1) * model.hidden_size * VALUE_BYTES * (len(self.ranks) - 1)
+        return ALL_REDUCES * (self.all_reduce_s + size / max(1.0, self.bandwidth * 1e9))
+
+
+def group_id(ranks: Iterable[Rank]) -> str:
+    """What a `Chain` calls a group, such as `a*2+b*1`."""
+    return "+".join(f"{offer}*{share}" for offer, share in ranks)
+
+
+def ranks_of(name: str) -> tuple[Rank, ...]:
+    """The inverse of `group_id`. The id of an offer has one rank."""
+    found = [re.fullmatch(r"(.+)\*([1-9][0-9]{0,3})", part) for part in name.split("+")]
+    ranks = tuple((each[1], int(each[2])) for each in found if each)
+    return ranks if len(ranks) == len(found) > 1 else ((name, 1),)
+
+
+def devices_of(chain: Chain) -> frozenset[str]:
+    """The offers that a pipeline uses, with all ranks of its groups."""
+    return frozenset(offer for name, _, _ in chain for offer, _ in ranks_of(name))
+
+
+def has_group(chain: Chain) -> bool:
+    return any(len(ranks_of(name)) > 1 for name, _, _ in chain)
+
+
+def work_of(model: ModelCost, share: float) -> float:
+    """The part of a layer's time that a rank with this part of its weights takes."""
+    undivided = UNDIVIDED_EXPERTS if any(model.experts) else UNDIVIDED_DENSE
+    return undivided + (1 - undivided) * share
+
+
+def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
+    """The sizes of what one rank holds."""
+    share, units = shard.shares[shard.rank], sum(shard.shares)
+
+    def part(size: int) -> int:
+        return -(-size * share // units)
+
+    padded = (*sharding.replicated_bytes, *[0] * model.layers)
+    whole = map(min, padded, model.layer_bytes)
+    kv = model.kv_bytes_per_token
+    return msgspec.structs.replace(
+        model,
+        layer_bytes=tuple(
+            own + part(size - own) for own, size in zip(whole, model.layer_bytes, strict=True)
+        ),
+        kv_bytes_per_token=kv if sharding.replicated_kv else tuple(map(part, kv)),
+        state_bytes=tuple(map(part, model.state_bytes)),
+        experts=(),
+        lm_head_bytes=0 if shard.rank else model.lm_head_bytes,
+        vision=None if shard.rank else model.vision,
+    )

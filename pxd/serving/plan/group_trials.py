@@ -1,0 +1,197 @@
+"""Follows, on the leader, how the pipelines of a model with groups do.
+
+What their speed tests found, and which groups failed, is kept in the plan, so a new leader knows
+it. `pxd/planning/grouping/latency.py` draws the conclusions.
+"""
+
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.planning.grouping.goal import TESTING, WAITING, GroupingGoal
+from pxd.planning.grouping.latency import links_seconds
+from pxd.planning.grouping.timings import (
+    MAX_FAILURE,
+    MAX_TIMINGS,
+    Layout,
+    PipelineTiming,
+    layout_of,
+)
+from pxd.planning.groups import devices_of, has_group
+from pxd.planning.model import Chain
+from pxd.planning.result import PlanInputs
+from pxd.serving.plan.inputs import chains_before
+from pxd.serving.readiness import Members, head_report, is_starting, readiness, stage_report
+
+REJOIN_S = 15.0
+"""How long a device that a group has lost must be back to join one again."""
+FAILED_S, UNLINKED_S = 3.0, 45.0
+"""How long a group may have a failed rank, or be loaded but not linked, before it is given up."""
+MAX_BREAKS = 3
+"""So often a group may break before it gives up a backend for TLS."""
+RETRY_S = 120.0
+"""When a group that failed is tried again. Like `REJOIN_S`, it doubles each time."""
+FORGET_S = 6 * 3600.0
+"""When a group that did not gain is tried again, though links and nodes are the same."""
+NOISE = 0.03
+"""A test that differs less from the last one is not worth a new plan."""
+
+
+class GroupTrials:
+    """Makes the `GroupingGoal` of one model. `due` is when that changes by itself."""
+
+    def __init__(self) -> None:
+        self.due = math.inf
+        self._now = 0.0
+        self._since: dict[object, float] = {}
+        """When each condition that is waited out began."""
+        self._lasting: dict[object, float] = {}
+        """Those that still hold."""
+        self._losses, self._failures = Counter[str](), Counter[Layout]()
+        self._last_loss = -math.inf
+        self._away: set[str] = set()
+        """The devices that groups have lost, until they have been back for long enough."""
+
+    def goal(
+        self, inputs: PlanInputs, current: ModelPlan | None, members: Members, now: float
+    ) -> GroupingGoal:
+        """`current` is the same variant of the model in the plan in force."""
+        self._now, self.due, self._lasting = now, math.inf, {}
+        there = {offer.id for offer in inputs.offers}
+        chains = chains_before(current) if current else ()
+        timings = self._timings(inputs, current, members) if current else ()
+        lines = current.pipelines if current else ()
+        timed = {layout_of(each.chain) for each in timings}
+        untimed = (line for line in lines if layout_of(line.chain) not in timed)
+        waits = ""
+        if any(not there >= devices_of(chain) for chain in chains) or any(
+            is_starting(line, members) for line in lines
+        ):
+            waits = WAITING
+        elif any(readiness(line, members).ready for line in untimed):
+            waits = TESTING
+        unsteady = self._unsteady(chains, there)
+        self._since = self._lasting
+        return GroupingGoal(
+            timings=timings,
+            live=True,
+            waits=waits,
+            unsteady=unsteady,
+            names={node: member.record.name for node, member in members.items()},
+        )
+
+    def _has_lasted(self, condition: object, seconds: float) -> bool:
+        """Note that a condition holds; return whether it has for so long."""
+        began = self._lasting[condition] = self._since.get(condition, self._now)
+        if self._now < began + seconds:
+            self.due = min(self.due, began + seconds)
+        return self._now >= began + seconds
+
+    def _unsteady(self, chains: Iterable[Chain], there: set[str]) -> frozenset[str]:
+        ranks = {device for chain in chains if has_group(chain) for device in devices_of(chain)}
+        if lost := ranks - there - self._away:
+            if self._now > self._last_loss + FORGET_S / 6:
+                self._losses.clear()
+            self._losses.update(lost)
+            self._last_loss = self._now
+        self._away = {
+            device
+            for device in self._away | lost
+            if device not in there
+            or not self._has_lasted(device, _doubled(REJOIN_S, self._losses[device], 600.0))
+        }
+        return frozenset(self._away & there)
+
+    def _timings(
+        self, inputs: PlanInputs, current: ModelPlan, members: Members
+    ) -> tuple[PipelineTiming, ...]:
+        found = {
+            (layout_of(each.chain), bool(each.failure)): each
+            for each in self._still_valid(inputs, current)
+        }
+        for line in current.pipelines:
+            state, layout = readiness(line, members), layout_of(line.chain)
+            if state.lost or not (setup := _setup(line.chain, inputs)):
+                continue
+            groups = current.basis.inputs.groups if current.basis else ()
+            own = [stage.collective for stage in line.stages if stage.other_ranks]
+            collective = min(own, key=lambda kind: kind == "tls") if own else "tls"
+            new = PipelineTiming(line.chain, collective=collective, setup=setup)
+            if own and (failure := self._failure(line, members)):
+                self._failures[layout] += 1
+                found[layout, True] = replace(new, failure=failure[:MAX_FAILURE])
+            old, head = found.get((layout, False)), head_report(line, members)
+            seconds = min(head.tested_token_s, 1e6) if head else 0.0
+            if own and not seconds:
+                # It is tried again, so what it did before no longer counts.
+                found.pop((layout, False), None)
+            # Noise only slows a test down. But a group must go on paying.
+            elif seconds and (
+                old is None
+                or seconds < old.token_s * (1 - NOISE)
+                or (own and seconds > old.token_s * (1 + NOISE))
+            ):
+                found[layout, False] = replace(
+                    new,
+                    token_s=seconds,
+                    best_s=min(seconds, old.best_s if old else seconds),
+                    links_s=min(links_seconds(line.chain, groups, inputs), seconds),
+                )
+        running = {layout_of(line.chain) for line in current.pipelines}
+        kept = sorted(found, key=lambda key: key[0] in running)[-MAX_TIMINGS:]
+        return tuple(timing for key, timing in found.items() if key in kept)
+
+    def _still_valid(self, inputs: PlanInputs, current: ModelPlan) -> Iterator[PipelineTiming]:
+        timings = current.grouping.timings if current.grouping else ()
+        known = {offer.id for offer in current.basis.inputs.offers} if current.basis else set()
+        known.update(*(devices_of(each.chain) for each in timings))
+        is_new = any(offer.id not in known for offer in inputs.offers)
+        running = {layout_of(line.chain) for line in current.pipelines}
+        for timing in timings:
+            layout, seconds = layout_of(timing.chain), FORGET_S
+            if timing.failure and timing.collective == "tls":
+                seconds = _doubled(RETRY_S, self._failures[layout], FORGET_S)
+            ends = timing.failure or (has_group(timing.chain) and layout not in running)
+            if ends and (is_new or self._has_lasted(timing, seconds)):
+                continue
+            if _setup(timing.chain, inputs) in ("", timing.setup):
+                yield timing
+
+    def _failure(self, line: PipelinePlan, members: Members) -> str:
+        """Why a pipeline's groups are to be given up; empty if they are not."""
+        # Whatever is wrong may come from a node that is about to be declared dead.
+        if any(member.state == "suspect" for member in members.values()):
+            return ""
+        state = readiness(line, members)
+        if "failed" in state.states and self._has_lasted(("failed", line.id), FAILED_S):
+            return state.reason
+        for stage in (stage for stage in line.stages if stage.other_ranks):
+            first, *others = (
+                stage_report(members[rank.node].record, line.id, rank.device)
+                for rank in stage.ranks
+            )
+            if first is None or not all(each and each.state == "ready" for each in others):
+                continue
+            if stage.collective != "tls" and first.breaks >= MAX_BREAKS:
+                return f"it broke {first.breaks} times"
+            is_unlinked = first.state != "ready" and first.progress >= 1
+            if is_unlinked and self._has_lasted((line.id, stage.start), UNLINKED_S):
+                return first.reason or "its ranks could not be linked"
+        return ""
+
+
+def _doubled(seconds: float, times: int, limit: float) -> float:
+    return min(seconds * 2.0 ** min(max(times - 1, 0), 16), limit)
+
+
+def _setup(chain: Chain, inputs: PlanInputs) -> str:
+    """For `PipelineTiming.setup`; empty while a device is away."""
+    devices = devices_of(chain)
+    found = sorted((o.id, o.kind, o.executor, o.software) for o in inputs.offers if o.id in devices)
+    digest = hashlib.sha256(msgspec.msgpack.encode(found)).hexdigest()[:16]
+    return digest if len(found) == len(devices) else ""
