@@ -29,6 +29,8 @@ Examples
 
   scripts/chaos --minutes 10 --seed 7 --nodes 6
 
+  scripts/chaos --groups                        two groups in a pipeline; cut links, a stranger
+
   scripts/chaos --minutes 0.1                   little else than flipped bits
 
   scripts/chaos --seed 7 --dry                  only show the schedule of faults
@@ -46,6 +48,9 @@ def main(
     seed: Annotated[int, typer.Option(help="The same seed gives the same schedule.")] = 0,
     nodes: Annotated[int, typer.Option(min=min(CAPACITIES), max=max(CAPACITIES))] = 4,
     clients: Annotated[int, typer.Option(min=1, help="How many stream at a time.")] = 8,
+    groups: Annotated[
+        bool, typer.Option("--groups", help="Have the nodes form groups of two ranks.")
+    ] = False,
     model: Annotated[
         Path | None,
         typer.Option(
@@ -71,7 +76,7 @@ def main(
     leaves, copied identities, another model, other weights, full disks. Every completion is
     compared with that of an undisturbed run. Then single bits are flipped in an executor's memory
     and in files: each must be noticed, named and repaired."""
-    options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients)
+    options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients, groups=groups)
     if dry:
         for fault in options.faults(KINDS):
             names = ", ".join(NAMES[index] for index in fault.indices)

@@ -19,12 +19,12 @@ from scripts.fault_injection.killing import KillResults, kill_all
 from scripts.fault_injection.served_model import served
 from scripts.fault_injection.signals import until_stopped
 from scripts.fault_injection.testbed import Testbed, testbed
-from scripts.fault_injection.victims import DESCRIPTIONS, LAYOUTS, Layout
+from scripts.fault_injection.victims import DESCRIPTIONS, GROUP_KINDS, KINDS, LAYOUTS, Layout
 
 EXAMPLES = "\n\n".join(
     (
         "Kinds",
-        *(f"  {kind:<10} {words}" for kind, words in DESCRIPTIONS.items()),
+        *(f"  {kind:<14} {words}" for kind, words in DESCRIPTIONS.items()),
         "Exit code 0: every completion that had time to finish was right, and nothing "
         "leaked; 1: not so; 2: there was no cluster, or a signal ended the run.",
     )
@@ -41,6 +41,9 @@ def main(
     only: Annotated[
         list[str] | None, typer.Option(metavar="KIND", help="These kinds; may be repeated.")
     ] = None,
+    groups: Annotated[
+        bool, typer.Option("--groups", help="The kinds for ranks of a group, not the others.")
+    ] = False,
     model: Annotated[
         Path | None,
         typer.Option(
@@ -61,14 +64,18 @@ def main(
 ) -> None:
     """Kill nodes and executors under load, one at a time, where another pipeline can take over.
     Reports how long clients waited once the failure was detectable, and for what. One kind has no
-    other pipeline: there the node comes back after ten seconds."""
+    other pipeline: there the node comes back after ten seconds.
+
+    With --groups, the victims are another rank and rank 0 in turns, in the middle of an all-reduce.
+    The group must form again, and no executor may be left spinning."""
     if unknown := set(only or ()) - set(DESCRIPTIONS):
         raise typer.BadParameter(f"no such kind: {', '.join(sorted(unknown))}", param_hint="--only")
+    wanted = only or [kind for kind in KINDS if groups == (kind in GROUP_KINDS)]
     found = []
     code = 0
     with served(model, executor) as taken:
         for layout in LAYOUTS:
-            kinds = [kind for kind in layout.kinds if not only or kind in only]
+            kinds = [kind for kind in layout.kinds if kind in wanted]
             if kinds:
                 run = partial(kill_all, layout, kinds, times, seed, clients, taken)
                 killed = _kill(layout, run, keep=keep)

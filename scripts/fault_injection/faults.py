@@ -14,8 +14,10 @@ from scripts.benchmarks.errors import BenchError
 from scripts.fault_injection.changing_weights import ANSWER, QUESTION, ChangingWeights
 from scripts.fault_injection.clients import expected_completions
 from scripts.fault_injection.cluster import Cluster, Node
+from scripts.fault_injection.group_links import cut_links
 from scripts.fault_injection.questions import SHORT_TOKENS, Question
 from scripts.fault_injection.schedule import Fault, Kind
+from scripts.fault_injection.stranger import stranger_at
 from scripts.fault_injection.testbed import Testbed
 
 COMMAND_EVERY_S = 1.0
@@ -36,6 +38,8 @@ DESCRIPTIONS: dict[Kind, str] = {
     "model": "another model is served, too",
     "weights": "a model gets other weights",
     "disk": "full disk",
+    "link": "only its group's link cut",
+    "stranger": "a stranger at all ports",
 }
 
 
@@ -79,6 +83,8 @@ class FaultInjector:
             "model": self._model,
             "weights": self._weights,
             "disk": self._disk,
+            "link": self._link,
+            "stranger": lambda _: stranger_at(cluster.nodes),
         }
 
     async def run(self, faults: Sequence[Fault]) -> None:
@@ -166,6 +172,12 @@ class FaultInjector:
         await trio.to_thread.run_sync(self._testbed.part, indices)
         yield
         await trio.to_thread.run_sync(self._testbed.heal)
+
+    @asynccontextmanager
+    async def _link(self, nodes: list[Node]) -> AsyncIterator[None]:
+        """It need not be undone: a new link has other ports."""
+        await cut_links(nodes[0])
+        yield
 
     @asynccontextmanager
     async def _narrow(self, nodes: list[Node]) -> AsyncIterator[None]:

@@ -1,7 +1,9 @@
-"""Finds leaks in an idle cluster: processes, file descriptors, threads, requests, blocks."""
+"""Finds leaks in an idle cluster: processes, file descriptors, threads, requests, blocks, and
+processes that spin."""
 
 import os
 from collections import Counter
+from contextlib import suppress
 
 import msgspec
 import psutil
@@ -15,6 +17,8 @@ SPARE_DESCRIPTORS = 8
 SPARE_THREADS = 8
 QUIET_S = 45.0
 POLL_S = 1.0
+IDLE_S, IDLE_SHARE = 2.0, 0.05
+"""In so long, an idle executor may take this share of a core."""
 
 
 class ResourceUsage(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,6 +107,27 @@ def orphans(cluster: Cluster) -> list[str]:
     return [f"process {pid} belongs to no daemon" for pid in sorted(left)]
 
 
+async def spinning(cluster: Cluster) -> list[str]:
+    """The executors that compute although there are no requests."""
+    executors = [(node.name, each) for node in cluster.nodes for each in node.executors()]
+
+    def cpu_seconds() -> dict[tuple[str, int], float]:
+        found = {}
+        for name, executor in executors:
+            with suppress(psutil.NoSuchProcess):
+                found[name, executor.pid] = sum(executor.cpu_times()[:2])
+        return found
+
+    before = cpu_seconds()
+    await trio.sleep(IDLE_S)
+    shares = {key: (seconds - before[key]) / IDLE_S for key, seconds in cpu_seconds().items()}
+    return [
+        f"executor {pid} of {name} is idle, but takes {share:.0%} of a core"
+        for (name, pid), share in shares.items()
+        if share > IDLE_SHARE
+    ]
+
+
 async def leaks(cluster: Cluster, before: dict[str, ResourceUsage]) -> list[str]:
     """Describe all current leaks."""
     found = orphans(cluster)
@@ -111,7 +136,7 @@ async def leaks(cluster: Cluster, before: dict[str, ResourceUsage]) -> list[str]
         found += [*requests(node.name, status), *blocks(node.name, status)] if status else []
         found += [] if status else [f"{node.name} does not respond"]
         found += growth(node.name, before[node.name], resource_usage(node))
-    return found
+    return found or await spinning(cluster)
 
 
 async def quiet(cluster: Cluster, before: dict[str, ResourceUsage]) -> list[str]:

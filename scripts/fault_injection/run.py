@@ -15,7 +15,7 @@ from scripts.fault_injection.faults import FaultInjector
 from scripts.fault_injection.leaks import quiet, resource_usage
 from scripts.fault_injection.questions import questions
 from scripts.fault_injection.report import Report, percentiles
-from scripts.fault_injection.schedule import CAPACITIES, EIGHTHS, Fault, Kind, schedule
+from scripts.fault_injection.schedule import CAPACITIES, EIGHTHS, GROUP_KINDS, Fault, Kind, schedule
 from scripts.fault_injection.served_model import ServedModel
 from scripts.fault_injection.testbed import Testbed
 
@@ -30,19 +30,22 @@ class ChaosOptions(msgspec.Struct, frozen=True, kw_only=True):
     minutes: float
     nodes: int
     clients: int
+    groups: bool = False
 
     @property
     def names(self) -> Sequence[str]:
         return NAMES[: self.nodes]
 
     def faults(self, kinds: Sequence[Kind]) -> tuple[Fault, ...]:
+        kinds = [kind for kind in kinds if self.groups or kind not in GROUP_KINDS]
         return schedule(self.seed, 60 * self.minutes, CAPACITIES[self.nodes], EIGHTHS, kinds)
 
 
 async def run(options: ChaosOptions, served: ServedModel, testbed: Testbed, root: Path) -> Report:
     """Raises `BenchError` if there is no cluster to begin with."""
     other_model = models.model("tiny", root)
-    cluster = Cluster(root, testbed.envs, CAPACITIES[options.nodes], served=served)
+    ranks = 2 if options.groups else 1
+    cluster = Cluster(root, testbed.envs, CAPACITIES[options.nodes], served=served, ranks=ranks)
     try:
         return await _run(options, testbed, cluster, other_model)
     finally:

@@ -19,10 +19,15 @@ Kind = Literal[
     "model",
     "weights",
     "disk",
+    "link",
+    "stranger",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
-CLUSTER_WIDE: tuple[Kind, ...] = ("model", "weights")
+GROUP_KINDS: tuple[Kind, ...] = ("link", "stranger")
+"""They mean nothing without groups."""
+
+CLUSTER_WIDE: tuple[Kind, ...] = ("model", "weights", "stranger")
 """They concern the whole cluster."""
 
 EIGHTHS = 8
@@ -66,13 +71,15 @@ RULES: dict[Kind, Rule] = {
     "model": Rule((10, 25), out=False, alone=True),
     "weights": Rule((10, 25), out=False, alone=True),
     "disk": Rule((15, 40), out=False),
+    "link": Rule((0, 0)),
+    "stranger": Rule((10, 30), out=False, alone=True),
 }
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
     """From `at` on, `lasting` seconds, on the nodes at `indices`; of a partition they are one side.
 
-    Changes of models have no indices.
+    Those that concern the whole cluster have no indices.
     """
 
     at: float

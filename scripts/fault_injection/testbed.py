@@ -87,7 +87,7 @@ def testbed(root: Path, names: Sequence[str]) -> Iterator[Testbed]:
             if "disk" not in missing and (why := _mount(stack, directory)):
                 missing["disk"] = why
         if why := netns.why_not():
-            missing["partition"] = missing["narrow"] = why
+            missing["partition"] = missing["narrow"] = missing["link"] = missing["stranger"] = why
             yield Testbed([on_loopback(directory) for directory in directories], missing)
             return
         network = stack.enter_context(netns.network())
