@@ -4,7 +4,7 @@ The daemon's side of that process is `worker_process.py`; `engine.py` runs insid
 """
 
 from collections.abc import Callable
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -64,7 +64,6 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     offload_directory: str = ""
     shard: Shard | None = None  # None unless the stage is a group
     collective: CollectiveKind = "tls"  # with which that group will add up its results
-    tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1  # GPUs that share the stage
 
     @property
     def scratch_bytes(self) -> int:

@@ -37,11 +37,8 @@ def test_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CPU_ENGINE, "1")
     assert choose_device() == "cpu"
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(runtime.torch.version, "hip", None)
-    assert choose_device(2) == "cuda"
-    with pytest.raises(ExecutorError, match="--tp 3 needs 3 GPUs, but PyTorch sees 2"):
-        choose_device(3)
+    assert choose_device() == "cuda"
 
 
 def model_of(**parameters: torch.Tensor) -> torch.nn.Module:

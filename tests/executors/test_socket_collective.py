@@ -14,6 +14,7 @@ import trio
 from pxd.executors.group.collective import GroupBroken
 from pxd.executors.group.socket_collective import SocketCollective
 from pxd.p2p.group_link import OpenLink, open_link
+from pxd.wire import LinkEnd
 from tests.memory_network import MemoryHub
 
 ONES = np.ones(8, np.float32)
@@ -40,6 +41,15 @@ def links_of(nodes: str) -> list[OpenLink]:
 
     trio.run(link)
     return [found[rank] for rank in range(len(nodes))]
+
+
+def on_loopback(ranks: int) -> list[OpenLink]:
+    """The links between ranks of one node, with addresses for a backend's own collective."""
+    end, change = LinkEnd(host="127.0.0.1"), msgspec.structs.replace
+    return [
+        OpenLink(change(spec, peers=tuple(change(p, here=end) for p in spec.peers)), sockets)
+        for spec, sockets in links_of("a" * ranks)
+    ]
 
 
 def on_all(

@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves
 from triton.runtime.interpreter import GridExecutor
 
 from pxd.executors.sglang import runtime
+from pxd.executors.torch.nccl import NcclCollective
 from tests.sglang import plain_kernels
 
 _PLAIN_KERNELS = {
@@ -109,6 +110,7 @@ def as_gpu() -> None:
     # It would search all of SGLang's modules for garbage, for a second.
     replace("srt.model_executor.runner.decode_cuda_graph_runner:freeze_gc", lambda _: nullcontext)
     replace("srt.layers.moe.fused_moe_native:moe_forward_native", kernel)
+    NcclCollective.all_reduce_tensor = kernel(NcclCollective.all_reduce_tensor)
     # Its kernels insist on CUDA.
     minimax = importlib.import_module("sglang.srt.models.minimax_m2")
     minimax.MiniMaxM2QKRMSNorm._forward_naive = plain_kernels.qk_norm

@@ -35,7 +35,10 @@ from pxd.executors.worker_messages import (
     Described,
     EncodeImageInputs,
     Failed,
+    Following,
+    GroupBroke,
     ImageEncoded,
+    JoinGroup,
     Load,
     Loaded,
     LoadProgress,
@@ -46,9 +49,22 @@ from pxd.executors.worker_messages import (
     reply_decoder,
 )
 from pxd.models.image_inputs import ImageInputs
+from pxd.p2p.group_link import OpenLink
 from pxd.process import scratch
 from pxd.process.worker_socket import FrameSocket
-from pxd.wire import ActivationQuant, Buffer, CopyDone, Nack, OffloadedBlocks, Sampled, Step
+from pxd.wire import (
+    ActivationQuant,
+    Buffer,
+    CollectiveKind,
+    CopyDone,
+    Nack,
+    OffloadedBlocks,
+    Sampled,
+    Shard,
+    Step,
+    encode,
+)
+from tests.executors.test_socket_collective import on_loopback
 
 TIMEOUT_S = 600.0
 
@@ -94,7 +110,7 @@ class RemoteEngine:
                 reply, body = self._frames.receive()
                 if isinstance(reply, CopyDone | OffloadedBlocks):
                     report(reply)
-                else:
+                elif not isinstance(reply, Following | GroupBroke):
                     self._replies.put((reply, bytes(body)))
         self._replies.put(None)
 
@@ -127,6 +143,11 @@ class RemoteEngine:
         reply, _ = self._answer(progress)
         assert isinstance(reply, Loaded)
         return reply.info
+
+    def join(self, link: OpenLink, collective: CollectiveKind, is_last: bool) -> None:
+        command = encode(JoinGroup(link.spec, collective, is_last), 0)
+        socket.send_fds(self._ours, [command], [each.fileno() for each in link.sockets])
+        self._answer(lambda _: None)
 
     def describe(self, path: str) -> ModelDescription:
         reply, _ = self._ask(Describe(path))
@@ -186,3 +207,24 @@ def opened(
         pool = stack.enter_context(ThreadPoolExecutor(len(specs)))
         infos = pool.map(lambda e, spec: e.load(spec, lambda _: None), engines, specs)
         yield list(zip(engines, infos, strict=True))
+
+
+@contextlib.contextmanager
+def opened_group(
+    spec: LoadSpec, collective: CollectiveKind, prepare: Sequence[Prepare] = (), layers: int = 6
+) -> Iterator[tuple[Any, StageInfo]]:
+    """Rank 0 of a pair that is linked. The model has so many `layers`."""
+    specs = [msgspec.structs.replace(spec, shard=Shard(rank, (1, 1))) for rank in range(2)]
+    with (
+        ThreadPoolExecutor(2) as pool,
+        contextlib.ExitStack() as stack,
+        opened(specs, prepare=prepare) as ranks,
+    ):
+        links = [stack.enter_context(contextlib.closing(link)) for link in on_loopback(2)]
+        joining = [
+            pool.submit(engine.join, link, collective, spec.end == layers)
+            for (engine, _), link in zip(ranks, links, strict=True)
+        ]
+        for each in joining:
+            each.result()
+        yield ranks[0]

@@ -18,7 +18,7 @@ from pxd.wire import ModelVariant
 from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
 from tests.executors.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
-from tests.sglang.remote import RemoteEngine
+from tests.sglang.remote import RemoteEngine, opened_group
 from tests.sglang.test_families import KV_BYTES, WITH_GRAPHS
 from tests.vision_models import make_vision_model
 
@@ -30,25 +30,28 @@ class RemotePipeline(ScheduledPipeline):
 
 
 @contextmanager
-def loaded(path: Path, kinds: Sequence[str], ranks: int = 1) -> Iterator[RemotePipeline]:
-    """Equal stages. Those on one rank of SGLang decode with graphs."""
+def loaded(path: Path, kinds: Sequence[str]) -> Iterator[RemotePipeline]:
+    """Equal stages. Those of SGLang decode with graphs; a "group" is a pair of them."""
     engines, infos = [], []
     with ExitStack() as stack:
         for kind, (start, end) in zip(kinds, pairwise(range(0, 7, 6 // len(kinds))), strict=True):
-            graphs = kind == "sglang" and ranks == 1
-            engines.append(stack.enter_context(closing(RemoteEngine(kind, [as_gpu] * graphs))))
-            spec = LoadSpec(
-                path=str(path), start=start, end=end, kv_bytes=KV_BYTES, tensor_parallel=ranks
-            )
-            infos.append(engines[-1].load(spec, lambda _: None))
-            assert infos[-1].takes_images
-            assert not graphs or infos[-1].fast_paths == WITH_GRAPHS
+            spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=KV_BYTES)
+            if kind == "group":
+                engine, info = stack.enter_context(opened_group(spec, "nccl", [as_gpu]))
+            else:
+                prepare = [as_gpu] * (kind == "sglang")
+                engine = stack.enter_context(closing(RemoteEngine(kind, prepare)))
+                info = engine.load(spec, lambda _: None)
+            engines.append(engine)
+            infos.append(info)
+            assert info.takes_images
+            assert kind != "sglang" or info.fast_paths == WITH_GRAPHS
         yield RemotePipeline(engines, infos)
 
 
-def check(path: Path, kinds: str, ranks: int = 1) -> None:
+def check(path: Path, kinds: str) -> None:
     reference = ImageReference(path)
-    with loaded(path, kinds.split(","), ranks) as pipeline:
+    with loaded(path, kinds.split(",")) as pipeline:
         for case, error in cases(reference, pipeline):
             assert error < TOLERANCE, case
 
@@ -68,7 +71,7 @@ def test_whatever_befalls_a_request_with_images(family: str, kinds: str, tmp_pat
 
 
 def test_every_rank_gets_the_embeddings(tmp_path: Path) -> None:
-    check(make_vision_model("mistral3", tmp_path), "sglang,torch", ranks=2)
+    check(make_vision_model("mistral3", tmp_path), "group,torch")
 
 
 @pytest.mark.parametrize("more", [{}, {"mrope_section": [6, 1, 4]}], ids=["none", "too long"])

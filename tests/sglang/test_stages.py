@@ -245,15 +245,6 @@ def test_a_pipeline_may_mix_executors(tmp_path: Path) -> None:
         assert stages.serve(requests, prefill_chunk=50) == wanted
 
 
-def test_several_ranks_answer_as_one(tmp_path: Path) -> None:
-    path = make_torch_model("llama", tmp_path / "llama")
-    requests = requests_of(random.Random(6), 4)
-    reference = Reference(path)
-    wanted = {r.number: reference.answer(r.tokens, r.max_new) for r in requests}
-    with pipeline(path, (3,), ["sglang", "torch"], tensor_parallel=2) as stages:
-        assert stages.serve(requests, prefill_chunk=50) == wanted
-
-
 def without(source: Path, target: Path, name: str) -> Path:
     shutil.copytree(source, target)
     file = target / "model.safetensors"

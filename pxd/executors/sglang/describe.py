@@ -1,5 +1,7 @@
 """Describes a model for planning, with the sizes that it has on SGLang, which is not imported."""
 
+import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +16,16 @@ from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import quantization_of
 from pxd.models.describe import Checkpoint
+from pxd.planning.model import Sharding
+from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 MXFP4_TILE = 256
 """SGLang pads both sides of MXFP4 experts to a multiple of this, or of a part of it."""
+
+_MLP_WIDTHS = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
+_REPLICATED = re.compile(r"layers\.(\d+)\..*(norm|\.gate\.|router|_a_proj)")
+"""Norms, routers, and the projections to latents."""
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -53,7 +61,35 @@ def describe_accepted(path: Path, checkpoint: Checkpoint) -> ModelDescription:
         for size in (text.hidden_size, text.intermediate_size):
             growth *= (size + -size % MXFP4_TILE) / size
     layer_bytes = tuple(int(size * growth) for size in description.layer_bytes)
-    return msgspec.structs.replace(description, layer_bytes=layer_bytes, separable_experts=False)
+    return msgspec.structs.replace(
+        description,
+        layer_bytes=layer_bytes,
+        separable_experts=False,
+        sharding=_sharding(config, quantization, checkpoint),
+    )
+
+
+def _sharding(config: Any, quantization: QuantConfig | None, checkpoint: Checkpoint) -> Sharding:
+    """SGLang cuts all heads and MLPs into equal parts, which must have whole blocks of scales."""
+    text = config.get_text_config()
+    latent = bool(getattr(text, "kv_lora_rank", None))
+    block = 1
+    if quantization is not None and quantization.method != "mxfp4":  # which it pads
+        block = max(quantization.block or (quantization.group_size, 1))
+    heads = [text.num_attention_heads, 0 if latent else text.num_key_value_heads]
+    heads += [getattr(text, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")]
+    widths = (getattr(text, name, None) or 0 for name in _MLP_WIDTHS)
+    units = math.gcd(*heads, *(width // block for width in widths))
+    if units < 2:
+        return Sharding(refusal="SGLang cannot cut its heads and MLPs into equal parts")
+    replicated = [0] * checkpoint.layers
+    itemsize = getattr(torch, checkpoint.dtype).itemsize
+    for name, weight in skeleton.make_skeleton(config).named_parameters():
+        if (found := _REPLICATED.search(name)) and int(found[1]) < checkpoint.layers:
+            replicated[int(found[1])] += weight.numel() * itemsize
+    return Sharding(
+        units=units, equal_only=True, replicated_bytes=tuple(replicated), replicated_kv=latent
+    )
 
 
 def _kv_values(text: Any) -> int:

@@ -1,4 +1,4 @@
-"""Runs batches on one GPU's shard of a stage, through SGLang's own `ModelRunner`."""
+"""Runs batches on a stage, through SGLang's own `ModelRunner`."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -19,7 +19,7 @@ from pxd.executors.sglang.kv_cache import (
     state_buffers,
 )
 from pxd.executors.sglang.passes import SglangPass, split_batch
-from pxd.executors.sglang.runtime import RankSpec, allocate_pools
+from pxd.executors.sglang.runtime import SglangStageSpec, allocate_pools
 from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.tensors import from_wire, to_wire
 from pxd.wire import ActivationQuant, Buffer, DType, Tensor
@@ -28,9 +28,9 @@ PROXY_TENSORS = frozenset({"hidden_states", "residual"})
 
 
 class SglangRunner:
-    """Implements `pxd.executors.runner.ModelRunner` for one rank. `sglang` is SGLang's runner."""
+    """Implements `pxd.executors.runner.ModelRunner`. `sglang` is SGLang's runner."""
 
-    def __init__(self, sglang: Any, spec: RankSpec) -> None:
+    def __init__(self, sglang: Any, spec: SglangStageSpec) -> None:
         """Allocate the caches for a loaded model. Raises `ExecutorError`, and whatever SGLang
         raises."""
         self.sglang = sglang
@@ -39,7 +39,7 @@ class SglangRunner:
         self._hidden_size: int = sglang.model_config.hidden_size
         self.config = RunnerConfig(
             first=spec.start == 0,
-            last=spec.end == spec.layers,
+            last=spec.is_last,
             vocab_size=sglang.model_config.vocab_size,
             hidden_bytes=self._hidden_size * self._dtype.itemsize,
             max_model_len=sglang.model_config.context_len,

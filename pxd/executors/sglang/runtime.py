@@ -8,6 +8,7 @@ stands for the pipeline only knows their order. A process can set up the runtime
 import gc
 import logging
 import os
+import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -22,14 +23,15 @@ from pxd.executors.backends import KINDS
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang.architectures import CPU_ENGINE, register
 from pxd.executors.sglang.passes import MAX_SEQS
+from pxd.executors.sglang.tensor_parallel import as_rank, whole_vocabulary
 from pxd.executors.stage_memory import ADVICE, cache_capacity
 from pxd.executors.torch.device import free_memory
 from pxd.models.vision import Vision
+from pxd.wire import Shard
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 """By device. None leaves the choice to SGLang, which knows the best for each GPU and model."""
 
-JOIN_TIMEOUT_S = 300
 MEMORY_SHARE = 0.95
 """SGLang wants to know this share for weights and KV, though pxd sizes the pools."""
 GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 32]
@@ -49,8 +51,8 @@ class Reference(NamedTuple):
     values: bytes  # float32 (tokens, hidden or vocab)
 
 
-class RankSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One of `size` processes that run layers [start, end) of `layers` together, each on a GPU."""
+class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """Layers [start, end) of `layers`, or one rank's shard of them."""
 
     source: str  # the model's directory
     view: str  # a directory made by `stage_view`
@@ -61,13 +63,16 @@ class RankSpec(msgspec.Struct, frozen=True, kw_only=True):
     dtype: str  # torch's name of the model's dtype
     context: int
     sizes: CacheSizes  # of all ranks together
-    kv_bytes: int  # for all ranks together; 0 if no budget is given
+    kv_bytes: int  # 0 if no budget is given
     min_working_bytes: int
     reference: Reference | None
     vision: Vision | None  # None if it takes no images
-    rendezvous_fd: int  # the descriptor of a file that all ranks have open
-    rank: int = 0
-    size: int = 1
+    shard: Shard | None
+
+    @property
+    def is_last(self) -> bool:
+        """Whether it computes logits."""
+        return self.end == self.layers and not (self.shard and self.shard.rank)
 
 
 def check_unused() -> None:
@@ -76,13 +81,9 @@ def check_unused() -> None:
         raise ExecutorError("SGLang can load only once in a process; start another process")
 
 
-def choose_device(ranks: int = 1) -> str:
-    """Choose SGLang's device. Raises `ExecutorError` if there is none, or too few for `ranks`."""
+def choose_device() -> str:
+    """Choose SGLang's device. Raises `ExecutorError` if there is none."""
     if torch.cuda.is_available() and torch.version.hip is None:
-        if torch.cuda.device_count() < ranks:
-            raise ExecutorError(
-                f"--tp {ranks} needs {ranks} GPUs, but PyTorch sees {torch.cuda.device_count()}"
-            )
         return "cuda"
     if os.environ.get(CPU_ENGINE) == "1":
         return "cpu"
@@ -119,18 +120,17 @@ class PipelineGroupStub:
         raise AttributeError(f"stages are not connected by torch.distributed: {name} is missing")
 
 
-def open_runner(spec: RankSpec) -> Any:
-    """Open a `ModelRunner` with its weights. Waits for the other ranks.
+def open_runner(spec: SglangStageSpec) -> Any:
+    """Open a `ModelRunner` with its weights.
 
     Raises whatever SGLang raises. The setup lasts for the life of the process.
     """
     global _is_used
-    _is_used, device = True, choose_device(spec.size)
+    _is_used, device = True, choose_device()
     pp_rank, parts = parts_of(spec.start, spec.end, spec.layers)
     os.environ["SGLANG_PP_LAYER_PARTITION"] = ",".join(map(str, parts))
-    # Ranks meet in an in-memory file that nobody else can open, not at a port. Batches do not reach
-    # them through SGLang.
-    rendezvous = f"file:///proc/self/fd/{spec.rendezvous_fd}"
+    # SGLang needs a process group, even of one. Its store is a file in memory, not a port.
+    rendezvous = f"file:///proc/self/fd/{_memory_file()}"
     os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"
     os.environ["SGLANG_MAMBA_CONV_DTYPE"] = spec.dtype
@@ -146,7 +146,7 @@ def open_runner(spec: RankSpec) -> Any:
 
     logging.getLogger("sglang").setLevel(logging.WARNING)
     settings = _server_args(spec, device, len(parts))
-    ranks = SpawnRanks(world_rank=pp_rank * spec.size + spec.rank, gpu_id=spec.rank)
+    ranks = SpawnRanks(world_rank=pp_rank, gpu_id=0)
     publish(settings, role="scheduler", ranks=ranks)
     with get_parallel().override(pp_size=1, pp_rank=0):
         bootstrap.init_parallel_runtime(server_args=settings, device=device, dist_port=0)
@@ -156,23 +156,31 @@ def open_runner(spec: RankSpec) -> Any:
     unquant.initialize_bf16_gemm_config()
     group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(parts))
     _forever.enter_context(parallel_state.patch_pipeline_parallel_group(group))
+    if spec.shard is not None:
+        _forever.enter_context(as_rank(spec.shard))
     config = ModelConfig.from_server_args(settings)
     bootstrap.init_layer_runtime(model_config=config)
-    with _unwritten_as_nan():
+    with _unwritten_as_nan(), whole_vocabulary() if spec.shard else nullcontext():
         runner = ModelRunner(
             model_config=config,
             mem_fraction_static=MEMORY_SHARE,
-            gpu_id=spec.rank,
+            gpu_id=0,
             nccl_port=0,
             server_args=settings,
         )
-    if spec.end < spec.layers:
+    if not spec.is_last:
         # Some models make it on every stage.
-        runner.model.lm_head = PPMissingLayer()
+        runner.model.lm_head, group.is_last_rank = PPMissingLayer(), False
     return runner
 
 
-def _server_args(spec: RankSpec, device: str, parts: int) -> Any:
+def _memory_file() -> int:
+    if sys.platform == "linux":
+        return os.memfd_create("pxd-sglang")
+    raise ExecutorError("SGLang runs only on Linux")
+
+
+def _server_args(spec: SglangStageSpec, device: str, parts: int) -> Any:
     """SGLang's `ServerArgs` for a pipeline of `parts` parts."""
     from sglang.srt.server_args import ServerArgs
 
@@ -181,7 +189,6 @@ def _server_args(spec: RankSpec, device: str, parts: int) -> Any:
         device=device,
         dtype=spec.dtype,
         context_length=spec.context,
-        tp_size=spec.size,
         pp_size=parts,
         page_size=BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
@@ -198,13 +205,12 @@ def _server_args(spec: RankSpec, device: str, parts: int) -> Any:
         cuda_graph_bs_decode=GRAPH_BATCH_SIZES,
         # A prompt's kernels take long enough to hide their launches.
         cuda_graph_backend_prefill="disabled",
-        dist_timeout=JOIN_TIMEOUT_S,
         log_level="warning",
         random_seed=0,
     )
 
 
-def allocate_pools(runner: Any, spec: RankSpec) -> tuple[int, int]:
+def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     """Have SGLang allocate KV and state, and set up attention without graphs. Returns how many
     blocks and requests the stage offers. Raises `ExecutorError` if there is no memory for them."""
     from sglang.srt.model_executor.pool_configurator import MemoryPoolConfig
@@ -212,19 +218,17 @@ def allocate_pools(runner: Any, spec: RankSpec) -> tuple[int, int]:
 
     if runner.page_size != BLOCK_TOKENS:
         raise ModelRefused(f"on this GPU, SGLang needs pages of {runner.page_size} tokens for it")
-    config, device = runner.model_config, torch.device(runner.device)
-    # Each rank has its share of the heads, but at least one, and all of a latent.
-    share = (
-        1
-        if runner.use_mla_backend
-        else config.get_num_kv_heads(spec.size) / config.get_num_kv_heads(1)
+    device, ranks = torch.device(runner.device), len(spec.shard.shares) if spec.shard else 1
+    # Each rank has its share of the heads, but all of a latent.
+    sizes = spec.sizes._replace(
+        token_bytes=spec.sizes.token_bytes // (1 if runner.use_mla_backend else ranks),
+        state_bytes=spec.sizes.state_bytes // ranks,
     )
-    sizes = spec.sizes._replace(token_bytes=int(spec.sizes.token_bytes * share))
     gc.collect()
     torch.cuda.empty_cache()
     free = free_memory(device) - spec.min_working_bytes - MIN_STATES * sizes.state_bytes
     free -= KINDS["sglang"].gpu_overhead if device.type == "cuda" else 0
-    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes // spec.size, free, spec.context)
+    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, spec.context)
     if num_blocks < 1:
         raise ExecutorError(f"there is no memory for one KV block; {ADVICE}")
     # One more of each is for self-checks.

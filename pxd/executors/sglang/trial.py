@@ -8,6 +8,8 @@
 
 If it takes images, the first prompt has one. The stage must also use an image's embeddings as it
 does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
+
+A rank of a group passes the second trial alone, and the others whenever its group is linked.
 """
 
 import logging
@@ -15,7 +17,9 @@ import re
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,15 +27,17 @@ import torch
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.fast_paths import record_fast_path, take_fast_paths, try_fast_path
+from pxd.executors.group.collective import Collective
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ForwardBatch, ModelRunner
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.runner import SglangRunner
-from pxd.executors.sglang.runtime import RankSpec, Reference
+from pxd.executors.sglang.runtime import Reference, SglangStageSpec
 from pxd.executors.stage_memory import WeightsDoNotFit
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
+from pxd.executors.torch.nccl import NcclCollective
 from pxd.executors.torch.tensors import to_wire
 from pxd.models.describe import Checkpoint
 from pxd.process import memory
@@ -114,17 +120,14 @@ def _run_on_cpu(spec: LoadSpec) -> bytes:
     return values.float().numpy().tobytes()
 
 
-def try_stage(runner: SglangRunner, spec: RankSpec, progress: Progress) -> None:
+def try_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progress) -> None:
     """Run the trials, and leave the CUDA graphs on if they pass. Raises `ModelRefused`."""
-    precision = "float32" if spec.dtype == "float32" else "16 bits"
-    of_first, of_all = TOLERANCES[
-        "quantized" if runner.sglang.model_config.quantization else precision
-    ]
+    of_first, of_all = _tolerances(runner, spec)
     if spec.vision is not None and spec.vision.mrope:
         _try_rotation(runner, spec)
-    if (reference := spec.reference) is None:
+    if spec.reference is None and not (spec.shard and spec.shard.rank):
         record_fast_path("comparison with transformers", "the host has too little free memory")
-    else:
+    if (reference := None if spec.shard else spec.reference) is not None:
         with runner.ending_at(reference.end) if reference.end < spec.end else nullcontext():
             trial = _Trial(runner, spec, of_first)
             # SGLang compiles kernels at their first use, and the daemon waits only so long.
@@ -137,21 +140,46 @@ def try_stage(runner: SglangRunner, spec: RankSpec, progress: Progress) -> None:
     if spec.vision is not None and runner.config.first:
         trial.compare_image_with_tokens()
     progress(0.9)
-
-    def with_graphs() -> None:
-        runtime.capture_graphs(runner.sglang)
-        trial.compare_with_whole_prompts()
-        if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
-            raise ExecutorError("they leave too little memory for steps")
-
-    if runtime.has_graphs(runner.sglang) and not try_fast_path(GRAPHS, with_graphs):
+    with_graphs = partial(_try_graphs, runner, spec, trial)
+    has_graphs = runtime.has_graphs(runner.sglang) and not spec.shard
+    if has_graphs and not try_fast_path(GRAPHS, with_graphs):
         runtime.drop_graphs(runner.sglang)
         # A capture that fails may leave CUDA unusable.
         trial.compare_with_whole_prompts()
     runner.kv_cache.clear()
 
 
-def _try_rotation(runner: SglangRunner, spec: RankSpec) -> None:
+def try_group(runner: SglangRunner, spec: SglangStageSpec, collective: Collective) -> Any:
+    """Run the trials that need all ranks, which are in the same call. Returns the runner of CUDA
+    graphs, if they can have the collective in them. Raises `ExecutorError` also if only the graphs
+    fail, as the ranks are then out of step."""
+    of_first, of_all = _tolerances(runner, spec)
+    # Only rank 0 has a reference.
+    own_end = spec.reference.end if spec.reference else 0
+    if end := int(collective.all_reduce(np.array([own_end], np.float32))[0]):
+        with runner.ending_at(end) if end < spec.end else nullcontext():
+            trial = _Trial(runner, spec, of_first)
+            if spec.reference:
+                trial.compare_with_transformers(spec.reference)
+    if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
+        _try_graphs(runner, spec, _Trial(runner, spec, of_all))
+    runner.kv_cache.clear()
+    return runner.sglang.decode_cuda_graph_runner
+
+
+def _tolerances(runner: SglangRunner, spec: SglangStageSpec) -> tuple[float, float]:
+    precision = "float32" if spec.dtype == "float32" else "16 bits"
+    return TOLERANCES["quantized" if runner.sglang.model_config.quantization else precision]
+
+
+def _try_graphs(runner: SglangRunner, spec: SglangStageSpec, trial: "_Trial") -> None:
+    runtime.capture_graphs(runner.sglang)
+    trial.compare_with_whole_prompts()
+    if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
+        raise ExecutorError(f"{GRAPHS} leave too little memory for steps")
+
+
+def _try_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
     """Check the queries and keys of the first layer with attention, whose inputs do not depend on
     positions. In a stage's output, a wrong rotation could hide among rounding errors."""
     from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
@@ -211,7 +239,7 @@ def _batch(prompts: Sequence[torch.Tensor], spans: Sequence[Span]) -> ForwardBat
 class _Trial:
     """Runs the prompts on a stage that has no requests yet."""
 
-    def __init__(self, runner: SglangRunner, spec: RankSpec, tolerance: float) -> None:
+    def __init__(self, runner: SglangRunner, spec: SglangStageSpec, tolerance: float) -> None:
         self._runner, self._prompts = runner, _prompts(runner, getattr(torch, spec.dtype))
         self._tolerance = tolerance
         has_grid = spec.vision is not None and spec.vision.mrope

@@ -10,6 +10,7 @@ from torch import nn
 
 from pxd.executors.group.collective import Collective
 from pxd.executors.torch.cpu.fused import FusedAttention, FusedMLP
+from pxd.executors.torch.nccl import all_reduce_tensor
 
 
 class AllReduce:
@@ -37,10 +38,7 @@ class AllReduce:
 
     def of_tensor(self, own: torch.Tensor) -> torch.Tensor:
         """The sum of all ranks' floats ``(..., hidden)``, in their dtype and on their device."""
-        if self.collective is None:
-            return own
-        total = self.of_array(own.flatten(0, -2).cpu().float().numpy())
-        return torch.from_numpy(total).to(own.dtype).to(own.device).view(own.shape)
+        return all_reduce_tensor(self.collective, own)
 
     def _after(self, _module: nn.Module, _args: Any, output: Any) -> Any:
         if isinstance(output, torch.Tensor):

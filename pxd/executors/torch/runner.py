@@ -6,18 +6,19 @@ from typing import Any
 
 import torch
 
-from pxd.executors.group.collective import Collective
+from pxd.executors.group.collective import Collective, Messenger
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.torch.all_reduce import AllReduce
 from pxd.executors.torch.checksums import checksum, weights_of
 from pxd.executors.torch.kv_cache import TorchKVCache
+from pxd.executors.torch.nccl import NcclCollective
 from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire, to_wire
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import Vision
-from pxd.wire import ActivationQuant, Buffer, DType, Tensor
+from pxd.wire import ActivationQuant, Buffer, CollectiveKind, DType, LinkSpec, Tensor
 
 
 class TorchRunner:
@@ -87,13 +88,16 @@ class TorchRunner:
 
 
 class TorchShardedRunner(TorchRunner):
-    """Implements `pxd.executors.group.collective.ShardedRunner`. On the other ranks of a last
-    stage, `config.last` is false, and `forward` returns hidden states."""
+    """Implements `pxd.executors.group.collective.NativeCollectiveRunner`. On the other ranks of a
+    last stage, `config.last` is false, and `forward` returns hidden states."""
 
     def __init__(self, stage: TorchStage, *args: Any) -> None:
         super().__init__(stage, *args)
         assert stage.layout is not None
         self.all_reduce = AllReduce(stage.model, stage.layout.summed)
+
+    def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
+        return NcclCollective(kind, spec, link, self.stage.device)
 
     def set_collective(self, collective: Collective | None) -> None:
         self.all_reduce.collective = collective

@@ -1,0 +1,78 @@
+"""Makes SGLang load one rank's shard of a stage, and add up through the group's collective.
+
+SGLang's layers cut their weights by the rank and size of its tensor-parallel group. That group gets
+both from the shard, and no process group: a rank loads alone, and joins the others later.
+"""
+
+import copy
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partialmethod
+from typing import Any
+from unittest.mock import patch
+
+import torch
+
+from pxd.executors.group.collective import Collective
+from pxd.executors.torch.nccl import all_reduce_tensor
+from pxd.wire import Shard
+
+_SHARDED = ("tp", "attn_tp", "moe_tp")
+
+
+class SglangAllReduce:
+    """Takes the place of `GroupCoordinator.all_reduce`."""
+
+    def __init__(self) -> None:
+        self.collective: Collective | None = None
+
+    def __call__(self, input_: torch.Tensor) -> torch.Tensor:
+        return all_reduce_tensor(self.collective, input_)
+
+
+class _NoProcessGroup:
+    """Makes any other collective operation fail. With a group of one, it would do nothing."""
+
+
+@contextmanager
+def as_rank(shard: Shard) -> Iterator[None]:
+    """Meanwhile, SGLang's runtime, which was set up for one rank, is that of `shard`."""
+    from sglang.srt.runtime_context import get_parallel
+
+    parallel, size = get_parallel(), len(shard.shares)
+    group = copy.copy(parallel.tp_group)
+    group.world_size, group.ranks = size, list(range(size))
+    group.rank = group.rank_in_group = shard.rank
+    group.device_group, group.all_reduce = _NoProcessGroup(), SglangAllReduce()
+    values = {"size": size, "rank": shard.rank, "group": group}
+    fields = {f"{kind}_{name}": value for kind in _SHARDED for name, value in values.items()}
+    with parallel.override(**fields):
+        yield
+
+
+def group_all_reduce() -> SglangAllReduce:
+    """That of `as_rank`."""
+    from sglang.srt.runtime_context import get_parallel
+
+    found: SglangAllReduce = get_parallel().tp_group.all_reduce
+    return found
+
+
+@contextmanager
+def whole_vocabulary() -> Iterator[None]:
+    """Models that are made meanwhile do not shard their embedding and `lm_head`. As with all
+    executors, every rank embeds by itself, and only rank 0 computes logits."""
+    from sglang.srt.layers.logits_processor import LogitsProcessor
+    from sglang.srt.layers.vocab_parallel_embedding import VocabParallelEmbedding
+
+    def make(layer: Any, original: Any, own: dict[str, bool], *args: Any, **kwargs: Any) -> None:
+        original(layer, *args, **kwargs | own)
+
+    with ExitStack() as stack:
+        for kind, own in (
+            (VocabParallelEmbedding, {"enable_tp": False, "use_attn_tp_group": False}),
+            (LogitsProcessor, {"skip_all_gather": True}),
+        ):
+            changed = partialmethod(make, kind.__init__, own)
+            stack.enter_context(patch.object(kind, "__init__", changed))
+        yield
