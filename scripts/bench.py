@@ -20,6 +20,7 @@ from scripts.benchmarks import (
     active_weights,
     agents,
     draft,
+    groups,
     head,
     hop,
     links,
@@ -68,6 +69,8 @@ Examples
 
   scripts/bench draft DIR DIR      what the second model gains as a draft for the first
 
+  scripts/bench groups DIR         two nodes as a group against one, and what pxd chooses
+
   scripts/bench llama --plain FILE pxd beside llama.cpp's server, with a GGUF file
 
   scripts/bench weights DIR DIR    time per active weight, against the first model
@@ -77,6 +80,7 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None)
 app.command()(planning.plan)
 app.command()(agents.agents)
 app.command()(draft.draft)
+app.command()(groups.groups)
 app.command()(llama.llama)
 app.command()(active_weights.weights)
 

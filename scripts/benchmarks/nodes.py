@@ -20,6 +20,11 @@ from scripts.benchmarks.processes import Memory, Program, memory_of
 PXD = ("-m", "pxd")
 ONE_STEP_AT_A_TIME = ("-m", "scripts.benchmarks.one_step")
 """Starts pxd without micro-batches."""
+_GET = (
+    "import sys, urllib.request as r; "
+    "print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
+)
+"""Takes far less of the nodes' cores than `pxd status` would."""
 
 
 class Node:
@@ -73,7 +78,8 @@ class Node:
         url = self.url()
         found: dict[str, Any]
         if self._enter:
-            found = json.loads(self.command("status", "--json"))
+            command = [*self._enter, sys.executable, "-IS", "-c", _GET, f"{url}/cluster/status"]
+            found = json.loads(subprocess.check_output(command, timeout=30))
         else:
             found = httpx.get(f"{url}/cluster/status", timeout=30).json()
         return found
@@ -113,7 +119,12 @@ class Cluster:
         for node in self.nodes:
             stages = node.program.wait_for(lambda node=node: self._served(node), "serving")  # type: ignore[misc]
             self.stages = [(stage["start"], stage["end"]) for stage in stages]
-        self._asked = self._head()
+        self.ask_head()
+
+    def ask_head(self) -> None:
+        """From now on, ask the node that now has the first stage of the first pipeline."""
+        wanted = self.nodes[0].status()["models"][0]["pipelines"][0][0]["node"]
+        self._asked = next(node for node in self.nodes if node.status()["self"] == wanted)
 
     def generate(self, prompts: Prompts, tokens: int) -> Result:
         """Ask the node with the head."""
@@ -140,11 +151,6 @@ class Cluster:
         pipeline = _pipeline(node.status())
         complete = len(pipeline) == len(self.nodes)
         return pipeline if complete and all(s["state"] == "ready" for s in pipeline) else None
-
-    def _head(self) -> Node:
-        """The node with the first stage."""
-        wanted = _pipeline(self.nodes[0].status())[0]["node"]
-        return next(node for node in self.nodes if node.status()["self"] == wanted)
 
 
 def _pipeline(status: dict[str, Any]) -> list[dict[str, Any]]:
@@ -174,21 +180,30 @@ def cluster(
     With `cores`, each has one of so many. What an earlier cluster left in `root` is used.
     """
     with ExitStack() as stack:
-        nodes: list[Node] = []
-        ticket = ""
-        for index in range(count):
-            settings = [*split_options(model, layers, count), *options]
-            host = Host(links) if links else None
-            core = index % cores if cores else None
-            node = Node(
-                root, f"node{index}", settings,
-                join=ticket, launcher=launcher, host=host, core=core,
-            )  # fmt: skip
-            stack.callback(node.program.stop)
-            nodes.append(node)
-            if index == 0:
-                node.url()
-                ticket = node.command("ticket") if count > 1 else ""
-        found = Cluster(nodes)
+        given = [*split_options(model, layers, count), *options]
+        found = Cluster(
+            started_nodes(stack, root, count, given, launcher=launcher, links=links, cores=cores)
+        )
         found.wait()
         yield found
+
+
+def started_nodes(
+    stack: ExitStack, root: Path, count: int, options: Sequence[str], *,
+    launcher: Sequence[str] = PXD, links: Switch | None = None, cores: int | None = None,
+) -> list[Node]:  # fmt: skip
+    """Start the daemons of a `cluster`, which `stack` stops."""
+    nodes: list[Node] = []
+    ticket = ""
+    for index in range(count):
+        host = Host(links) if links else None
+        core = index % cores if cores else None
+        node = Node(
+            root, f"node{index}", options, join=ticket, launcher=launcher, host=host, core=core
+        )
+        stack.callback(node.program.stop)
+        nodes.append(node)
+        if index == 0:
+            node.url()
+            ticket = node.command("ticket") if count > 1 else ""
+    return nodes

@@ -1,0 +1,219 @@
+"""Tensor parallelism with real models: one stream on two nodes with a core each, against one node.
+
+`--tp 2` forms the group whether or not it pays. Afterwards two nodes with `--prefer latency` show
+what pxd chooses by itself, while the delay changes beneath them.
+"""
+
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from statistics import median
+from typing import Annotated, Any, NamedTuple
+
+import typer
+
+from pxd.cluster.plans import DRAFT_PREFIX
+from scripts.benchmarks import report
+from scripts.benchmarks.bench import say
+from scripts.benchmarks.delay import Switch, switch
+from scripts.benchmarks.draft import TEXTS
+from scripts.benchmarks.errors import BenchError, CannotRun
+from scripts.benchmarks.nodes import Cluster, started_nodes
+
+OPTIONS = ("--executor", "torch", "--devices", "cpu", "--speculate", "off")
+WARM_UP_TOKENS = 4
+POLL_S = 2.0
+"""Rarely, as pxd tests its speed on the same cores meanwhile."""
+CALM_S, LIMIT_S = 16.0, 600.0
+"""A plan that has stayed so long counts as chosen; and how long to wait for that."""
+
+Stages = list[dict[str, Any]]
+
+
+class Speeds(NamedTuple):
+    """Tokens/s in each round: of one node, and of the group by its delay in ms."""
+
+    alone: list[float]
+    grouped: dict[float, list[float]]
+
+
+def groups(
+    models: Annotated[
+        list[Path],
+        typer.Argument(exists=True, file_okay=False, resolve_path=True, metavar="DIR..."),
+    ],
+    links: Annotated[
+        str, typer.Option(metavar="MS,…", help="Added delays of one way.")
+    ] = "0,0.1,0.5,2",
+    draft: Annotated[
+        Path | None,
+        typer.Option(
+            exists=True,
+            file_okay=False,
+            resolve_path=True,
+            metavar="DIR",
+            help="Also measure the group with this draft model, at the first delay.",
+        ),
+    ] = None,
+    choice: Annotated[bool, typer.Option(help="Find out what pxd chooses at each delay.")] = True,
+    tokens: Annotated[int, typer.Option(min=4, max=200, help="Of each answer.")] = 16,
+    rounds: Annotated[int, typer.Option(min=1, max=len(TEXTS), help="Each with another text.")] = 2,
+) -> None:
+    """Measure a group of two nodes with a core each against one such node, for each model.
+
+    It prints the speed of one stream after its first token, and what `--prefer latency` chooses.
+    """
+    try:
+        delays = [float(each) for each in links.split(",")]
+    except ValueError as error:
+        raise typer.BadParameter("--links takes milliseconds, such as 0,0.5,2") from error
+    print(f"{report.machine()}; medians, and the extremes of the ratios", flush=True)
+    for model in models:
+        print(f"\n{model.name}", flush=True)
+        with tempfile.TemporaryDirectory(prefix="pxd-bench-") as name:
+            try:
+                with switch(Path(name)) as delayed:
+                    run = _Run(Path(name), model, delayed, tokens, list(TEXTS.values())[:rounds])
+                    speeds = run.compare(delays, draft)
+                    if choice:
+                        run.show_choices(speeds)
+            except (BenchError, CannotRun) as error:
+                raise SystemExit(str(error)) from error
+
+
+class _Run:
+    def __init__(
+        self, root: Path, model: Path, links: Switch, tokens: int, texts: Sequence[str]
+    ) -> None:
+        self._root, self._model, self._links = root, model, links
+        self._tokens, self._texts = tokens, texts
+
+    def compare(self, delays: Sequence[float], draft: Path | None) -> Speeds:
+        speeds = Speeds([], {delay: [] for delay in delays})
+        say("    loading")
+        with (
+            self._cluster("one", 1, _are_ready) as one,
+            self._cluster("group", 2, _are_grouped, "--tp", "2") as group,
+        ):
+            for served in (one, group):
+                served.generate(self._texts[:1], WARM_UP_TOKENS)
+            for text in self._texts:
+                say("    measuring")
+                speeds.alone.append(self._rate(one, text, 0))
+                for delay, rates in speeds.grouped.items():
+                    rates.append(self._rate(group, text, delay))
+            _print(
+                *(
+                    _row(f"group with {delay:g} ms vs one node", rates, speeds.alone)
+                    for delay, rates in speeds.grouped.items()
+                )
+            )
+            if draft is not None:
+                say("    loading the draft")
+                self._links.delay_s = 0.0
+                group.use(str(self._model), draft)
+                _wait(group, _are_grouped)
+                group.generate(self._texts[:1], self._tokens)
+                rates = [self._rate(group, text, delays[0]) for text in self._texts]
+                _print(_row("group with a draft vs without", rates, speeds.grouped[delays[0]]))
+            if not _are_grouped(_stages(group)):
+                raise BenchError("the group ended while it was measured")
+        return speeds
+
+    def show_choices(self, speeds: Speeds) -> None:
+        say("    loading, to see what pxd chooses")
+        self._links.delay_s = next(iter(speeds.grouped)) / 1e3
+        with self._cluster("choice", 2, _are_ready) as served:
+            served.nodes[0].command("models", "use", str(self._model), "--prefer", "latency")
+            for delay, rates in speeds.grouped.items():
+                began = time.monotonic()
+                is_grouped, rate = self._chosen(served, delay)
+                grouped, alone = median(rates), median(speeds.alone)
+                share = (grouped if is_grouped else alone) / max(grouped, alone)
+                print(
+                    f"  with {delay:g} ms pxd chose {'the' if is_grouped else 'no'} group: "
+                    f"{share:.0%} of the better one above ({report.number(rate)} tokens/s now, "
+                    f"after {time.monotonic() - began:.0f} s)",
+                    flush=True,
+                )
+
+    def _chosen(self, served: Cluster, delay: float) -> tuple[bool, float]:
+        """Whether the plan that stays at this delay has a group, and its tokens/s."""
+        self._links.delay_s = delay / 1e3
+        served.nodes[0].command("plan")  # which has the link timed now, not within minutes
+        before, deadline = None, time.monotonic() + LIMIT_S
+        while time.monotonic() < deadline:
+            # A group is also judged by the requests that it serves.
+            rate = self._rate(served, self._texts[0], delay)
+            now = _wait(served, _are_tested, CALM_S)
+            if before is not None and _layout(now) == _layout(before):
+                return _are_grouped(now), rate
+            before = now
+        raise BenchError(f"with {delay:g} ms, the plan keeps changing")
+
+    def _rate(self, served: Cluster, text: str, delay_ms: float) -> float:
+        self._links.delay_s = delay_ms / 1e3
+        return 1 / served.generate((text,), self._tokens).token_s
+
+    @contextmanager
+    def _cluster(
+        self, name: str, count: int, is_up: Callable[[Stages], bool], *options: str
+    ) -> Iterator[Cluster]:
+        with ExitStack() as stack:
+            given = ["--model", str(self._model), *OPTIONS, *options]
+            served = Cluster(
+                started_nodes(stack, self._root / name, count, given, links=self._links, cores=2)
+            )
+            _wait(served, is_up)
+            yield served
+
+
+def _stages(served: Cluster) -> Stages:
+    """The reports of all stages and ranks but a draft model's."""
+    return [
+        stage | {"node": node["id"]}
+        for node in served.nodes[0].status()["nodes"]
+        for stage in node["stages"]
+        if not stage["pipeline"].startswith(DRAFT_PREFIX)
+    ]
+
+
+def _layout(stages: Stages) -> set[tuple[str, str, str]]:
+    return {(stage["node"], stage["pipeline"], stage["state"]) for stage in stages}
+
+
+def _are_ready(stages: Stages) -> bool:
+    return {stage["state"] for stage in stages} == {"ready"}
+
+
+def _are_grouped(stages: Stages) -> bool:
+    return _are_ready(stages) and all(stage["shard"] for stage in stages)
+
+
+def _are_tested(stages: Stages) -> bool:
+    return _are_ready(stages) and any(stage["tested_token_s"] for stage in stages)
+
+
+def _wait(served: Cluster, holds: Callable[[Stages], bool], calm_s: float = 0.0) -> Stages:
+    """Return the stages once they satisfy `holds`, and have stayed for `calm_s`."""
+    began = since = time.monotonic()
+    stages = _stages(served)
+    while not holds(stages) or time.monotonic() < since + calm_s:
+        if time.monotonic() > began + LIMIT_S:
+            raise BenchError(f"the cluster does not settle:\n{served.nodes[0].command('status')}")
+        time.sleep(POLL_S)
+        before, stages = stages, _stages(served)
+        if not holds(before) or _layout(stages) != _layout(before):
+            since = time.monotonic()
+    served.ask_head()
+    return stages
+
+
+def _row(what: str, ours: list[float], theirs: list[float]) -> report.Row:
+    return report.compare("groups", what, what, "tokens/s", ours, theirs, more_is_better=True)
+
+
+def _print(*rows: report.Row) -> None:
+    print("\n".join(report.lines(rows)), flush=True)
