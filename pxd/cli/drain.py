@@ -117,6 +117,6 @@ def _left(status: ClusterStatus, peer: str) -> str:
         )
     # The node may be about to load what is planned for it.
     chains = [chain for model in status.models for chain in (*model.pipelines, *model.retiring)]
-    planned = {stage.node for chain in chains for stage in chain}
+    planned = {node for chain in chains for stage in chain for node in stage.nodes}
     planned |= {spare.node for model in status.models for spare in model.spares}
     return "waiting for a plan without it" if peer in planned else ""

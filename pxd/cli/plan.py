@@ -4,10 +4,11 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from pxd.cli.context_option import context_tokens
 from pxd.cli.http_client import Client
-from pxd.cli.models.options import WithVision
+from pxd.cli.models.options import Prefer, WithVision, checked_preference
 from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, with_examples
 from pxd.cli.output import screen_width, show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
@@ -33,6 +34,7 @@ HELP = with_examples(
     "no daemon answers, 2 for input that cannot be used.",
     ("pxd plan", "the live cluster"),
     ("pxd plan --what-if rtx-4090", "with one more machine"),
+    ("pxd plan --prefer latency", "with groups, and faster cables"),
     ("pxd plan --model Qwen/Qwen3-32B --cluster home.json", "machines of a file"),
     ("pxd plan --machines", "list the known machines"),
 )
@@ -66,6 +68,7 @@ def plan(
         ),
     ] = "auto",
     vision: WithVision = None,
+    prefer: Prefer = None,
     param_ratio: Annotated[
         float | None,
         typer.Option(
@@ -103,16 +106,18 @@ def plan(
     from pxd.views.plan_report import make_report, to_json
 
     wanted, tokens = _wanted(what_if or []), context_tokens(context)
+    checked_preference(prefer)
     if cluster is not None:
         query = query_from_file(cluster, model)
     else:
         query = query_from_daemon(Client(node, data_dir), model)
     if strategy == "auto" and not query.order and param_ratio is None and kv_ratio is None:
-        query = in_bytes(query, tokens)
-    elif not tokens:
-        query = with_shares(query, param_ratio, kv_ratio)
+        query = replace(in_bytes(query, tokens), prefer=prefer or query.prefer)
+    elif not tokens and prefer != "latency":
+        query = replace(with_shares(query, param_ratio, kv_ratio), prefer="throughput")
     else:
-        raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
+        option = "--context" if tokens else "--prefer latency"
+        raise UsageError(f"{option} needs --strategy auto, without ratios or water_fill_only")
     report = make_report(with_vision_choice(query, vision), strategy, wanted)
     if as_json:
         print_json(to_json(report))

@@ -54,6 +54,8 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
             other_cost=live.other_cost,
             why_no_images=live.why_no_images,
             vision=live.options.vision,
+            prefer=live.options.prefer,
+            timings=live.timings,
         )
     # A node's measured speed depends on the model that it ran.
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)

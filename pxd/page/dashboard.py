@@ -34,6 +34,7 @@ from pxd.views.formats import (
     rate,
     short_time,
 )
+from pxd.views.groups import group_notes, report_key, shard_words, stage_name
 from pxd.views.speeds import speed_words
 from pxd.views.status_text import (
     Health,
@@ -157,7 +158,7 @@ class _Builder:
         }
         self._layers = {model.name: model.layers for model in status.models}
         self._reports = {
-            (node.id, stage.device, stage.model, stage.start, stage.end): stage
+            report_key(node.id, stage.model, stage): stage
             for node in status.nodes
             for stage in node.stages
         }
@@ -221,12 +222,14 @@ class _Builder:
             if chain
         ]
         rows += [self._row(model, chain, None, None, "retiring") for chain in model.retiring]
-        nodes = dict.fromkeys(stage.node for chain in model.pipelines for stage in chain)
+        nodes = dict.fromkeys(
+            n for chain in model.pipelines for stage in chain for n in stage.nodes
+        )
         name = clean(model.name)
         on = f" on {listed(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
         said = (self._reason(model), model.warning, model.context_note, *model.lacks)
-        notes = [clean(note) for note in said if note]
+        notes = group_notes(model, self._place) + [clean(note) for note in said if note]
         if spares := self._words.spares(model):
             notes.append(spares)
         if len(model.pipelines) > MAX_DETAILS:
@@ -254,7 +257,7 @@ class _Builder:
         parts = [
             Segment(
                 size=stage.end - stage.start,
-                name=self._place(stage.node, stage.device),
+                name=stage_name(stage, self._place),
                 layers=layer_range(stage.start, stage.end),
                 hue=self._hues.get(stage.node, 0),
                 state=_kind(stage.state),
@@ -279,7 +282,7 @@ class _Builder:
         )
 
     def _report(self, model: str, stage: PipelineStageView) -> StageReport | None:
-        return self._reports.get((stage.node, stage.device, model, stage.start, stage.end))
+        return self._reports.get(report_key(stage.node, model, stage))
 
     def _breakdown(
         self, model: str, chain: Sequence[PipelineStageView], token_ms: float, network_ms: float
@@ -295,7 +298,7 @@ class _Builder:
         found = [
             *(
                 (
-                    self._place(stage.node, stage.device),
+                    stage_name(stage, self._place),
                     share,
                     self._hues.get(stage.node, 0),
                     "ready",
@@ -369,7 +372,7 @@ class _Builder:
             layers=layer_range(stage.start, stage.end),
             hue=self._hues[node.id],
             state=_kind(stage.state),
-            words=stage_state(stage.state, stage),
+            words=", ".join(filter(None, (shard_words(stage), stage_state(stage.state, stage)))),
         )
         return [
             part

@@ -57,9 +57,9 @@ def group_id(ranks: Iterable[Rank]) -> str:
 
 def ranks_of(name: str) -> tuple[Rank, ...]:
     """The inverse of `group_id`. The id of an offer has one rank."""
-    found = [re.fullmatch(r"(.+)\*([1-9][0-9]{0,3})", part) for part in name.split("+")]
-    ranks = tuple((each[1], int(each[2])) for each in found if each)
-    return ranks if len(ranks) == len(found) > 1 else ((name, 1),)
+    parts = re.split(r"\*([1-9][0-9]{0,3})(?:\+|\Z)", name)
+    ranks = tuple(zip(parts[::2], map(int, parts[1::2]), strict=False))
+    return ranks if len(ranks) > 1 and not parts[-1] else ((name, 1),)
 
 
 def devices_of(chain: Chain) -> frozenset[str]:
@@ -86,14 +86,14 @@ def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
 
     padded = (*sharding.replicated_bytes, *[0] * model.layers)
     whole = map(min, padded, model.layer_bytes)
-    kv = model.kv_bytes_per_token
+    kv, state = model.kv_bytes_per_token, model.state_bytes
     return msgspec.structs.replace(
         model,
         layer_bytes=tuple(
             own + part(size - own) for own, size in zip(whole, model.layer_bytes, strict=True)
         ),
         kv_bytes_per_token=kv if sharding.replicated_kv else tuple(map(part, kv)),
-        state_bytes=tuple(map(part, model.state_bytes)),
+        state_bytes=state if sharding.replicated_state else tuple(map(part, state)),
         experts=(),
         lm_head_bytes=0 if shard.rank else model.lm_head_bytes,
         vision=None if shard.rank else model.vision,

@@ -14,6 +14,8 @@ HOP_S = 0.0004
 LOCAL_HOP_S, LOCAL_BANDWIDTH = 0.0002, 1.0
 """Seconds and GB/s from one device of a node to another, through the daemon."""
 _LOCAL_RTT_S = 1e-6
+ALL_REDUCE_S = 30e-6
+"""What an all-reduce over TLS takes beside the network."""
 TOKEN_BYTES = 8 << 10
 """The size of the all-reduces that nodes time: 2,048 numbers in float32."""
 
@@ -94,6 +96,13 @@ class Links:
             return LOCAL_HOP_S + size / (LOCAL_BANDWIDTH * 1e9)
         bandwidth = self._bandwidth.get(pair, self._narrow)
         return HOP_S + self._rtt.get(pair, self._far) / 2 + size / (bandwidth * 1e9)
+
+    def assumed_path(self, a: str, b: str) -> GroupPath:
+        """`group_path`, with times that follow from the round trip where none were measured."""
+        path = self.group_path(a, b)
+        seconds = self.rtt(a, b) / 2 + ALL_REDUCE_S
+        bandwidth = self._bandwidth.get(self._pair(a, b), self._narrow)
+        return path if path.p90 else msgspec.structs.replace(path, p90=seconds, bandwidth=bandwidth)
 
     def group_path(self, a: str, b: str) -> GroupPath:
         """What two nodes know about the path between them; nothing for two devices of one node."""

@@ -45,6 +45,8 @@ class MachineSpec(msgspec.Struct, frozen=True):
             memory=math.floor(num_gpus * self.memory_gib * _GIB),
             tflops=num_gpus * self.tflops,
             bandwidth=num_gpus * self.bandwidth,
+            kind="metal" if self.device == "mlx" else self.device[:32],
+            executor="mlx" if self.device == "mlx" else "torch",
         )
 
 

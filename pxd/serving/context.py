@@ -1,13 +1,16 @@
 """Says how long a model's requests may be, and why not longer."""
 
 import logging
+from collections.abc import Iterator
 
 import msgspec
 
+from pxd.cluster.plan_memory import rank_sizes, sizes_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.planning.context import AGENT_CONTEXT
+from pxd.planning.model import ModelCost
 from pxd.planning.shortage import in_gib
 from pxd.serving.cluster import Cluster
 from pxd.serving.readiness import Members, is_loaded, readiness, stage_report
@@ -42,20 +45,30 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
 def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> tuple[int, int]:
     """How many tokens a pipeline holds at least from now on, and once it follows the plan."""
     now = then = model.max_context
-    for stage in pipeline.stages:
+    for stage, cost in _ranks(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
         held = report.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
         follows = held and report and report.kv_bytes == stage.kv_bytes
-        then = min(then, held if follows else _planned_tokens(model, stage))
+        then = min(then, held if follows else _planned_tokens(cost, stage))
         now = min(now, then, held or then)
     return now, then
 
 
-def _planned_tokens(model: ModelPlan, stage: StagePlan) -> int:
-    if model.basis is None or not stage.kv_bytes or model.encoder:
+def _ranks(
+    model: ModelPlan, pipeline: PipelinePlan
+) -> Iterator[tuple[StagePlan, ModelCost | None]]:
+    """Each stage or rank, with the sizes of what it holds."""
+    for stage in pipeline.stages:
+        whole = sizes_of(model) if stage.other_ranks else None
+        for rank, sizes in rank_sizes(model, whole, stage):
+            yield rank, sizes.model if sizes else model.cost
+
+
+def _planned_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
+    if cost is None or not stage.kv_bytes or cost.encoder:
         return MAX_CONTEXT
-    cost, own = model.basis.inputs.model, slice(stage.start, stage.end)
+    own = slice(stage.start, stage.end)
     sizes = CacheSizes(
         sum(cost.kv_bytes_per_token[own]), sum(cost.state_bytes[own]), cost.hidden_size
     )
@@ -119,10 +132,10 @@ def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
     names = {
         member.record.name
         for pipeline in model.pipelines
-        for stage in pipeline.stages
+        for stage, cost in _ranks(model, pipeline)
         if model.basis is not None and (member := members.get(stage.node))
         if (report := stage_report(member.record, pipeline.id, stage.device))
-        if report.kv_tokens == tokens < _planned_tokens(model, stage)
+        if report.kv_tokens == tokens < _planned_tokens(cost, stage)
     }
     return ", ".join(sorted(names))
 

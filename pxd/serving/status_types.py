@@ -8,7 +8,7 @@ import msgspec
 from pxd.cluster.plans import WaitsFor
 from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
 from pxd.planning.model import EncoderTask, encoder_of
-from pxd.wire import ModelOptions
+from pxd.wire import CollectiveKind, ModelOptions
 
 NodeState = Literal["alive", "suspect", "dead", "left"]
 Path = Literal["", "direct", "punched", "relayed"]
@@ -100,8 +100,16 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
         return self.devices[device].label if several else ""
 
 
+class RankView(msgspec.Struct, frozen=True, kw_only=True):
+    """A device of a group. Its part of each layer is `share` over the sum of all shares."""
+
+    node: str
+    device: int
+    share: int
+
+
 class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
-    """Layers [start, end) on `node` (peer id)."""
+    """Layers [start, end) on `node` (peer id), or on a group whose rank 0 is there."""
 
     node: str
     start: int
@@ -110,6 +118,15 @@ class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
     device: int = 0
     host_layers: int = 0
     """How many of them have their routed experts in the host's memory."""
+    ranks: list[RankView] = []
+    """Empty unless it is a group."""
+    collective: CollectiveKind | None = None
+    all_reduce_ms: float | None = None
+    """The 90th percentile over TLS on the slowest link between its nodes, if that was timed."""
+
+    @property
+    def nodes(self) -> list[str]:
+        return [rank.node for rank in self.ranks] or [self.node]
 
 
 class SpeedMetrics(msgspec.Struct, frozen=True, kw_only=True):
@@ -204,6 +221,12 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes that its vision encoder takes on each first stage, with its working memory."""
     lacks: list[str] = []
     """Sentences on which nodes cannot run it and why, and on what it is served without."""
+    group_gain: float | None = None
+    """How many times faster one answer is than on the fastest pipeline without a group."""
+    group_gain_measured: bool = False
+    """Whether speed tests have found that. Otherwise it is an estimate."""
+    why_no_group: str = ""
+    """Empty if it has a group, or if nobody wants one."""
     on_demand: bool = False
     """Whether requests have had it loaded, so that it is unloaded when idle. Else it is pinned."""
     keep_alive: float | None = None
@@ -215,6 +238,10 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def encoder(self) -> EncoderTask:
         return encoder_of(self.capabilities)
+
+    @property
+    def has_group(self) -> bool:
+        return any(stage.ranks for chain in self.pipelines for stage in chain)
 
     def is_blocked(self, models: Iterable["ModelView"]) -> bool:
         """Whether waiting will not help: it failed, or it lacks memory and none of `models` is
@@ -312,6 +339,8 @@ EventKind = Literal[
     "loaded",
     "unloaded",
     "moved",
+    "grouped",
+    "ungrouped",
     "interrupted",
     "failed",
     "recovered",
@@ -326,7 +355,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
     `nodes` has the names that the machines had then, by peer id: the one that it is about, or those
     that run `model`. `since` is the beginning of the absence that ends with this event, if it is
-    known. `count` is a number of answers.
+    known. `count` is a number of answers, and `gain` as `ModelView.group_gain`, if measured.
     """
 
     at: Timestamp
@@ -335,6 +364,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
     model: str = ""
     since: Timestamp | None = None
     count: int = 0
+    gain: float | None = None
     reason: str = ""
 
 

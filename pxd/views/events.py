@@ -63,6 +63,12 @@ def _words(event: Event, who: str) -> str:
             return f"{model} is unloaded"
         case "moved":
             return f"{model} now runs{on}"
+        case "grouped" if event.gain:
+            return f"{model} is {event.gain:.2f} times as fast with its group{on}"
+        case "grouped":
+            return f"{model} runs as a group{on}"
+        case "ungrouped":
+            return f"{model} no longer has a group"
         case "interrupted":
             return f"{model} stopped answering"
         case "failed":

@@ -51,22 +51,28 @@ def tokens_per_s(plan: ClusterPlan) -> float:
     return sum(estimate.tokens_per_s for estimate in plan.estimates)
 
 
+def single_tokens_per_s(plan: ClusterPlan) -> float:
+    """The speed of one request on the fastest pipeline."""
+    return max((1 / max(estimate.token_s, 1e-9) for estimate in plan.estimates), default=0.0)
+
+
 def one_more(
     inputs: PlanInputs,
     machines: Mapping[str, str],
     plan: ClusterPlan,
     planner: Planner,
     wanted: Sequence[MachineSpec],
+    speed: Callable[[ClusterPlan], float] = tokens_per_s,
 ) -> WhatIfResult:
     """Plan again with one more machine of each existing kind, and of each kind in `wanted`.
 
     A machine of an existing kind gets the links of the node it equals. Others have no measured
     links.
-    `machines` names the kind of each node.
+    `machines` names the kind of each node. `speed` is what counts of a plan, in tokens/s.
     """
     if len(inputs.offers) > MAX_NODES:
         return WhatIfResult([], f"only done for up to {MAX_NODES} nodes")
-    now = tokens_per_s(plan)
+    now = speed(plan)
     candidates = []
     for label, like, larger in _larger(inputs, machines, wanted):
         then = planner(larger)
@@ -76,8 +82,8 @@ def one_more(
                 machine=label,
                 like=like,
                 fits=shortage is None,
-                tokens_per_s=tokens_per_s(then),
-                gain=tokens_per_s(then) - now,
+                tokens_per_s=speed(then),
+                gain=speed(then) - now,
                 missing_gib=None if shortage is None else shortage.missing_bytes / GIB,
                 pipelines=len(then.pipelines),
             )
@@ -97,7 +103,11 @@ def _larger(
         larger = _with(inputs, _renamed(offers, added), _links_like(inputs.links, node, added))
         yield label if labels[label] == 1 else "", node, larger
     for machine in wanted:
-        yield machine.name, None, _with(inputs, [machine.offer(_fresh_id(inputs, machine.name))])
+        offer = machine.offer(_fresh_id(inputs, machine.name))
+        # It would be set up like others of its kind, and so could form a group with them.
+        like = next((each for each in inputs.offers if each.kind == offer.kind), offer)
+        offer = msgspec.structs.replace(offer, executor=like.executor, software=like.software)
+        yield machine.name, None, _with(inputs, [offer])
 
 
 def _kinds(offers: Sequence[NodeOffer]) -> list[list[NodeOffer]]:
@@ -148,5 +158,6 @@ def _links_like(links: Sequence[Link], node: str, added: str) -> list[Link]:
     ]
     if own:
         rtt = min((link.rtt for link in own if link.rtt > 0), default=0.0)
-        found.append(Link(node, added, rtt, max(link.bandwidth for link in own)))
+        path = min((link.group for link in own), key=lambda path: (not path.p90, path.p90))
+        found.append(Link(node, added, rtt, max(link.bandwidth for link in own), path))
     return found

@@ -8,14 +8,22 @@ from rich.text import Text
 from pxd.planning.model import Allocation
 from pxd.planning.result import PipelineEstimate, Spare
 from pxd.units import layer_range
-from pxd.views.formats import GIB, clean, gib, gib_of, plural, rate, short_time
+from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rate, short_time
+from pxd.views.groups import gain_words, group_words, why_no_group_words
 from pxd.views.one_more_machine import WhatIfCandidate, tokens_per_s
-from pxd.views.plan_report import PlanReport, capacity, context_of, exceeds_own_context
+from pxd.views.plan_report import (
+    PlanReport,
+    capacity,
+    context_of,
+    exceeds_own_context,
+    group_called,
+)
 from pxd.views.speeds import THEORETICAL, speed_words
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _INDENT = 2
-_GAINS = "Nobody has measured these gains. They are theoretical, for many requests at once."
+_GAINS = "Nobody has measured these gains. They are theoretical"
+_ASSUMED = "Not every family can be sharded; `pxd status` tells once the model is loaded."
 
 
 class PlanView:
@@ -30,6 +38,7 @@ class PlanView:
         self._inputs = report.query.inputs
         self._plan = report.plan
         self._is_live = report.query.measured is not None
+        self._is_for_latency = report.query.prefer == "latency"
         self._memory = {offer.id: offer.memory for offer in self._inputs.offers}
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
@@ -41,8 +50,9 @@ class PlanView:
             f"  {plural(model.layers, 'layer')}, {gib(model.total_bytes)} of weights",
         )
         ratios = f"weights {shares.weight_share:.0%} and KV {shares.kv_share:.0%} of memory, "
+        goal = "for latency" if self._is_for_latency else f"strategy {self._report.strategy}"
         yield Text(
-            f"strategy {self._report.strategy}, {ratios if shares.has_ratios else ''}prompts of "
+            f"{goal}, {ratios if shares.has_ratios else ''}prompts of "
             f"{self._inputs.workload.prompt} tokens",
             GREY,
         )
@@ -72,17 +82,45 @@ class PlanView:
             if plan.spares:
                 rows = [(self._name(each.node), _standby(each)) for each in plan.spares]
                 yield from _section("spare", rows)
+            yield from self._grouping()
         else:
             yield Text(f"✗ no pipeline: {clean(plan.shortage.reason)}", RED)
             yield Text()
             yield Padding.indent(self._holdings(width), _INDENT)
         more = self._report.one_more
         rows = [(self._added(each), self._change(each)) for each in more.candidates]
-        yield from _section("one more machine", rows or [(more.skipped or "", "")])
+        title = "one more machine" + ", for one answer" * self._is_for_latency
+        yield from _section(title, rows or [(more.skipped or "", "")])
         if not self._is_live:
             yield from (Text(), Text(THEORETICAL, AMBER))
         elif rows and plan.shortage is None:
-            yield Padding.indent(Text(_GAINS, AMBER), _INDENT)
+            many = "" if self._is_for_latency else ", for many requests at once"
+            yield Padding.indent(Text(f"{_GAINS}{many}.", AMBER), _INDENT)
+
+    def _grouping(self) -> RenderResult:
+        """What groups gain, or would gain over other links."""
+        choice, cables = self._report.grouping, self._report.cables
+        if choice and choice.gain:
+            yield from (Text(), Text(gain_words(choice.gain, is_measured=choice.is_measured)))
+        elif choice and choice.why_no_group:
+            yield from (Text(), Text(why_no_group_words(choice.why_no_group)))
+        rows = [
+            (
+                each.cable or "these links",
+                f"about {each.gain:.1f} times as fast"
+                + " again" * bool(each.cable and not cables[0].cable)
+                + f", on {listed(map(self._name, each.ranks), 4)}",
+            )
+            for each in cables
+        ]
+        option = "" if self._is_for_latency else " and --prefer latency"
+        if rows:
+            yield from _section(f"one answer with a faster cable{option} (estimated)", rows)
+        elif self._is_for_latency and len({offer.node for offer in self._inputs.offers}) > 1:
+            yield Text("a faster cable would gain nothing (estimated)")
+        is_assumed = dict(self._inputs.model.shardings).keys() == {""}
+        if is_assumed and (cables or (choice and choice.gain)):
+            yield Padding.indent(Text(_ASSUMED, GREY), _INDENT)
 
     def _speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Words for the pipeline's heading, and lines to follow it."""
@@ -97,7 +135,15 @@ class PlanView:
     def _pipeline(
         self, number: int, pipeline: Allocation, estimate: PipelineEstimate, width: int
     ) -> RenderResult:
-        stages, times = pipeline.stages, estimate.stages
+        # A group has a row for each rank.
+        rows = [
+            (rank, each, number == estimate.bottleneck and not index)
+            for number, (stage, each) in enumerate(
+                zip(pipeline.stages, estimate.stages, strict=True)
+            )
+            for index, rank in enumerate(stage.ranks or (stage,))
+        ]
+        stages, times, slowest = zip(*rows, strict=True)
         total = self._inputs.model.layers
         nodes = (self._query.place(stage.node)["node"] for stage in stages)
         machines = [clean(self._query.machines.get(node, "")) for node in nodes]
@@ -115,9 +161,7 @@ class PlanView:
             gib_of(stage.weight_bytes + stage.kv_bytes, self._memory[stage.node])
             for stage in stages
         ]
-        notes = [""] * len(stages)
-        if len(stages) > 1:
-            notes[estimate.bottleneck] = "◀ bottleneck"
+        notes = ["◀ bottleneck" * (each and len(pipeline.stages) > 1) for each in slowest]
         columns = [
             Column(
                 "node", [self._name(stage.node) for stage in stages], min_width=12, style="bold"
@@ -136,7 +180,11 @@ class PlanView:
         if any(machines):
             columns.insert(1, Column("machine", machines, rank=5, style=GREY))
         yield Padding.indent(table(*columns, width=width), _INDENT)
-        for stage in stages:
+        for stage in pipeline.stages:
+            if group := group_called(self._report, stage.node):
+                ranks = [(self._name(offer), share) for offer, share in group.ranks]
+                words = group_words(ranks, group.collective, group.all_reduce_s)
+                yield Padding.indent(Text(words, GREY), _INDENT)
             if stage.host_layers:
                 experts = f"the experts of {plural(stage.host_layers, 'layer')}"
                 note = f"{self._name(stage.node)} leaves {experts} to the CPU"

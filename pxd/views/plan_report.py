@@ -9,14 +9,21 @@ import msgspec
 from pxd.cluster.plans import TEXT_ONLY
 from pxd.engine.blocks import blocks_for
 from pxd.planning.capacity import budget_of, layer_capacity
+from pxd.planning.grouping.choose import choose_groups
+from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal
+from pxd.planning.grouping.requested import asks_for_groups
+from pxd.planning.grouping.timings import Timings
+from pxd.planning.groups import Group, ranks_of
 from pxd.planning.machines import MachineSpec
 from pxd.planning.model import Allocation, Chain, ModelCost, NodeOffer, node_and_device
 from pxd.planning.planner import plan_chain, plan_cluster
-from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
+from pxd.planning.replan import decide
+from pxd.planning.result import Basis, ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import advise_no_vision
 from pxd.serving.status_types import SpeedMetrics
+from pxd.views.faster_cable import CableGain, cable_gains
 from pxd.views.formats import GIB
-from pxd.views.one_more_machine import WhatIfResult, one_more, tokens_per_s
+from pxd.views.one_more_machine import WhatIfResult, one_more, single_tokens_per_s, tokens_per_s
 from pxd.views.speeds import THEORETICAL
 
 
@@ -39,9 +46,12 @@ class PlanQuery(msgspec.Struct, frozen=True):
     why_no_images: str = ""
     vision: str = "auto"
     """These three are as in `Planning`."""
+    prefer: str = "throughput"
+    timings: Timings = ()
 
     def place(self, offer: str) -> dict[str, str]:
-        """The offer's `node` and, if that has several, its `device`."""
+        """The offer's `node` and, if that has several, its `device`. For a group, of rank 0."""
+        offer = ranks_of(offer)[0][0]
         if offer not in self.labels:
             return {"node": offer}
         return {"node": node_and_device(offer)[0], "device": self.labels[offer]}
@@ -53,6 +63,9 @@ class PlanReport(msgspec.Struct, frozen=True):
     one_more: WhatIfResult
     strategy: str
     """`water_fill_only` if the cluster file gives the order of the nodes."""
+    grouping: GroupingChoice | None = None
+    """None unless it prefers latency, or a node has `--tp`."""
+    cables: list[CableGain] = []
 
 
 def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
@@ -61,15 +74,28 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
         more = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
         chosen = _in_order(query.inputs, query.order)
         return PlanReport(query, chosen, more, "water_fill_only")
-    planner = partial(plan_cluster, strategy=strategy)
+    is_latency, has_ratios = query.prefer == "latency", query.inputs.settings.has_ratios
+    goal = GroupingGoal(prefers_latency=is_latency, timings=query.timings, names=query.names)
+    has_groups = is_latency or (asks_for_groups(query.inputs) and not has_ratios)
+
+    def planner(inputs: PlanInputs) -> ClusterPlan:
+        if has_groups:
+            return decide(choose_groups(Basis(inputs=inputs), goal).basis)
+        return plan_cluster(inputs, strategy)
+
     found = planner(query.inputs)
     text = query.other_cost
     if found.shortage and text and (advice := advise_no_vision(query.inputs, text)):
         reason = f"{found.shortage.reason}; {advice}"
         shortage = msgspec.structs.replace(found.shortage, reason=reason)
         found = msgspec.structs.replace(found, shortage=shortage)
-    more = one_more(query.inputs, query.machines, found, planner, wanted)
-    return PlanReport(query, found, more, strategy)
+    speed = single_tokens_per_s if is_latency else tokens_per_s
+    more = one_more(query.inputs, query.machines, found, planner, wanted, speed)
+    grouping = choose_groups(Basis(inputs=query.inputs), goal) if has_groups else None
+    cables = [] if has_ratios or found.shortage else cable_gains(query.inputs, goal)
+    # With `--prefer latency`, the plan itself shows what the present links gain.
+    cables = [each for each in cables if each.cable or not has_groups]
+    return PlanReport(query, found, more, strategy, grouping, cables)
 
 
 def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
@@ -111,10 +137,12 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
     inputs, plan, place = report.query.inputs, report.plan, report.query.place
     by_ratios, vision = inputs.settings.has_ratios, inputs.model.vision
+    grouping = report.grouping
     used = {
-        stage.node: stage.weight_bytes + stage.kv_bytes
+        rank.node: rank.weight_bytes + rank.kv_bytes
         for pipeline in plan.pipelines
         for stage in pipeline.stages
+        for rank in stage.ranks or (stage,)
     }
     return {
         "model": {
@@ -130,6 +158,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         },
         "settings": {
             "strategy": report.strategy,
+            "prefer": report.query.prefer,
             "param_ratio": inputs.settings.weight_share if by_ratios else None,
             "kv_ratio": inputs.settings.kv_share if by_ratios else None,
             "prompt_tokens": inputs.workload.prompt,
@@ -137,7 +166,10 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         },
         "context": None if by_ratios else context_of(report),
         "pipelines": [
-            [{**place(node), "start": start, "end": end} for node, start, end in pipeline.chain]
+            [
+                {**place(node), "start": start, "end": end, **_group(report, node)}
+                for node, start, end in pipeline.chain
+            ]
             for pipeline in plan.pipelines
         ],
         # A leftover without a range of layers holds nothing useful.
@@ -156,8 +188,28 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         },
         "nodes": [_node(offer, report.query, used.get(offer.id, 0)) for offer in inputs.offers],
         "one_more": report.one_more,
+        "group_gain": (grouping and grouping.gain) or None,
+        "group_gain_measured": bool(grouping and grouping.is_measured),
+        "why_no_group": grouping.why_no_group if grouping else "",
+        "cables": report.cables,
         "missing_gib": plan.shortage and plan.shortage.missing_bytes / GIB,
         "reason": plan.shortage and plan.shortage.reason,
+    }
+
+
+def group_called(report: PlanReport, name: str) -> Group | None:
+    groups = report.grouping.basis.inputs.groups if report.grouping else ()
+    return next((group for group in groups if group.id == name), None)
+
+
+def _group(report: PlanReport, name: str) -> dict[str, Any]:
+    """The further fields of a stage that is a group."""
+    if (group := group_called(report, name)) is None:
+        return {}
+    return {
+        "ranks": [{**report.query.place(offer), "share": share} for offer, share in group.ranks],
+        "collective": group.collective,
+        "all_reduce_ms": group.all_reduce_s * 1e3,
     }
 
 

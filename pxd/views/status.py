@@ -24,6 +24,7 @@ from pxd.units import layer_range
 from pxd.views.drain import until
 from pxd.views.events import event_lines, event_table
 from pxd.views.formats import GIB, clean, device, gib, seconds
+from pxd.views.groups import group_notes, report_key, shard_words, stage_name
 from pxd.views.speeds import NOT_MEASURED, device_speed, speed_words
 from pxd.views.status_text import StatusText, condition, context_words, node_state, stage_state
 from pxd.views.stored import download_lines
@@ -53,7 +54,7 @@ class Overview:
         self.name, self.place = self._words.name, self._words.place
         self._totals = {model.name: model.layers for model in status.models}
         self._held = {
-            (node.id, stage.device, stage.model, stage.start, stage.end): stage
+            report_key(node.id, stage.model, stage): stage
             for node in status.nodes
             for stage in node.stages
         }
@@ -112,6 +113,7 @@ class Overview:
                 below.append(self._pipeline(model, chain))
                 if words := "; ".join(filter(None, (self._speed(metrics, chain), _blocks(kv)))):
                     below.append(Padding.indent(Text(words, GREY), 2))
+        below += [Text(note, GREY) for note in group_notes(model, self.place)]
         for chain in model.retiring:
             below.append(Text("retiring: ", GREY).append(self._pipeline(model, chain)))
         if spares := self._words.spares(model):
@@ -133,9 +135,9 @@ class Overview:
         text = Text()
         for number, stage in enumerate(chain):
             text.append(" → " if number else "", GREY)
-            text.append(self.place(stage.node, stage.device), "bold")
+            text.append(stage_name(stage, self.place), "bold")
             text.append(f" {layer_range(stage.start, stage.end)}")
-            held = self._held.get((stage.node, stage.device, model.name, stage.start, stage.end))
+            held = self._held.get(report_key(stage.node, model.name, stage))
             if held is not None and held.state != "ready":
                 # The table of the nodes says what a stage is doing.
                 text.append(f" {stage_state(held.state, held)}", _colour(held.state))
@@ -209,6 +211,7 @@ class Overview:
         done = stage.progress if stage.state == "loading" else 1.0
         text = bar(stage.start, stage.end, total, width, colour=colour, done=done)
         text.append(f" {layer_range(stage.start, stage.end)} ")
+        text.append(f"{shard_words(stage)} " if stage.shard else "")
         # A narrow screen cuts the end, so what matters least comes last.
         text.append(f"{clean(stage.model)} " if named else "")
         text.append(stage_state(stage.state, stage, brief=False), colour)

@@ -150,6 +150,7 @@ def test_the_shape_of_the_report(plan: Plan) -> None:
     assert report["missing_gib"] is None
     assert report["settings"] == {
         "strategy": "auto",
+        "prefer": "throughput",
         "param_ratio": 0.5,
         "kv_ratio": 0.3,
         "prompt_tokens": 1024,

@@ -1,5 +1,6 @@
 """`pxd models`: choose the models that the cluster serves; gathers the other subcommands."""
 
+import time
 from functools import partial
 from typing import Annotated, get_args
 
@@ -34,11 +35,13 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cluster.model_choice import AUTO, OFF
+from pxd.planning.grouping.goal import UNDECIDED
 from pxd.serving.operations.types import ModelChoiceResult
 from pxd.serving.status_types import ClusterStatus, ModelView
 from pxd.settings import DEFAULT_MODEL
 from pxd.views.formats import clean
-from pxd.views.status_text import context_words, model_sentence
+from pxd.views.groups import group_notes
+from pxd.views.status_text import StatusText, context_words, model_sentence
 from pxd.views.stored import download_lines
 from pxd.wire import KvBits
 
@@ -59,6 +62,9 @@ STOP_HELP = with_examples(
     "have a minute. It stays on disk, and the next request for it loads it again.",
     ("pxd models stop demo", "by the name that `pxd models list` shows"),
 )
+
+DECIDES_S = 180.0
+"""How long `use` waits for the speed tests of `--prefer latency`."""
 
 app = typer.Typer(callback=recommend, invoke_without_command=True, rich_markup_mode=None)
 
@@ -143,6 +149,10 @@ def use(
     if only and result.outgoing:
         progress.wait(client, partial(_until_ended, chosen=result), quiet=as_json)
         status = progress.wait(client, served, quiet=as_json)
+    if result.options.prefer == "latency":
+        until = time.monotonic() + DECIDES_S
+        decided = partial(_until_decided, served=served, name=result.model, until=until)
+        status = progress.wait(client, decided, quiet=as_json)
     [view] = (each for each in status.models if each.name == result.model)
     if view.context < view.options.context:
         fail(f"{clean(view.name)} lacks the context asked for. {clean(view.context_note)}")
@@ -150,6 +160,8 @@ def use(
         fail(f"{clean(view.name)} takes no images: {clean(view.why_no_images)}")
     if not as_json:
         _print_served(view)
+        for note in group_notes(view, StatusText(status).place):
+            print_wrapped(f"{note[0].upper()}{note[1:]}.")
 
 
 def _print_served(model: ModelView) -> None:
@@ -248,6 +260,21 @@ def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
     going = (each for each in status.models if each.name in chosen.outgoing)
     left = [each.name for each in going if each.state == "serving" or cramped]
     return f"unloading {clean(left[0])}" if left else ""
+
+
+def _until_decided(status: ClusterStatus, served: progress.Left, name: str, until: float) -> str:
+    """Say what is left until a group is kept or turned down. Speed tests wait while clients are
+    served, so after `until` only loading counts."""
+    if left := served(status):
+        return left
+    [model] = (each for each in status.models if each.name == name)
+    if any(stage.state in ("planned", "loading") for line in model.pipelines for stage in line):
+        return progress.loading(status) or f"{clean(name)} is loading"
+    if time.monotonic() > until:
+        return ""
+    if model.group_gain and not model.group_gain_measured:
+        return "measuring its speed with the group"
+    return "measuring its speed without a group" if model.why_no_group in UNDECIDED else ""
 
 
 def _until_served(

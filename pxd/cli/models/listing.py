@@ -21,6 +21,8 @@ from pxd.old_names import with_old_fields
 from pxd.serving.status_types import ClusterStatus, ModelView
 from pxd.views.chat_models import vision_models
 from pxd.views.formats import clean, gib, listed
+from pxd.views.groups import group_notes
+from pxd.views.status_text import StatusText
 from pxd.views.stored import (
     ListedModel,
     copy_words,
@@ -80,6 +82,8 @@ def list_models(
         print("No machine has a model. `pxd models` recommends some.")
     _show_machines(status)
     notes = [f"{clean(each.name)}: {clean(each.note)}" for each in models if each.note]
+    place = StatusText(status).place
+    notes += [f"{clean(m.name)}: {note}" for m in status.models for note in group_notes(m, place)]
     notes += [
         f"{clean(alias)} is an alias of {clean(name)}." for alias, name in status.aliases.items()
     ]
@@ -150,7 +154,8 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         return
 
     def machines(model: ModelView) -> str:
-        nodes = (stage.node for chain in (*model.pipelines, *model.retiring) for stage in chain)
+        chains = (*model.pipelines, *model.retiring)
+        nodes = (node for chain in chains for stage in chain for node in stage.nodes)
         return listed(dict.fromkeys(names.get(node, "?") for node in nodes), 3) or "-"
 
     columns = [

@@ -204,6 +204,8 @@ def _change(client: Client, body: dict[str, Any], *, as_json: bool) -> None:
         field for field, value in body["settings"].items() if value
     }:
         lines.append("`pxd status` shows the context that it has while it is loaded.")
+    if body["settings"].get("prefer") == "latency":
+        lines.append("`pxd status` shows whether it gets a group, and what that gains.")
     lines.append(f"`pxd models show {shlex.quote(model)}` shows all its settings.")
     say(done, "\n".join(lines), as_json=as_json)
 

@@ -21,6 +21,7 @@ class Mixer(msgspec.Struct, frozen=True, kw_only=True):
     """`kv` are elements kept per position, `state` bytes kept per request whatever its length.
 
     `flops` are per token and attended position; with a `window` only so many positions are.
+    `heads` are those that the ranks of a group could share out; with `latent`, each holds all KV.
     """
 
     matrices: Matrices = {}
@@ -28,6 +29,8 @@ class Mixer(msgspec.Struct, frozen=True, kw_only=True):
     kv: int = 0
     state: int = 0
     flops: int = 0
+    heads: int = 0
+    latent: bool = False
 
 
 def attention(fields: ConfigFields) -> Mixer:
@@ -78,7 +81,7 @@ def _grouped(
     matrices["self_attn.k_proj"] = hidden * kv_heads * key
     if own_values:
         matrices["self_attn.v_proj"] = hidden * kv_heads * value
-    return Mixer(matrices=matrices, kv=kv_heads * (key + value), flops=flops)
+    return Mixer(matrices=matrices, kv=kv_heads * (key + value), flops=flops, heads=kv_heads)
 
 
 def _latent(fields: ConfigFields) -> Mixer:
@@ -107,7 +110,7 @@ def _latent(fields: ConfigFields) -> Mixer:
         size = low_rank * index_heads * index + hidden * (index + index_heads)
         matrices["self_attn.indexer"] = size
     flops = 2 * heads * (nope + rope + value)
-    return Mixer(matrices=matrices, kv=latent + rope + index, flops=flops)
+    return Mixer(matrices=matrices, kv=latent + rope + index, flops=flops, heads=heads, latent=True)
 
 
 def linear_attention(fields: ConfigFields) -> Mixer:

@@ -4,7 +4,8 @@ Layers are taken one by one: attention over all positions, over a window or over
 latent, states of fixed size in its place, dense networks and experts in any order.
 """
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -16,7 +17,7 @@ from pxd.planning.cost.fields import MAX_POSITIONS, ConfigFields
 from pxd.planning.cost.formats import WeightSizes, quant_speedup
 from pxd.planning.cost.layers import layer_kinds
 from pxd.planning.cost.tensors import sort_tensors
-from pxd.planning.model import Experts, ModelCost
+from pxd.planning.model import Experts, ModelCost, Sharding
 
 MAX_TOTAL = 1 << 60
 
@@ -82,8 +83,17 @@ def cost_from_config(
         packed_expansion=max(1.0, sum(layer.packed for layer in weights) / stored),
         float8=formats.float8,
         packs_only_on_cpus=formats.only_on_cpus,
+        shardings=(("", _assumed_sharding(mixers)),),
     )
     return within_bounds(_measured(cost, tensors) if tensors else cost)
+
+
+def _assumed_sharding(mixers: Sequence[Mixer]) -> Sharding:
+    """By its heads alone. Only an executor knows whether it shards the family."""
+    units = math.gcd(*(mixer.heads for mixer in mixers))
+    if not 2 <= units <= 1024:
+        return Sharding(refusal="it has no KV heads to share out")
+    return Sharding(units=units, replicated_kv=any(mixer.latent for mixer in mixers))
 
 
 def with_windows_as_state(cost: ModelCost) -> ModelCost:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations
 
 from pxd.planning.capacity import StageSizes, budget_of
+from pxd.planning.grouping.goal import UNTIMED
 from pxd.planning.groups import VALUE_BYTES, Group, Rank
 from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
 from pxd.planning.model import NodeOffer
@@ -22,15 +23,15 @@ DEVICE_WAIT_S = {"metal": 180e-6, "cuda": 40e-6, "rocm": 40e-6}
 """What it adds to an all-reduce that the CPU must wait for the GPU (Metal: mlx#4438)."""
 LOCAL_PATH = GroupPath(median=30e-6, p90=50e-6, bandwidth=1.0, trusted=True)
 """Between two devices of one node."""
-RDMA_S, RDMA_BANDWIDTH = 30e-6, 5.0
-"""Seconds and GB/s of JACCL, and of NCCL inside a machine (omlx#3118)."""
+RDMA_S, BANDWIDTHS = 30e-6, {"jaccl": 5.0, "nccl": 10.0}
+"""Seconds and GB/s of JACCL (omlx#3118), and of NCCL over PCIe."""
 
 
 class Candidates:
     """The possible groups for a model. `seconds` are each offer's for a token of all layers.
 
     A group with a device in `without_backends` uses TLS. With `untimed`, links that have not been
-    timed count as usable.
+    timed are judged by their round trips.
     """
 
     def __init__(
@@ -58,7 +59,8 @@ class Candidates:
         return [offers for offers in found.values() if len(offers) > 1]
 
     def path(self, a: NodeOffer, b: NodeOffer) -> GroupPath:
-        return LOCAL_PATH if a.node == b.node else self._links.group_path(a.node, b.node)
+        find = self._links.assumed_path if self._untimed else self._links.group_path
+        return LOCAL_PATH if a.node == b.node else find(a.node, b.node)
 
     def all(self, barred: frozenset[str] = frozenset()) -> Iterator[Group]:
         """The groups without an offer in `barred`; some in several ways to share."""
@@ -86,11 +88,11 @@ class Candidates:
             return f"{both} do not reach each other directly"
         if path.wireless:
             return f"{both} are linked over Wi-Fi; that takes a cable"
-        return f"the link between {both} is not timed yet"
+        return UNTIMED
 
     def joins(self, a: NodeOffer, b: NodeOffer) -> bool:
         path = self.path(a, b)
-        return path.direct and not path.wireless and bool(path.p90 or self._untimed)
+        return path.direct and not path.wireless and path.p90 > 0
 
     def linked(self, ranks: Sequence[Rank]) -> Group | None:
         """These ranks as a group over their present links; None if they cannot be one. A link that
@@ -108,7 +110,7 @@ class Candidates:
         seconds = max(path.p90 for path in paths)
         bandwidth = min(path.bandwidth or DEFAULT_BANDWIDTH for path in paths)
         if collective == "jaccl" or (collective == "nccl" and {*paths} == {LOCAL_PATH}):
-            seconds, bandwidth = RDMA_S, RDMA_BANDWIDTH
+            seconds, bandwidth = RDMA_S, BANDWIDTHS[collective]
         elif collective == "ring":
             seconds *= 2 * (len(ranks) - 1)
         more = self._inputs.model.hidden_size * VALUE_BYTES * (len(ranks) - 1) - TOKEN_BYTES

@@ -11,6 +11,9 @@ from pxd.planning.result import Basis
 
 TESTING = "its speed without one is measured first, as soon as it is idle"
 WAITING = "it waits until all machines have loaded their layers"
+UNTIMED = "its links are being timed"
+UNDECIDED = (TESTING, WAITING, UNTIMED)
+"""The reasons for having no group that soon end by themselves."""
 FIXED = "`--layers` has fixed where its layers are"
 
 
@@ -52,10 +55,12 @@ class GroupingChoice(msgspec.Struct, frozen=True):
     pipeline that was chosen.
 
     `gain` is how many times faster that is than the fastest one without a group; 0 if it has no
-    group or that is not known. `why_no_group` is a clause for people.
+    group or that is not known. `why_no_group` is a clause for people. `token_s` is the chosen
+    pipeline's expected time per token.
     """
 
     basis: Basis
     gain: float = 0.0
     is_measured: bool = False
     why_no_group: str = ""
+    token_s: float = 0.0

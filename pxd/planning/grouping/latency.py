@@ -5,7 +5,6 @@ estimate gains enough over that, and stays if its own test confirms a gain. Test
 from then on, so going back is just another choice. The rest of the nodes are left to `replan.py`.
 """
 
-import math
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -35,8 +34,8 @@ KEEP_GAIN = 1.08
 of the better one. Once it has passed, it stays while it is not slower."""
 LINK_CHANGE = 0.1
 """A test stands until the links change the time per token by this part."""
-MAX_PROMPT_LOSS = 1.5
-"""How much longer the part of a prompt that is not cached may take."""
+MAX_PROMPT_LOSS, UNNOTICED_S = 0.5, 1.0
+"""The part of a prompt that is not cached may take longer by this part, or by these seconds."""
 
 
 class _Option(NamedTuple):
@@ -86,7 +85,7 @@ class _Chooser:
         tokens = self._floor if self._plain.rebalance else self._settings.min_kv_tokens
         held = min(self._options(filter(has_group, previous), tokens), key=_seconds, default=None)
         if goal.waits and previous and held is None:
-            why = self._why_impossible() or goal.waits
+            why = self._why_impossible() or self._why_given_up() or goal.waits
             unchanged = replace(self._plain, rebalance=False, second=False)
             return GroupingChoice(unchanged, why_no_group=why)
         alone = self._fastest_alone()
@@ -106,7 +105,8 @@ class _Chooser:
     def _at(self, tokens: int) -> tuple[LatencySearch, Candidates]:
         if tokens not in self._searches:
             search = LatencySearch(for_tokens(self._inputs, tokens))
-            found = Candidates(search.inputs, search.seconds, self._goal.without_backends)
+            barred, untimed = self._goal.without_backends, not self._goal.live
+            found = Candidates(search.inputs, search.seconds, barred, untimed=untimed)
             self._searches[tokens] = search, found
         return self._searches[tokens]
 
@@ -178,7 +178,7 @@ class _Chooser:
         if layout_of(option.chain) == layout_of(rival.chain):
             return False
         gains = rival.seconds >= option.seconds * self._needed(option, rival)
-        return gains and (alone is None or self._prompt_loss(option, alone) <= MAX_PROMPT_LOSS)
+        return gains and (alone is None or self._suits_prompts(option, alone))
 
     def _needed(self, option: _Option, rival: _Option) -> float:
         if option.timing is not None:
@@ -186,16 +186,16 @@ class _Chooser:
         is_first = not any(has_group(each.chain) for each in self._timings.values())
         return TRY_GAIN if is_first and rival.timing and len(rival.chain) == 1 else FORM_GAIN
 
-    def _prompt_loss(self, option: _Option, alone: _Option) -> float:
-        """How many times longer the workload's prompt takes; infinity if its whole answer is then
-        later. An agent's prompts are far longer, but mostly cached."""
+    def _suits_prompts(self, option: _Option, alone: _Option) -> bool:
+        """Whether the workload's prompt loses little, and less than its output gains. An agent's
+        prompts are far longer, but mostly cached."""
         inputs = for_tokens(self._plain.inputs, self._settings.min_kv_tokens)
         seconds = []
         for each in (option, alone):
             problem = Problem(replace(inputs, groups=each.groups))
             seconds.append(estimate(problem, as_cut(problem, each.chain)).ttft_s)
         saved = (alone.seconds - option.seconds) * inputs.workload.output
-        return seconds[0] / seconds[1] if seconds[0] - seconds[1] < saved else math.inf
+        return seconds[0] - seconds[1] < min(saved, max(seconds[1] * MAX_PROMPT_LOSS, UNNOTICED_S))
 
     def _chosen(self, best: _Option, alone: _Option | None, why: str = "") -> GroupingChoice:
         inputs = replace(self._plain.inputs, groups=best.groups)
@@ -208,9 +208,10 @@ class _Chooser:
             spares=self._plain.spares,
         )
         if not best.groups or alone is None:
-            return GroupingChoice(basis, why_no_group=why)
+            return GroupingChoice(basis, why_no_group=why, token_s=best.seconds)
         is_tested = best.timing is not None and best.seconds == best.timing.token_s
-        return GroupingChoice(basis, alone.seconds / best.seconds, is_tested and bool(alone.timing))
+        gain, is_measured = alone.seconds / best.seconds, is_tested and alone.timing is not None
+        return GroupingChoice(basis, gain, is_measured, token_s=best.seconds)
 
     def _why_impossible(self) -> str:
         """Why the devices and links allow no group at all; empty if they allow one."""
@@ -228,11 +229,24 @@ class _Chooser:
         apart = "no two devices with room for it have the same kind, executor and software"
         return candidates.why_unlinked(self._goal.name) if candidates.alike() else apart
 
-    def _why_not(self, grouped: list[_Option], alone: _Option) -> str:
-        if why := self._why_impossible():
-            return why
+    def _why_given_up(self) -> str:
+        """What came of the groups that were tried, if none was worth keeping."""
         if self._goal.failures:
             return f"the one that was tried failed: {self._goal.failures[-1].failure}"
+        tests = self._timings.values()
+        grouped, alone = (
+            min((each.token_s for each in tests if has_group(each.chain) == kind), default=0.0)
+            for kind in (True, False)
+        )
+        if not (grouped and alone) or alone >= grouped * KEEP_GAIN:
+            return ""
+        verdict = "was slower" if grouped > alone else "gained too little"
+        times = f"{grouped * 1e3:.1f} ms a token against {alone * 1e3:.1f} ms"
+        return f"the one that was tried {verdict}, with {times}"
+
+    def _why_not(self, grouped: list[_Option], alone: _Option) -> str:
+        if why := self._why_impossible() or self._why_given_up():
+            return why
         offers = self._inputs.offers
         if not grouped and (late := [o for o in offers if o.id in self._goal.unsteady]):
             return f"{self._goal.name(late[0].node)} has only just come back"
@@ -246,8 +260,6 @@ class _Chooser:
         gain = alone.seconds / best.seconds
         if gain >= self._needed(best, alone):
             return "prompts would take too long over this link; that takes a faster cable"
-        if best.timing is not None:
-            gain = alone.seconds / best.timing.token_s
-            return f"the one that was tried was {gain:.2f} times as fast"
         link_ms = max(group.all_reduce_s for group in best.groups) * 1e3
-        return f"it would be about {gain:.1f} times as fast, with all-reduces of {link_ms:.2g} ms"
+        verdict = "be slower" if gain < 1 else "gain too little"
+        return f"with all-reduces of {link_ms:.2g} ms it would {verdict} ({gain:.1f} times as fast)"

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import fastest_ends
+from pxd.planning.auto.cutting import as_chain, best_cuts, fastest_ends
 from pxd.planning.auto.estimate import stage_seconds
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
@@ -29,6 +29,7 @@ MAX_DEVICES = 32
 FINALISTS, MAX_TRIES = 4, 12
 """How many pipelines of several stages are cut exactly, and how many may turn out not to fit."""
 ALL_ORDERS = 3
+TIE = 1.02
 SLACK = 1.2
 """Layers do not fill memory evenly, so sets that barely hold the model are extended, too."""
 
@@ -143,7 +144,9 @@ def _fastest_cut(problem: Problem) -> Chain:
             chain = tuple((problem.nodes[n], layers[i], layers[i + 1]) for i, n in enumerate(order))
             if (seconds := token_seconds(problem, chain)) < least * (1 - 1e-9):
                 best, least = chain, seconds
-    return best
+    # Equal devices take equally long however they are cut, and even stages serve more at once.
+    [even] = best_cuts(problem, [few_orders(problem, nodes)]) if best else [None]
+    return as_chain(problem, even) if even and even.token_s <= least * TIE else best
 
 
 def token_seconds(problem: Problem, chain: Chain) -> float:

@@ -80,7 +80,7 @@ class StageHost(StageContext):
     def publish_speed(self, pipeline: str, token_s: float) -> None:
         """Report the result of the speed test of a pipeline that begins here."""
         for runner in self._runners.values():
-            if runner.pipeline.id == pipeline and runner.stage.start == 0:
+            if runner.pipeline.id == pipeline and runner.is_first:
                 runner.set(tested_token_s=token_s)
 
     def publish(self, heads: Mapping[str, HeadReport]) -> None:

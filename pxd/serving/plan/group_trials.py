@@ -30,8 +30,8 @@ from pxd.serving.readiness import Members, head_report, is_starting, readiness, 
 
 REJOIN_S = 15.0
 """How long a device that a group has lost must be back to join one again."""
-FAILED_S, UNLINKED_S = 3.0, 45.0
-"""How long a group may have a failed rank, or be loaded but not linked, before it is given up."""
+FAILED_S = 3.0
+"""How long a group may have a failed rank before it is given up."""
 MAX_BREAKS = 3
 """So often a group may break before it gives up a backend for TLS."""
 RETRY_S = 120.0
@@ -170,18 +170,10 @@ class GroupTrials:
         state = readiness(line, members)
         if "failed" in state.states and self._has_lasted(("failed", line.id), FAILED_S):
             return state.reason
-        for stage in (stage for stage in line.stages if stage.other_ranks):
-            first, *others = (
-                stage_report(members[rank.node].record, line.id, rank.device)
-                for rank in stage.ranks
-            )
-            if first is None or not all(each and each.state == "ready" for each in others):
-                continue
-            if stage.collective != "tls" and first.breaks >= MAX_BREAKS:
+        for stage in (stage for stage in line.stages if stage.collective != "tls"):
+            first = stage_report(members[stage.node].record, line.id, stage.device)
+            if first is not None and first.breaks >= MAX_BREAKS:
                 return f"it broke {first.breaks} times"
-            is_unlinked = first.state != "ready" and first.progress >= 1
-            if is_unlinked and self._has_lasted((line.id, stage.start), UNLINKED_S):
-                return first.reason or "its ranks could not be linked"
         return ""
 
 

@@ -25,9 +25,8 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.context import longest
 from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
 from pxd.planning.fixed_layers import explain_left_out
+from pxd.planning.grouping.choose import choose_groups
 from pxd.planning.grouping.goal import WAITING, GroupingGoal
-from pxd.planning.grouping.latency import choose_fastest
-from pxd.planning.grouping.requested import asks_for_groups, with_requested_groups
 from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
@@ -203,12 +202,9 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
 
 def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPlan | None]:
     """Decide on the context and the groups."""
-    if goal is not None and asks_for_groups(basis.inputs):
-        choice = with_requested_groups(basis, goal)
-    elif goal is not None and goal.prefers_latency:
-        choice = choose_fastest(basis, goal)
-    else:
+    if goal is None:
         return with_kept_context(basis), None
+    choice = choose_groups(basis, goal)
     gain, why = round(min(choice.gain, 1e6), 2), choice.why_no_group[:MAX_REASON]
     return choice.basis, GroupingPlan(goal.timings, gain, choice.is_measured, why)
 

@@ -1,11 +1,18 @@
 """Describes a model's pipelines to the router, from the records of their nodes."""
 
+import math
+
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
+from pxd.planning.grouping.timings import layout_of
+from pxd.planning.groups import has_group
 from pxd.serving.readiness import Members, Readiness, head_report, is_stalled, readiness
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.vision_support import cannot_see, stages_without_images
+
+SLOWER = 1.15
+"""Speed tests that differ less do not tell pipelines apart."""
 
 
 def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
@@ -62,7 +69,7 @@ def candidates_of(
     """Describe the model's pipelines from their nodes' records."""
     usable = [state for state in states if (state.takes_images if has_images else state.ready)]
     any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
-    candidates = []
+    candidates, slower = [], _slower_pipelines(model)
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
         # Avoid a pipeline with a self-test warning if another that fits has none.
         ready = state in usable and not (any_clean and state.warning)
@@ -83,6 +90,7 @@ def candidates_of(
             degraded=degraded,
             retires=pipeline in model.retiring,
             prefix_cache=state.prefix_cache,
+            is_slower=pipeline.id in slower,
         )
         candidates.append(candidate)
     return candidates
@@ -90,3 +98,16 @@ def candidates_of(
 
 def _fits(state: Readiness, tokens: int) -> bool:
     return blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS
+
+
+def _slower_pipelines(model: ModelPlan) -> set[str]:
+    """For latency, the ids of those that are clearly slower than another. Until its test, a group
+    counts as the fastest, and any other pipeline as the slowest."""
+    if model.grouping is None or model.options.prefer != "latency":
+        return set()
+    tests = {layout_of(each.chain): each.token_s for each in model.grouping.timings if each.token_s}
+    seconds = {
+        line.id: tests.get(layout_of(line.chain), 0.0 if has_group(line.chain) else math.inf)
+        for line in model.pipelines
+    }
+    return {id for id, own in seconds.items() if own > SLOWER * min(seconds.values())}

@@ -19,6 +19,9 @@ from pxd.serving.requests.prefix_affinity import Prefix, PrefixAffinity
 SESSION_SLACK = 8
 """By how many requests a session's pipeline may be more loaded than another one."""
 
+SLOWER_LOAD = 2
+"""A pipeline that `is_slower` counts as if it had so many more requests."""
+
 BLOCKS_PER_SLACK = 8
 MAX_PREFIX_SLACK = 16
 HASHED_BLOCKS = 2
@@ -38,7 +41,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
 
     `fits` says whether its KV cache can hold the request, `degraded` that one of its nodes or
     executors is not responding, `retires` that the plan is retiring it, and `prefix_cache` whether
-    it has one.
+    it has one. It `is_slower` than another one of a model that prefers latency.
     """
 
     id: str
@@ -50,6 +53,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
     degraded: bool = False
     retires: bool = False
     prefix_cache: bool = True
+    is_slower: bool = False
 
 
 class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,7 +98,7 @@ class Router:
         """
         self._sync(candidates)
         best = self._best_state(candidates, hints, now)
-        loads = {each.id: self._load(each) for each in best}
+        loads = {each.id: self._load(each) + SLOWER_LOAD * each.is_slower for each in best}
         excess = _excess(best, loads)
         caching = {
             each.id: excess[each.id] for each in best if each.prefix_cache and each.id in excess
@@ -103,7 +107,8 @@ class Router:
         lowest = min(best, key=lambda each: (each.kv_pressure, loads[each.id], served[each.id]))
         if hints.session:
             near = [name for name, more in excess.items() if more <= SESSION_SLACK]
-            chosen = rendezvous(hints.session, near)
+            fast = [each.id for each in best if each.id in near and not each.is_slower]
+            chosen = rendezvous(hints.session, fast or near)
         else:
             chosen = self._by_prefix(caching, hints.prefix) or lowest.id
         pipeline = self._pipelines[chosen]

@@ -5,13 +5,14 @@ waits for that, and then reports only what differs from what it remembers.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.records import Timestamp
+from pxd.planning.grouping.goal import UNDECIDED
 from pxd.serving.status_types import ClusterStatus, Event, EventKind, ModelView, NodeView
 
 SEARCH_S = 30.0
@@ -51,6 +52,7 @@ class SeenModel(msgspec.Struct, frozen=True):
     state: Literal["loaded", "interrupted", "failed"]
     nodes: tuple[str, ...] = ()
     down_at: Timestamp | None = None
+    group: Literal["", "untested", "tested"] = ""
 
 
 class EventHistory(msgspec.Struct, frozen=True):
@@ -239,7 +241,7 @@ def _models(
         new = _model_now(old, model, status, now)
         if new is None:
             continue
-        seen[model.name] = new
+        seen[model.name] = new = replace(new, group=_group_now(old, model))
         kind = _model_change(old, new)
         # Only layers on this node are sure to have been loaded since it started.
         if kind and (watched or kind != "loaded" or status.self_id in new.nodes):
@@ -252,6 +254,8 @@ def _models(
                 reason="" if new.state == "loaded" else model.reason[:MAX_REASON],
             )
             found.append(event)
+        if watched and new.group != (old.group if old else ""):
+            found += _group_change(model, new, names, now)
     gone = [name for name, old in known.items() if name not in seen and old.state != "failed"]
     return seen, [Event(at=now, kind="unloaded", model=name) for name in gone if watched] + found
 
@@ -278,9 +282,28 @@ def _model_now(
     return SeenModel("interrupted", down_at=down_at)
 
 
+def _group_now(old: SeenModel | None, model: ModelView) -> Literal["", "untested", "tested"]:
+    if model.state == "stopping" or (model.has_group and not _ready_nodes(model)):
+        return old.group if old else ""
+    return "" if not model.has_group else "tested" if model.group_gain_measured else "untested"
+
+
+def _group_change(
+    model: ModelView, new: SeenModel, names: Mapping[str, str], now: float
+) -> Iterator[Event]:
+    if not new.group:
+        reason = "" if model.why_no_group in UNDECIDED else model.why_no_group[:MAX_REASON]
+        yield Event(at=now, kind="ungrouped", model=model.name, reason=reason)
+        return
+    ranks = (rank.node for chain in model.pipelines for stage in chain for rank in stage.ranks)
+    nodes = {peer: names.get(peer, "") for peer in ranks}
+    gain = model.group_gain if model.group_gain_measured else None
+    yield Event(at=now, kind="grouped", model=model.name, nodes=nodes, gain=gain)
+
+
 def _ready_nodes(model: ModelView) -> tuple[str, ...]:
     ready = [line for line in model.pipelines if all(stage.state == "ready" for stage in line)]
-    return tuple(sorted({stage.node for line in ready for stage in line}))
+    return tuple(sorted({node for line in ready for stage in line for node in stage.nodes}))
 
 
 def _model_change(old: SeenModel | None, new: SeenModel) -> EventKind | None:

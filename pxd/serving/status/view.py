@@ -7,11 +7,12 @@ import msgspec
 
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.member_list import Member
-from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan
+from pxd.cluster.plans import DRAFT_PREFIX, GroupingPlan, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import explain_left_out
+from pxd.planning.grouping.timings import Timings
 from pxd.planning.model import Chain, ModelCost, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
 from pxd.serving.context import context_limits, explain_context, is_short
@@ -34,6 +35,7 @@ from pxd.serving.status_types import (
     ModelView,
     NodeView,
     PipelineStageView,
+    RankView,
     SpareView,
     SpeedMetrics,
 )
@@ -192,6 +194,7 @@ def model_views(
         limits, had = context_limits(model, members), (earlier or {}).get(model.name, 0)
         use = (uses or {}).get(model.name, ModelUse())
         expires = model.on_demand and use.keep_alive < math.inf
+        grouping = model.grouping or GroupingPlan()
         idle = 0.0 if use.busy or state != "serving" else now - use.used_at
         views.append(
             ModelView(
@@ -228,6 +231,9 @@ def model_views(
                 ],
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_warning(model, members),
+                group_gain=grouping.gain or None,
+                group_gain_measured=grouping.is_measured,
+                why_no_group=grouping.why_no_group,
                 draft=_draft(model, members),
                 lacks=[
                     *refusals(verdicts_of(model), members),
@@ -337,9 +343,24 @@ def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStage
             state=word,
             device=stage.device,
             host_layers=stage.host_layers,
+            ranks=[
+                RankView(node=rank.node, device=rank.device, share=rank.share)
+                for rank in (stage.ranks if stage.other_ranks else ())
+            ],
+            collective=stage.collective if stage.other_ranks else None,
+            all_reduce_ms=_all_reduce_ms(stage, members),
         )
         for stage, word in zip(pipeline.stages, words, strict=True)
     ]
+
+
+def _all_reduce_ms(stage: StagePlan, members: Members) -> float | None:
+    if not stage.other_ranks or stage.collective != "tls":
+        return None
+    nodes = {rank.node for rank in stage.ranks}
+    links = (link for node in nodes & members.keys() for link in members[node].record.links)
+    seconds = max((link.group.p90 for link in links if link.peer in nodes), default=0.0)
+    return round(seconds * 1000, 3) or None
 
 
 def _kv_view(pipeline: PipelinePlan, members: Members) -> KvView:
@@ -367,6 +388,7 @@ class Planning(msgspec.Struct, frozen=True):
     why_no_images: str = ""
     options: ModelOptions = ModelOptions()
     """These three are as in `ModelPlan`; the reason is empty for a text model."""
+    timings: Timings = ()
 
 
 def planning(plan: Plan | None, members: Members) -> Planning | None:
@@ -383,8 +405,9 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     measured = [(line.chain, each.measured) for line, each in lines if each.measured]
     names, labels = _names_and_labels(inputs, members)
     why = "" if model.variant.vision else model.why_no_images
+    timings = model.grouping.timings if model.grouping else ()
     return Planning(
-        model.name, inputs, names, labels, measured, model.other_cost, why, model.options
+        model.name, inputs, names, labels, measured, model.other_cost, why, model.options, timings
     )
 
 

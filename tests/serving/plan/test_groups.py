@@ -136,7 +136,10 @@ async def test_a_group_that_does_not_gain_stays_away_until_its_link_is_faster(
     async with leader.running():
         await leader.follow(20)
         assert (leader.holders, leader.groups_formed) == (["a", "b"], 1)
-        assert leader.why == "the one that was tried was 1.03 times as fast"
+        assert (
+            leader.why
+            == "the one that was tried gained too little, with 390.0 ms a token against 400.0 ms"
+        )
     leader.planner = Planner(leader.hub.network("new"), leader.view, leader.models, leader.sync)  # type: ignore[arg-type]
     async with leader.running():
         leader.link(replace(CABLE, p90=1.8e-3))
@@ -159,7 +162,7 @@ async def test_a_group_that_does_not_gain_stays_away_until_its_link_is_faster(
     [
         (replace(CABLE, wireless=True), None, "a and b are linked over Wi-Fi"),
         (replace(CABLE, direct=False), None, "a and b do not reach each other directly"),
-        (replace(CABLE, p90=0.005), None, "about 0.9 times as fast, with all-reduces of 5 ms"),
+        (replace(CABLE, p90=0.005), None, "all-reduces of 5 ms it would be slower (0.9 times"),
         (replace(CABLE, bandwidth=0.001), None, "prompts would take too long"),
         (CABLE, Sharding(refusal="gemma is not sharded"), "gemma is not sharded"),
     ],

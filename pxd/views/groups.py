@@ -1,0 +1,73 @@
+"""Puts a model's groups into words, for the CLI and the page."""
+
+from collections.abc import Callable, Sequence
+
+from pxd.cluster.records import StageReport
+from pxd.serving.status_types import ModelView, PipelineStageView
+from pxd.views.formats import clean, listed, short_time
+
+_COLLECTIVES = {"tls": "TLS", "ring": "MLX's ring", "jaccl": "JACCL (RDMA)", "nccl": "NCCL"}
+
+Place = Callable[[str, int], str]
+"""Names a device of a node."""
+
+
+def stage_name(stage: PipelineStageView, place: Place) -> str:
+    """Such as `studio`, or `studio + mini` for a group."""
+    ranks = [place(rank.node, rank.device) for rank in stage.ranks]
+    return " + ".join(ranks) or place(stage.node, stage.device)
+
+
+def report_key(node: str, model: str, stage: PipelineStageView | StageReport) -> tuple[object, ...]:
+    """Equal for a stage and its node's report. The node may hold the same layers whole, too."""
+    if isinstance(stage, StageReport):
+        shares = stage.shard.shares if stage.shard else ()
+    else:
+        shares = tuple(rank.share for rank in stage.ranks)
+    return node, stage.device, model, stage.start, stage.end, shares
+
+
+def shard_words(report: StageReport) -> str:
+    """Such as `rank 1`; empty unless it is in a group."""
+    return f"rank {report.shard.rank}" if report.shard else ""
+
+
+def group_words(ranks: Sequence[tuple[str, int]], collective: str, all_reduce_s: float) -> str:
+    """`ranks` are names and shares."""
+    units = sum(share for _, share in ranks)
+    shares = listed([f"{name} {share / units:.0%}" for name, share in ranks], len(ranks))
+    takes = f"take {all_reduce_words(all_reduce_s)}" if all_reduce_s else "go"
+    return f"group of {shares}; all-reduces {takes} over {_COLLECTIVES[collective]}"
+
+
+def all_reduce_words(seconds: float) -> str:
+    return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else short_time(seconds)
+
+
+def gain_words(gain: float, *, is_measured: bool) -> str:
+    times = f"{gain:.2f}" if is_measured else f"about {gain:.1f}"
+    how = "measured" if is_measured else "estimated"
+    return f"one answer is {times} times as fast as without a group ({how})"
+
+
+def why_no_group_words(why: str) -> str:
+    return f"no group (tensor parallelism): {clean(why)}"
+
+
+def group_notes(model: ModelView, place: Place) -> list[str]:
+    """Lines on its groups and their gain, or on why it has none though people want one."""
+    notes = [
+        group_words(
+            [(place(rank.node, rank.device), rank.share) for rank in stage.ranks],
+            stage.collective or "tls",
+            (stage.all_reduce_ms or 0.0) / 1000,
+        )
+        for chain in model.pipelines
+        for stage in chain
+        if stage.ranks
+    ]
+    if notes and model.group_gain:
+        notes.append(gain_words(model.group_gain, is_measured=model.group_gain_measured))
+    if model.why_no_group and model.pipelines:
+        notes.append(why_no_group_words(model.why_no_group))
+    return notes
