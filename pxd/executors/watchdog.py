@@ -30,6 +30,9 @@ class StepWatchdog:
             size = positions.bit_length()
             self._durations[size] = max(seconds, self._durations.get(size, 0.0) * DECAY)
 
+    def forget(self) -> None:
+        self._durations.clear()
+
     def limit(self, positions: int) -> float:
         """Return the seconds that a step may take; `max_s` for the first, which may compile."""
         expected = self._expected(max(1, positions).bit_length())

@@ -187,6 +187,8 @@ class Worker:
                 if self._engine is not None:
                     self._engine.set_wire_quant(command.quant)
             elif isinstance(command, SkipTo):
+                if self._group is not None:
+                    self._group.leave()
                 self._engine_or_new().skip_to(command.layer)
                 if self._self_check is not None:
                     self._self_check.begin_at(command.layer)

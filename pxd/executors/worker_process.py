@@ -275,6 +275,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def join_group(self, command: JoinGroup, sockets: Sequence[socket.socket]) -> None:
         """The worker gets copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
+        self._watchdog.forget()  # Another rank may be new, and compile in its first steps.
         await self._request(command, Done, sockets=sockets)
 
     async def leave_group(self) -> None:

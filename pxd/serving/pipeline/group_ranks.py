@@ -29,7 +29,7 @@ from pxd.serving.pipeline.group_offload import GroupOffload, OffloadReport
 from pxd.serving.pipeline.link_watch import wait_until_cut
 from pxd.serving.pipeline.stage import StageContext, StageRunner
 from pxd.serving.readiness import stage_report
-from pxd.wire import MAX_REASON, CopyDone, DeviceIndex, Identifier, Shard
+from pxd.wire import MAX_REASON, CopyDone, DeviceIndex, Identifier, LinkSpec, Shard
 
 log = logging.getLogger("pxd.serving.stage")
 
@@ -168,6 +168,7 @@ class _Rank(StageRunner, ABC):
                         nursery.start_soon(self._watch_path, peer.rank, connection)
                     link = await open_link(network, link_id, nodes, self._rank)
                     links.enter_context(closing(link))
+                    self._check_path(link.spec)
                     self._has_joined = True
                     with trio.fail_after(JOIN_TIMEOUT_S):
                         command = JoinGroup(link.spec, self.group.collective, is_last)
@@ -180,6 +181,16 @@ class _Rank(StageRunner, ABC):
                     if not nursery.cancel_scope.cancel_called:
                         self._linked()
         return self._why_broken
+
+    def _check_path(self, link: LinkSpec) -> None:
+        """Raises `NetworkError`. The path may have changed since the plan was made, as when a cable
+        is pulled; and only this node knows which links its owner trusts."""
+        for peer in link.peers:
+            name = self._name_of(peer.rank)
+            if peer.here.wireless or peer.there.wireless:
+                raise NetworkError(f"the link to {name} is Wi-Fi; connect them with a cable")
+            if self.stage.collective != "tls" and not peer.here.host:
+                raise NetworkError(f"{self.stage.collective} needs a trusted link to {name}")
 
     async def _leave(self, executor: WorkerExecutor) -> None:
         """After `_run_link`, see to it that the executor no longer waits for the others."""

@@ -23,9 +23,7 @@ from tests.executors.toy.loader import load_runner
 from tests.executors.toy.runner import ToyKVCache, ToyRunner
 
 NAN, GREEDY = 1, 2
-"""Tokens. The first has NaN as its embedding. With the second, rank 1 runs out of memory in a step
-of more than `MAX_GREEDY` tokens."""
-MAX_GREEDY = 64
+"""Tokens. The first has NaN as its embedding. With the second, rank 1 runs out of memory once."""
 BLOCKS = 24
 
 _ROWWISE = ("o_proj", "down_proj")
@@ -78,6 +76,7 @@ class ToyShard(ToyRunner):
             encode_image=self._encode if self.config.first and not self._rank else None,
         )
         self._collective: Collective | None = None
+        self._starved = False
 
     def set_collective(self, collective: Collective | None) -> None:
         self._collective = collective
@@ -94,7 +93,8 @@ class ToyShard(ToyRunner):
         if self.config.first:
             tokens = np.frombuffer(batch.body, "<i4")
             x[tokens == NAN] = np.nan
-            if self._collective and self._rank and GREEDY in tokens and len(tokens) > MAX_GREEDY:
+            if self._collective and self._rank and GREEDY in tokens and not self._starved:
+                self._starved = True
                 raise MemoryError
         if batch.images is not None and batch.images.embeddings is not None:
             x[batch.images.indices] = batch.images.embeddings[0]

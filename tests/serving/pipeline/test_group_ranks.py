@@ -11,7 +11,9 @@ import numpy as np
 import pytest
 import trio
 from msgspec.structs import replace
+from trio.testing import MockClock
 
+from pxd.chat.conversation import MessageImage
 from pxd.cluster.plans import PipelinePlan, RankPlan, StagePlan, pipeline_id
 from pxd.cluster.records import StageReport
 from pxd.executors.protocol import LoadSpec
@@ -19,11 +21,14 @@ from pxd.executors.runner import ForwardBatch
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.process.child_process import worker_environment
+from pxd.serving.context import context_limits
 from pxd.serving.pipeline import group_ranks
 from pxd.serving.readiness import readiness
-from pxd.serving.requests.generation import Generation, Message
-from pxd.wire import CollectiveKind, Row, Tensor
-from tests.executors.toy.group_worker import BLOCKS, load_shard
+from pxd.serving.requests import recovery
+from pxd.serving.requests.generation import Generation, GenerationFailed, Message
+from pxd.serving.requests.recovery import RequestStream
+from pxd.wire import CollectiveKind, LinkEnd, Row, Tensor
+from tests.executors.toy.group_worker import BLOCKS, GREEDY, NAN, load_shard
 from tests.serving.harness import EOS, FakeModels, FakeTokenizer, ServingCluster, ServingNode
 
 pytestmark = pytest.mark.slow
@@ -48,11 +53,7 @@ class Groups(ServingCluster):
         return self.workers[name][-1]
 
     async def serve(self, *stages: StagePlan) -> None:
-        self.pipeline = PipelinePlan(pipeline_id("sums", "", stages), stages)
-        plan = self.make_plan("a")
-        model = replace(plan.models[0], layers=LAYERS, pipelines=(self.pipeline,))
-        for node in self.nodes.values():
-            node.take(replace(plan, models=(model,)))
+        self.pipeline = publish(self, *stages)
         await self.serves()
 
     async def serves(self) -> None:
@@ -64,6 +65,14 @@ class Groups(ServingCluster):
 
     def signal(self, name: str, number: int) -> None:
         os.kill(self.workers[name][-1].pid, number)
+
+
+def publish(cluster: ServingCluster, *stages: StagePlan) -> PipelinePlan:
+    pipeline, plan = PipelinePlan(pipeline_id("sums", "", stages), stages), cluster.make_plan("a")
+    model = replace(plan.models[0], layers=LAYERS, pipelines=(pipeline,))
+    for node in cluster.nodes.values():
+        node.take(replace(plan, models=(model,)))
+    return pipeline
 
 
 def pair(nodes: str, start: int = 0, end: int = LAYERS, kind: CollectiveKind = "tls") -> StagePlan:
@@ -79,6 +88,7 @@ def _demo_and_short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeModels, "directory", directory)
     monkeypatch.setattr(FakeModels, "verified", directory)
     monkeypatch.setattr(group_ranks, "WATCH_EVERY_S", 0.05)
+    monkeypatch.setattr(recovery, "RETRY_S", (0.05,))
 
 
 @functools.cache
@@ -95,30 +105,98 @@ def alone(text: str, count: int) -> str:
 
 
 async def check_answer(
-    node: ServingNode, text: str, count: int = 12, meanwhile: Callable[[], object] | None = None
-) -> int:
-    """Returns the tokens that came from the prefix cache. `meanwhile` follows the first token."""
+    node: ServingNode,
+    text: str,
+    count: int = 6,
+    meanwhile: Callable[[], object] | None = None,
+    image: str = "",
+) -> RequestStream:
+    """`meanwhile` follows the first token. The tokens of `image` come before the text."""
+    file = bytes(FakeTokenizer().encode_chat((Message("user", image),)))
+    prompt = (Message("user", text, images=(MessageImage(file, 0),) if image else ()),)
     generation, found = Generation(max_tokens=count, temperature=0), ""
     with trio.fail_after(60):
-        async with await node.ingress.generate("sums", (Message("user", text),), generation) as out:
-            async for delta in out:
+        async with await node.ingress.generate("sums", prompt, generation) as answer:
+            async for delta in answer:
                 if meanwhile is not None and not found:
                     meanwhile()
                 found += delta.text
-    assert found == alone(text, count)
-    assert bool(out.recoveries) == (meanwhile is not None)
-    return out.cached_tokens
+    assert found == alone(image + text, count)
+    assert answer.recoveries or meanwhile is None
+    return answer
 
 
 async def test_a_group_dies_as_one_and_its_answers_go_on(tmp_path: Path) -> None:
-    async with Groups("abc", tmp_path).running() as cluster:
+    async with Groups("abc", tmp_path, offload_gib=0.01).running() as cluster:
         await cluster.serve(pair("ab"))
-        client = cluster.nodes["c"]
-        await check_answer(client, "a question " * 7)
-        assert await check_answer(client, "a question " * 7 + "and more") == 64
+        client, long = cluster.nodes["c"], "a question " * 7
+        await check_answer(client, long)
+        assert (await check_answer(client, long + "and more")).cached_tokens == 64
+        assert cluster.nodes["b"].stages.is_busy()
+        await check_answer(client, "what is it?", image="a picture")
+        with pytest.raises(GenerationFailed, match="NaN"):
+            await check_answer(client, chr(NAN))
+        assert cluster.report("a").breaks == 0
 
-        await check_answer(client, "killed", 40, lambda: cluster.signal("b", signal.SIGKILL))
+        assert (await check_answer(client, chr(GREEDY) + "x")).recoveries
+        for node in cluster.nodes.values():
+            node.plane.report()
+        assert [cluster.report(name).out_of_memory for name in "ab"] == [0, 1]
+        assert cluster.report("a").breaks == 1
+
+        # A silent daemon breaks the group, and the ranks' offloaded blocks outlive that.
+        cluster.members["b"].state = "suspect"
+        await cluster.until(lambda: cluster.report("a").state != "ready")
+        assert cluster.report("a").reason == "its group broke: b does not answer"
+        cluster.members["b"].state = "alive"
+        cluster.on_change()
+        await cluster.serves()
+        assert (await check_answer(client, long + "again")).cached_tokens == 64
+        assert [len(cluster.workers[name]) for name in "ab"] == [1, 1]
+
+        await check_answer(client, "killed", 30, lambda: cluster.signal("b", signal.SIGKILL))
         assert [cluster.report(name).restarts for name in "ab"] == [0, 1]
-        await check_answer(client, "stopped", 40, lambda: cluster.signal("a", signal.SIGSTOP))
+        await check_answer(client, "stopped", 30, lambda: cluster.signal("a", signal.SIGSTOP))
         assert [cluster.report(name).hangs for name in "ab"] == [1, 0]
         assert [len(cluster.workers[name]) for name in "ab"] == [2, 2]
+
+
+async def test_a_later_stage_on_two_devices_with_a_collective_that_hangs(tmp_path: Path) -> None:
+    async with Groups("ab", tmp_path).running() as cluster:
+        await cluster.serve(StagePlan("a", 0, 3), pair("bb", 3, kind="ring"))
+        first = list(cluster.workers["b"])
+        await check_answer(
+            cluster.nodes["a"], "killed", 30, lambda: cluster.signal("b", signal.SIGKILL)
+        )
+        assert all(worker.has_ended for worker in first)
+        assert sorted(report.restarts for report in cluster.members["b"].record.stages) == [0, 1]
+        assert len(cluster.workers["a"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("end", "kind", "why"),
+    [
+        (LinkEnd(wireless=True), "tls", "the link to b is Wi-Fi"),
+        (LinkEnd(), "ring", "ring needs a trusted link to b"),
+    ],
+)
+async def test_a_group_refuses_a_path_that_plans_must_not_use(
+    end: LinkEnd, kind: CollectiveKind, why: str, clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_ranks, "WATCH_EVERY_S", 1000)
+    async with ServingCluster("a", "b").running() as cluster:
+        pairs = cluster.hub.socket_pairs
+        monkeypatch.setattr(
+            pairs, "open", lambda key, own, _: type(pairs).open(pairs, key, own, end)
+        )
+        cluster.nodes["b"].kv_tokens = 128
+        pipeline = publish(cluster, pair("ab", kind=kind))
+        await cluster.until(
+            lambda: any(each.kv_tokens for each in cluster.members["b"].record.stages)
+        )
+        model = cluster.nodes["a"].view.planned("sums")
+        assert context_limits(model, cluster.members).advertised == 128, "the least of all ranks"
+        await cluster.until(lambda: "failed" in readiness(pipeline, cluster.members).states)
+        assert f"its group cannot be linked: {why}" in readiness(pipeline, cluster.members).reason
+        await cluster.kill("b")
+        assert readiness(pipeline, cluster.members).lost
