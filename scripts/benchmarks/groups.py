@@ -22,7 +22,7 @@ from scripts.benchmarks.draft import TEXTS
 from scripts.benchmarks.errors import BenchError, CannotRun
 from scripts.benchmarks.nodes import Cluster, started_nodes
 
-OPTIONS = ("--executor", "torch", "--devices", "cpu", "--speculate", "off")
+OPTIONS = ("--executor", "torch", "--devices", "cpu")
 WARM_UP_TOKENS = 4
 POLL_S = 2.0
 """Rarely, as pxd tests its speed on the same cores meanwhile."""
@@ -40,10 +40,7 @@ class Speeds(NamedTuple):
 
 
 def groups(
-    models: Annotated[
-        list[Path],
-        typer.Argument(exists=True, file_okay=False, resolve_path=True, metavar="DIR..."),
-    ],
+    models: Annotated[list[Path], typer.Argument(exists=True, file_okay=False, metavar="DIR...")],
     links: Annotated[
         str, typer.Option(metavar="MS,…", help="Added delays of one way.")
     ] = "0,0.1,0.5,2",
@@ -70,12 +67,13 @@ def groups(
     except ValueError as error:
         raise typer.BadParameter("--links takes milliseconds, such as 0,0.5,2") from error
     print(f"{report.machine()}; medians, and the extremes of the ratios", flush=True)
+    texts = list(TEXTS.values())[:rounds]
     for model in models:
         print(f"\n{model.name}", flush=True)
         with tempfile.TemporaryDirectory(prefix="pxd-bench-") as name:
             try:
                 with switch(Path(name)) as delayed:
-                    run = _Run(Path(name), model, delayed, tokens, list(TEXTS.values())[:rounds])
+                    run = _Run(Path(name), model.resolve(), delayed, tokens, texts)
                     speeds = run.compare(delays, draft)
                     if choice:
                         run.show_choices(speeds)
