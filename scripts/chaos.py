@@ -83,7 +83,7 @@ def main(
             print(f"{fault.at:7.1f} s  {DESCRIPTIONS[fault.kind]} {names} {fault.lasting:g} s")
         return
     root = Path(tempfile.mkdtemp(prefix="pxd-chaos-"))
-    with served(model, executor) as taken:
+    with served(model, executor, groups=groups) as taken:
         code = _chaos(options, taken, root, json, flips=flips)
     if code == 0 and not keep:
         shutil.rmtree(root)

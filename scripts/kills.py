@@ -73,7 +73,7 @@ def main(
     wanted = only or [kind for kind in KINDS if groups == (kind in GROUP_KINDS)]
     found = []
     code = 0
-    with served(model, executor) as taken:
+    with served(model, executor, groups=bool({*wanted} & {*GROUP_KINDS})) as taken:
         for layout in LAYOUTS:
             kinds = [kind for kind in layout.kinds if kind in wanted]
             if kinds:

@@ -18,6 +18,7 @@ from pxd.startup import DAEMON_BYTES
 from scripts.benchmarks.float32 import copy_in_float32
 
 BUNDLED = "demo"
+BUNDLED_COPY = "demo-float32"
 
 
 class ServedModel(msgspec.Struct, frozen=True):
@@ -41,12 +42,14 @@ class ServedModel(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def served(model: Path | None, executor: str) -> Iterator[ServedModel]:
+def served(model: Path | None, executor: str, *, groups: bool = False) -> Iterator[ServedModel]:
     """Serve a temporary copy in float32: at lower precision, near ties between tokens depend on the
-    batch size. The bundled model's completions have no near ties."""
-    if model is None:
+    batch size. The bundled model's completions have no near ties, but `groups` round them otherwise
+    than the node that goes on alone."""
+    if model is None and not groups:
         yield ServedModel(executor=executor)
         return
     with TemporaryDirectory(prefix="pxd-model-") as root:
-        copy = copy_in_float32(model.resolve(), Path(root) / model.resolve().name)
+        source = model.resolve() if model else DEMO_DIRECTORY
+        copy = copy_in_float32(source, Path(root) / (source.name if model else BUNDLED_COPY))
         yield ServedModel(str(copy), describe_checkpoint(copy).layers, executor)

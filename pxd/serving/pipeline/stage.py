@@ -702,7 +702,8 @@ class StageRunner:
         asked = self._submitted
         while True:
             await trio.sleep(MEASURED_EVERY_S)
-            if asked == self._submitted:
+            # The daemons of a group's other ranks do not see the steps that release blocks.
+            if asked == self._submitted and (self.leads or not self.report.kv_held):
                 continue
             asked = self._submitted
             try:
