@@ -42,6 +42,7 @@ def make_in_process(
     shards: int = 1,
     seed: int = 0,
     noise: float = 0.3,
+    config: dict[str, Any] | None = None,
 ) -> Path:
     """Make a model in this process; see the module for why `make_tiny_model` is usually better."""
     import mlx.core as mx
@@ -49,7 +50,7 @@ def make_in_process(
     from mlx.utils import tree_flatten, tree_map
     from mlx_lm.utils import _get_classes
 
-    config = {**CONFIGS[architecture], "dtype": dtype}
+    config = {**(config or CONFIGS[architecture]), "dtype": dtype}
     model_class, args_class = _get_classes(config)
     mx.random.seed(seed)
     model = model_class(args_class.from_dict(json.loads(json.dumps(config))))

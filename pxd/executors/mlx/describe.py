@@ -20,6 +20,7 @@ from pxd.executors.mlx.kv_cache import example_caches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.quantized_kv import quantize_kv
+from pxd.executors.mlx.sharding import describe_sharding
 from pxd.executors.mlx.skeleton import make_skeleton
 from pxd.executors.mlx.split import MlxSplitPlan, plan_split
 from pxd.executors.mlx.stage import Caches, MlxStage, vocab_size_of
@@ -78,7 +79,12 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         splits=splits_with_images(plan.splits, None if why_no_images else vision),
         why_whole=why_whole,
     )
-    return msgspec.structs.replace(description, why_no_images=why_no_images[:MAX_REASON])
+    config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+    return msgspec.structs.replace(
+        description,
+        why_no_images=why_no_images[:MAX_REASON],
+        sharding=describe_sharding(model, checkpoint, config),
+    )
 
 
 def _why_no_images(path: Path, checkpoint: Checkpoint, model: nn.Module, vision: Vision) -> str:

@@ -73,9 +73,14 @@ class MlxKVCache:
             self._prefixes.fill({}, spare - padding)
         return [[entry.request for entry in group] for group in groups]
 
-    def batch_of(self, requests: Sequence[int]) -> tuple[list[int], Caches]:
+    def batch_of(
+        self, requests: Sequence[int], *, in_order: bool = False
+    ) -> tuple[list[int], Caches]:
         """Merge the caches of requests. Returns the request in each row, and the batch caches."""
-        batch = batch_of([self._requests[request] for request in requests])
+        members = [self._requests[request] for request in requests]
+        batch = batch_of(members)
+        if in_order and batch.members != members:
+            batch.reorder(members)
         return [member.request for member in batch.members], batch.caches
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:

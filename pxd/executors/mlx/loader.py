@@ -8,6 +8,7 @@ import gc
 import math
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -39,6 +40,9 @@ from pxd.executors.mlx.measure import check_device, free_memory, wired_limit
 from pxd.executors.mlx.quantized_kv import quantize_kv
 from pxd.executors.mlx.repack import convert, format_of
 from pxd.executors.mlx.runner import MlxRunner
+from pxd.executors.mlx.shard_group import ShardGroup
+from pxd.executors.mlx.sharded_runner import MlxShardedRunner
+from pxd.executors.mlx.sharding import shard_layers
 from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import plan_split
 from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
@@ -74,6 +78,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
         mx.set_memory_limit(spec.memory_limit)
     if spec.working_bytes:
         mx.set_cache_limit(spec.working_bytes // 4)
+    group = ShardGroup(spec.shard) if spec.shard else None
     with explained(spec):
         stage, dtype = load_stage(
             Path(spec.path),
@@ -82,6 +87,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
             spec.end,
             progress,
             lambda needed: check_fits(needed, free_memory(), _advice()),
+            group,
         )
         images, encoder = _load_vision(spec, checkpoint, stage, dtype)
     batch_decodes = supports_batches(stage, dtype)
@@ -92,7 +98,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     cache_spec = _cache_spec(stage, dtype, spec, checkpoint.context, can_rollback)
     kv_cache = MlxKVCache(stage, dtype, cache_spec, limited=spec.kv_bytes > 0)
     mx.clear_cache()
-    return MlxRunner(
+    runner = MlxRunner if group is None else partial(MlxShardedRunner, group)
+    return runner(
         stage,
         dtype,
         kv_cache,
@@ -114,7 +121,7 @@ def _load_vision(
     config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
     try:
         images = ImageEffects(stage.model, range(spec.start, spec.end), vision, config, dtype)
-        if not stage.first:
+        if not stage.first or (spec.shard and spec.shard.rank):
             return images, None
         encoder = MlxVisionEncoder(config, images)
         encoder.assign(path, checkpoint)
@@ -168,16 +175,20 @@ def load_stage(
     end: int,
     progress: Progress,
     check_memory: Callable[[int], None] = lambda _: None,
+    group: ShardGroup | None = None,
 ) -> LoadedStage:
-    """Load layers [start, end). Raises `ExecutorError`, also for a range that is not allowed.
+    """Load layers [start, end), or a rank's shard of them. Raises `ExecutorError`, also for a range
+    that is not allowed.
 
     `check_memory` gets the number of bytes that the weights will take, before they are read.
     Whatever it raises is passed on.
     """
     # Garbage must not take memory during loading.
     gc.collect()
-    loading = _Loading(directory, checkpoint, start, end)
+    loading = _Loading(directory, checkpoint, start, end, group.own_rank if group else 0)
     model = loading.run()
+    if group is not None:
+        shard_layers(model, checkpoint, range(start, end), group)
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
     elif loading.mixed:
@@ -187,6 +198,8 @@ def load_stage(
     if isinstance(stage, PartialMlxStage):
         stage.tap()
         ends = stage_bytes(checkpoint, start, end) - sum(checkpoint.layer_bytes[start:end])
+        if not stage.last:
+            ends = checkpoint.embedding_bytes * stage.first
     if stage.last:
         stage.watch_norm()
     own = [layer.parameters() for layer in stage.own_layers]
@@ -194,12 +207,12 @@ def load_stage(
     total = sum(array.nbytes for array in arrays) or 1
     check_memory(ends + total)
     done = 0
-    # Converting a weight takes several times its size for a moment.
-    count = ARRAYS_AT_A_TIME if loading.other is None else 1
+    # Converting a weight, or reading it to cut a shard, takes several times its size for a moment.
+    count = ARRAYS_AT_A_TIME if loading.other is None and group is None else 1
     for begin in range(0, len(arrays), count):
-        group = arrays[begin : begin + count]
-        mx.eval(group)
-        done += sum(array.nbytes for array in group)
+        some = arrays[begin : begin + count]
+        mx.eval(some)
+        done += sum(array.nbytes for array in some)
         progress(0.99 * done / total)  # the model's ends are still to come
     _warm_up(stage, loading)
     mx.clear_cache()
@@ -220,8 +233,10 @@ class _Loading:
     absent: Collection[str] = ()  # tensors that the model has and the files lack
     mixed = False  # float16 beside bfloat16, as in copies of GGUF files; config.json then decides
 
-    def __init__(self, directory: Path, checkpoint: Checkpoint, start: int, end: int) -> None:
-        self.directory = directory
+    def __init__(
+        self, directory: Path, checkpoint: Checkpoint, start: int, end: int, rank: int = 0
+    ) -> None:
+        self.directory, self.rank = directory, rank
         self.checkpoint, self.start, self.end = checkpoint, start, end
         self.config = read_config(directory, tied=checkpoint.tied, yarn=checkpoint.yarn)
         self.other = format_of(self.config)
@@ -257,7 +272,7 @@ class _Loading:
         checkpoint, start, end = self.checkpoint, self.start, self.end
         self._layer_prefix = ""
         self._own_prefixes: tuple[str, ...] = ("",)
-        if end - start == checkpoint.layers:
+        if end - start == checkpoint.layers and not self.rank:
             self.stage = MlxStage(model, checkpoint.hidden_size or 0, vocab_size_of(trial))
         else:
             try:
@@ -267,7 +282,7 @@ class _Loading:
                     f"{checkpoint.architecture} cannot be split: {error}"
                 ) from error
             check_cuts(checkpoint, plan.splits, start, end)
-            self.stage = stage = PartialMlxStage(model, plan, start, end)
+            self.stage = stage = PartialMlxStage(model, plan, start, end, self.rank)
             self._layer_prefix = stage.layer_prefix
             self._own_prefixes = tuple(f"{self._layer_prefix}{i}." for i in range(start, end))
         self._hook(model)

@@ -63,6 +63,13 @@ class DecodeBatch:
         for request in newcomers:
             request.caches, request.batch = None, self
 
+    def reorder(self, members: list[RequestCaches]) -> None:
+        rows = mx.array([self.members.index(member) for member in members])
+        for cache in self.caches:
+            cache.filter(rows)
+            mx.eval(cache.state)
+        self.members = members
+
     def leave(self, leavers: Iterable[RequestCaches], *, keep_caches: bool) -> None:
         """Take requests out; with `keep_caches`, each keeps its row as its own caches."""
         leaving = {id(request) for request in leavers}

@@ -90,9 +90,7 @@ class MlxRunner:
     def _run(
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
-        passes = split_batch(batch, self._max_pairs, batch_decodes=self.batch_decodes)
-        if len(passes[-1]) > 1:
-            passes[-1:] = self._grouped(passes[-1])
+        passes = self._passes(batch)
         if batch.images is not None and self._images is not None and self.stage.first:
             inputs = self._images.without_placeholders(inputs, batch.images)
         outputs: list[mx.array] = []
@@ -145,6 +143,12 @@ class MlxRunner:
         return ForwardOutput(
             values, {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()}
         )
+
+    def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
+        passes = split_batch(batch, self._max_pairs, batch_decodes=self.batch_decodes)
+        if len(passes[-1]) > 1:
+            passes[-1:] = self._grouped(passes[-1])
+        return passes
 
     def _with_images(
         self, batch: ForwardBatch, chunks: list[RowChunk]

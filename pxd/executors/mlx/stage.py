@@ -119,9 +119,11 @@ class PartialMlxStage(MlxStage):
     shadow has the right length while holding one element per token.
     """
 
-    def __init__(self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int) -> None:
+    def __init__(
+        self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int, rank: int = 0
+    ) -> None:
         super().__init__(model, plan.hidden_size, plan.vocab_size)
-        self.first, self.last = start == 0, end == plan.layers
+        self.first, self.last = start == 0, end == plan.layers and not rank
         self._plan, self.start, self._end = plan, start, end
         found = find_layers(model)
         self.layer_prefix, self._layers = found.prefix, found.layers

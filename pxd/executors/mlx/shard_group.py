@@ -1,0 +1,88 @@
+"""Stands in for MLX's distributed group in a model that mlx-lm has sharded.
+
+mlx-lm's `shard()` cuts equal parts: it divides by `group.size()`, and multiplies by `group.rank()`.
+Its arithmetic holds for fractions, too. A rank with 3 of 8 units, after 5 of others, is rank 5/3 in
+a group of size 8/3.
+"""
+
+from collections.abc import Callable
+from fractions import Fraction
+from typing import Any
+
+import mlx.core as mx
+
+from pxd.wire import Shard
+
+AllSum = Callable[[mx.array], mx.array]
+
+
+class UnevenCut(ValueError):
+    """A share would end within a head, or within a group of quantised weights."""
+
+
+class _Ratio(float):
+    """A fraction that MLX takes for a float. Products and quotients with counts are exact."""
+
+    def __init__(self, exact: Fraction) -> None:
+        self.exact = exact
+        self.divided: list[int] = []
+        """The counts that have been divided by it."""
+
+    def __mul__(self, count: Any) -> int:
+        return _whole(count * self.exact)
+
+    __rmul__ = __mul__
+
+    def __add__(self, count: Any) -> "_Ratio":
+        return _Ratio(self.exact + count)
+
+    def __rfloordiv__(self, count: Any) -> int:
+        self.divided.append(count)
+        return _whole(count / self.exact)
+
+    def __rmod__(self, count: Any) -> int:
+        _whole(count / self.exact)
+        return 0
+
+    # One model skips its sharding if the size equals 1.
+    __eq__, __hash__ = object.__eq__, object.__hash__
+
+
+def _whole(number: Fraction) -> int:
+    if number.denominator != 1:
+        raise UnevenCut(f"it would hold {number} heads or groups of columns")
+    return number.numerator
+
+
+class ShardGroup:
+    """All that mlx-lm asks of a group. Without a `shard`, one rank holds everything."""
+
+    def __init__(self, shard: Shard | None = None) -> None:
+        rank, shares = (shard.rank, shard.shares) if shard else (0, (1,))
+        self.own_rank, self.ranks = rank, len(shares)
+        self._rank = _Ratio(Fraction(sum(shares[:rank]), shares[rank]))
+        self._size = _Ratio(Fraction(sum(shares), shares[rank]))
+        self.all_sum: AllSum | None = None
+        """Without it, the rank computes alone."""
+        mx.distributed.all_sum = _all_sum
+
+    def rank(self) -> _Ratio:
+        return self._rank
+
+    def size(self) -> _Ratio:
+        return self._size
+
+    def own_part(self, array: mx.array, axis: int) -> mx.array:
+        """The rank's slice along `axis` of any array. Raises `UnevenCut`."""
+        count = array.shape[axis] // self._size
+        start = self._rank * count
+        return array[(*[slice(None)] * (axis % array.ndim), slice(start, start + count))]
+
+
+_mlx_all_sum = mx.distributed.all_sum
+
+
+def _all_sum(x: mx.array, *, group: Any = None, stream: Any = None) -> mx.array:
+    if not isinstance(group, ShardGroup):
+        return _mlx_all_sum(x, group=group, stream=stream)
+    return x if group.all_sum is None else group.all_sum(x)

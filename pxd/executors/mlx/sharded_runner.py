@@ -1,0 +1,82 @@
+"""Runs batches on one rank of a group.
+
+A stage divides a batch into passes by its own memory and trials. Ranks must run the same passes, so
+they first agree on the smallest that any of them needs.
+"""
+
+import dataclasses
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.group.collective import Collective
+from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
+from pxd.executors.mlx.runner import MlxRunner
+from pxd.executors.mlx.shard_group import ShardGroup
+from pxd.executors.mlx.stage import Caches
+from pxd.executors.runner import ForwardBatch, ForwardOutput
+
+
+class MlxShardedRunner(MlxRunner):
+    """Implements `pxd.executors.group.collective.ShardedRunner`. On the other ranks of a last
+    stage, `config.last` is false, and `forward` returns hidden states."""
+
+    def __init__(self, group: ShardGroup, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._group = group
+        self._collective: Collective | None = None
+
+    def set_collective(self, collective: Collective | None) -> None:
+        self._collective = collective
+
+    def _run(
+        self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
+    ) -> ForwardOutput:
+        # Only here: the KV cache makes dry runs of the stage, each rank when it needs one.
+        self._group.all_sum = self._all_sum
+        try:
+            return super()._run(batch, inputs, before_pass)
+        finally:
+            self._group.all_sum = None
+
+    def _all_sum(self, own: mx.array) -> mx.array:
+        """Evaluates the graph so far: on a GPU, every all-reduce waits for the device."""
+        if self._collective is None:
+            return own
+        floats = np.ascontiguousarray(own.astype(mx.float32))
+        return mx.array(self._collective.all_reduce(floats)).astype(own.dtype)
+
+    def _all_gather(self, own: Sequence[int]) -> NDArray[np.float32]:
+        """All ranks' numbers, ``(ranks, len(own))``. Those beyond 2**24 are rounded."""
+        if self._collective is None:
+            return np.array([own], np.float32)
+        rows = np.zeros((self._group.ranks, len(own)), np.float32)
+        rows[self._group.own_rank] = own
+        return self._collective.all_reduce(rows)
+
+    def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
+        max_pairs = 0  # Short chunks are never split.
+        if any(row.count > MIN_TOKENS for row in batch.rows):
+            max_pairs = int(self._all_gather([self._max_pairs]).min())
+        # Only the rank that has `lm_head` knows which requests are pooled.
+        passes = split_batch(dataclasses.replace(batch, pooled=()), max_pairs, batch_decodes=True)
+        if len(decodes := passes[-1]) > 1:
+            together = [chunk for chunk in decodes if chunk.request not in batch.pooled]
+            groups = self._grouped(together) if self.batch_decodes and together else []
+            numbers = {chunk: number for number, group in enumerate(groups) for chunk in group}
+            own = [numbers.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
+            agreed = defaultdict(list)
+            for chunk, key in zip(decodes, self._all_gather(own).T.tolist(), strict=True):
+                agreed[tuple(key)].append(chunk)
+            passes[-1:] = agreed.values()
+        return passes
+
+    def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
+        """The order of a batch's rows would depend on when this rank last had to dissolve it."""
+        chunks = sorted(chunks, key=lambda chunk: chunk.request)
+        _, caches = self.kv_cache.batch_of([chunk.request for chunk in chunks], in_order=True)
+        return chunks, caches

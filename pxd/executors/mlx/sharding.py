@@ -1,0 +1,158 @@
+"""Narrows a model's layers to one rank's shard with mlx-lm's own `shard()`, and finds out by a dry
+run which shares that allows."""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import mlx.core as mx
+import mlx.nn as nn
+from mlx.nn.layers import distributed
+from mlx.utils import tree_flatten, tree_map
+from mlx_lm.models.minimax import ShardedRMSNorm
+
+from pxd.executors.mlx.hooks import add_hook
+from pxd.executors.mlx.layers import find_layers
+from pxd.executors.mlx.repack import format_of
+from pxd.executors.mlx.shard_group import ShardGroup, UnevenCut
+from pxd.executors.protocol import ModelRefused
+from pxd.models.config import Config
+from pxd.models.describe import Checkpoint
+from pxd.planning.model import Sharding
+from pxd.weights.quant_config import mlx_config
+from pxd.weights.quantized_weight import MLX_GROUP_SIZES
+
+CHECKED = frozenset(
+    {
+        "deepseek_v2", "deepseek_v3", "deepseek_v32", "exaone_moe", "glm4_moe", "glm4_moe_lite",
+        "glm_moe_dsa", "gpt_oss", "kimi_k25", "kimi_k3", "llama", "longcat_flash",
+        "longcat_flash_ngram", "minimax", "ministral3", "mistral4", "qwen2",
+        "qwen3", "qwen3_5", "qwen3_5_moe", "qwen3_moe", "smollm3", "step3p5",
+    }
+)  # fmt: skip
+"""The modules of mlx-lm whose shards compute what the whole model does (`test_mlx_shards.py`)."""
+
+
+def shard_layers(model: nn.Module, checkpoint: Checkpoint, own: range, group: ShardGroup) -> None:
+    """Narrow the `own` layers of a model whose weights are not read yet. Raises `ModelRefused`."""
+    try:
+        _shard(model, checkpoint, own, group, group.own_part)
+    except UnevenCut as error:
+        raise ModelRefused(f"{checkpoint.architecture} cannot have this share: {error}") from error
+    for layer in model.layers[own.start : own.stop]:
+        # A slice would keep the whole tensor in memory.
+        layer.update(tree_map(mx.contiguous, layer.parameters()))
+        for module in layer.modules():
+            if isinstance(module, ShardedRMSNorm):
+                add_hook(module, _uncompiled)
+
+
+def _uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
+    """A compiled function would keep the all-reduce of its first call, which was none."""
+    mx.disable_compile()
+    try:
+        return call(x)
+    finally:
+        mx.enable_compile()
+
+
+def describe_sharding(skeleton: nn.Module, checkpoint: Checkpoint, config: Config) -> Sharding:
+    """How the model can be divided. The `skeleton` is of no further use."""
+    group, group_sizes = ShardGroup(), _group_sizes(config)
+    counts = group.size().divided
+
+    def note_cut(array: mx.array, axis: int) -> mx.array:
+        if array.ndim > 1 and axis == -1:
+            # Weights are quantised in groups along their rows, if these have a length that fits.
+            columns = array.shape[-1]
+            counts.extend(columns // size for size in group_sizes if columns % size == 0)
+        return group.own_part(array, axis)
+
+    before = [tree_flatten(layer.parameters()) for layer in skeleton.layers]
+    try:
+        _shard(skeleton, checkpoint, range(checkpoint.layers), group, note_cut)
+    except ModelRefused as refusal:
+        return Sharding(refusal=str(refusal))
+    if (units := math.gcd(*counts)) < 2:
+        columns = "groups of quantised weights" if group_sizes else "MLP columns"
+        return Sharding(refusal=f"its KV heads and its {columns} have no common divisor")
+    layers = zip(before, skeleton.layers, checkpoint.layer_bytes, strict=True)
+    return Sharding(
+        units=units,
+        replicated_bytes=tuple(_replicated_bytes(*each) for each in layers),
+        replicated_kv=any("embed_q" in module for module in skeleton.modules()),
+    )
+
+
+def _replicated_bytes(before: Sequence[Any], layer: nn.Module, stored_bytes: int) -> int:
+    """What `shard()` has left of the parameters `before`, whose matrices may be quantised."""
+    kept = {id(array) for _, array in tree_flatten(layer.parameters())}
+    per_value = stored_bytes / sum(array.size for _, array in before)
+    sizes = (
+        array.size * per_value if array.ndim > 1 and name.endswith("weight") else array.nbytes
+        for name, array in before
+        if id(array) in kept
+    )
+    return min(round(sum(sizes)), stored_bytes)
+
+
+def _group_sizes(config: Config) -> set[int]:
+    """The sizes that groups of quantised weights may have once they are loaded."""
+    if isinstance(config.get("quantization"), dict):
+        return {size for _, _, size in mlx_config(config["quantization"]).packings.values()}
+    if (settings := config.get("quantization_config")) is None:
+        return set()
+    is_mx = format_of(config) is None or settings.get("quant_method") == "mxfp4"
+    return {32} if is_mx else {*MLX_GROUP_SIZES}
+
+
+def _shard(
+    model: nn.Module,
+    checkpoint: Checkpoint,
+    own: range,
+    group: ShardGroup,
+    cut: Callable[[mx.array, int], mx.array],
+) -> None:
+    owner = _language_model(model, checkpoint.architecture)
+    layers = find_layers(model).layers
+    every = list(layers)
+
+    def cutting(split: Any) -> Any:
+        def call(array: mx.array, parts: Any, axis: int = 0) -> Any:
+            if parts is group.size():
+                return {group.rank(): cut(array, axis)}
+            return split(array, parts, axis)
+
+        return call
+
+    with ExitStack() as undo:
+        undo.enter_context(_replaced(mx, "split", cutting(mx.split)))
+        undo.enter_context(_replaced(distributed, "_split", cutting(distributed._split)))
+        if hasattr(args := getattr(owner, "language_model", owner).args, "tie_word_embeddings"):
+            # Qwen3.5 would also divide `lm_head`, which only rank 0 has.
+            undo.enter_context(_replaced(args, "tie_word_embeddings", True))
+        undo.callback(layers.__setitem__, slice(None), every)
+        layers[:] = every[own.start : own.stop]
+        owner.shard(group)
+
+
+def _language_model(model: nn.Module, architecture: str) -> Any:
+    """The part of the model that has `shard()`. Raises `ModelRefused`."""
+    owner = model if hasattr(model, "shard") else getattr(model, "language_model", None)
+    if not hasattr(owner, "shard"):
+        raise ModelRefused(f"mlx-lm cannot shard {architecture} models")
+    modules = (kind.__module__.rpartition(".") for kind in type(owner).__mro__)
+    if next((name for at, _, name in modules if at == "mlx_lm.models"), "") not in CHECKED:
+        raise ModelRefused(f"shards of {architecture} models are not checked on MLX")
+    return owner
+
+
+@contextmanager
+def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
