@@ -369,10 +369,12 @@ class _Builder:
         held = Segment(
             size=stage.end - stage.start,
             name=self._name(node.id),
-            layers=layer_range(stage.start, stage.end),
+            layers=", ".join(
+                filter(None, (layer_range(stage.start, stage.end), shard_words(stage)))
+            ),
             hue=self._hues[node.id],
             state=_kind(stage.state),
-            words=", ".join(filter(None, (shard_words(stage), stage_state(stage.state, stage)))),
+            words=stage_state(stage.state, stage),
         )
         return [
             part

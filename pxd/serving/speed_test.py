@@ -6,8 +6,8 @@ nodes are idle. Noise only slows it down, so the best of several rounds counts.
 """
 
 import logging
+import math
 import secrets
-from collections import deque
 from itertools import pairwise
 from statistics import median_low
 
@@ -15,6 +15,8 @@ import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.p2p.network import NetworkError
+from pxd.planning.grouping.latency import KEEP_GAIN
+from pxd.planning.groups import has_group
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.pipeline.submission import Submission
@@ -24,14 +26,26 @@ from pxd.wire import SamplingParams
 log = logging.getLogger("pxd.serving.speedtest")
 
 PROMPT = tuple(range(16, 32))
-TOKENS, ROUNDS = 10, 3
+TOKENS, ROUNDS, MAX_ROUNDS = 10, 3, 8
 SAMPLING = SamplingParams(temperature=0.0, presence_penalty=0.01)
 """A request with a penalty gets no draft tokens."""
-POLL_S, PAUSE_S, TIMEOUT_S = 0.5, 1.0, 300.0
+POLL_S, TIMEOUT_S = 0.5, 300.0
+PAUSE_S, DOUBT_PAUSE_S = 1.0, 4.0
+"""Between the first `ROUNDS`, and between those that follow if these leave a doubt."""
 AGAIN_S = 30.0
 """A group is tested again after use, but only so often. So it must be slower for more than a
 minute before it counts as slower, unless its links have changed."""
 SLOWER, LINK_CHANGE = 1.1, 1.5
+
+
+def _is_enough(rounds: list[float], model: ModelPlan, pipeline: PipelinePlan) -> bool:
+    """Whether the two best rounds agree, and a group has gained. Else the machines may be busy."""
+    if not ROUNDS <= len(rounds) < MAX_ROUNDS:
+        return len(rounds) >= MAX_ROUNDS
+    best, second, *_ = sorted(rounds)
+    timings = model.grouping.timings if model.grouping and has_group(pipeline.chain) else ()
+    alone = (each.token_s for each in timings if each.token_s and not has_group(each.chain))
+    return second <= SLOWER * best and best * KEEP_GAIN <= min(alone, default=math.inf)
 
 
 class SpeedTest:
@@ -63,24 +77,25 @@ class SpeedTest:
         }
 
     async def _keep_testing(self, key: str) -> None:
-        rounds: deque[float] = deque(maxlen=ROUNDS)
-        due, tested_link_s, is_in_doubt = 0.0, 0.0, False
+        rounds: list[float] = []
+        due, tested_link_s, is_done, is_in_doubt = 0.0, 0.0, False, False
         while found := self._wanted().get(key):
             model, pipeline = found
             link_s = self._link_s(pipeline)
             if max(link_s, tested_link_s) > LINK_CHANGE * min(link_s, tested_link_s):
-                rounds.clear()
-                due, tested_link_s = 0.0, link_s
+                rounds, due, tested_link_s, is_done = [], 0.0, link_s, False
             is_idle = self._is_idle(pipeline)
             is_in_doubt |= not is_idle and any(stage.other_ranks for stage in pipeline.stages)
-            if is_idle and trio.current_time() >= due and (len(rounds) < ROUNDS or is_in_doubt):
+            if is_idle and trio.current_time() >= due and (not is_done or is_in_doubt):
                 async with self._turn:
                     seconds = await self._round(model.name, pipeline)
                 if seconds:
-                    rounds.append(seconds)
-                    is_in_doubt = len(rounds) == ROUNDS and seconds > SLOWER * min(rounds)
-                due = trio.current_time() + (AGAIN_S if len(rounds) == ROUNDS else PAUSE_S)
-            if len(rounds) == ROUNDS:
+                    rounds = [*(rounds[1 - ROUNDS :] if is_done else rounds), seconds]
+                    is_done = is_done or _is_enough(rounds, model, pipeline)
+                    is_in_doubt = is_done and seconds > SLOWER * min(rounds)
+                pause = PAUSE_S if len(rounds) < ROUNDS else DOUBT_PAUSE_S
+                due = trio.current_time() + (AGAIN_S if is_done else pause)
+            if is_done:
                 self._stages.publish_speed(key, min(rounds))
             await trio.sleep(POLL_S)
         self._stages.publish_speed(key, 0.0)

@@ -14,6 +14,7 @@ from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.estimate import estimate
 from pxd.planning.auto.problem import Problem
 from pxd.planning.context import AGENT_CONTEXT, context_of_chain, for_tokens
+from pxd.planning.fallbacks import holds_model
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
 from pxd.planning.grouping.goal import FIXED, TESTING, GroupingChoice, GroupingGoal
@@ -79,6 +80,9 @@ class _Chooser:
         # Every rank has an embedding and a process, so a group holds a little less.
         floor = max(tokens // 2, AGENT_CONTEXT) if tokens >= AGENT_CONTEXT else 0
         self._floor = max(floor or int(tokens * (1 - CONTEXT_GAIN)), self._settings.min_kv_tokens)
+        if not holds_model(plain.inputs):
+            # Layers that cannot be split may still be sharded.
+            self._context = max(tokens, self._settings.max_kv_tokens)
 
     def choose(self) -> GroupingChoice:
         goal, previous = self._goal, self._plain.previous

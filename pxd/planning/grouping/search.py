@@ -17,15 +17,17 @@ from pxd.planning.auto.estimate import stage_seconds
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import Budget, StageSizes, budget_of, group_budget
-from pxd.planning.groups import Group, work_of
+from pxd.planning.groups import Group, has_group, work_of
 from pxd.planning.links import HOP_S, Links
-from pxd.planning.model import Chain
+from pxd.planning.model import MAX_SIZE, Chain
 from pxd.planning.result import PlanInputs
 from pxd.wire import Shard
 
 BEAM_WIDTH = 16
 MAX_DEVICES = 32
 """Only so many of the fastest are tried."""
+MAX_STAGES = 8
+"""Longer pipelines are left to the planner for throughput."""
 FINALISTS, MAX_TRIES = 4, 12
 """How many pipelines of several stages are cut exactly, and how many may turn out not to fit."""
 ALL_ORDERS = 3
@@ -52,11 +54,16 @@ class LatencySearch:
         self._offers = {offer.id: offer for offer in inputs.offers}
         self._sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
         self._budgets = {o.id: budget_of(o, inputs.model, inputs.settings) for o in inputs.offers}
-        problem = Problem(inputs, self._links)
+        # A device that holds no whole layer may hold its share of one.
+        able = (
+            o for o in inputs.offers if self._budgets[o.id].total and self._budgets[o.id].layers
+        )
+        roomy = (replace(offer, memory=MAX_SIZE, max_layers=None) for offer in able)
+        problem = Problem(replace(inputs, offers=tuple(roomy)), self._links)
         sums, _ = problem.decode(1)
         rows = zip(problem.nodes, problem.kinds, strict=True)
         self.seconds = {node: float(sums[kind, -1]) for node, kind in rows}
-        """Of each offer that can hold anything, for a token of the whole model."""
+        """Of each offer that has any room, for a token of the whole model."""
 
     def problem(self, devices: Iterable[str], groups: Iterable[Group]) -> Problem:
         """The problem with only these offers, and with those of `groups` that they make up."""
@@ -82,7 +89,7 @@ class LatencySearch:
             else:
                 members = frozenset().union(*(each.devices for each in chosen))
                 chain, tries = _fastest_cut(self.problem(members, own)), tries + 1
-            if chain:
+            if chain and has_group(chain) == bool(groups):
                 found += 1
                 yield chain
             if found >= FINALISTS or tries >= MAX_TRIES:
@@ -116,7 +123,7 @@ def _covering_sets(holders: Sequence[_Holder]) -> list[tuple[_Holder, ...]]:
     # The least seconds of any pipeline that begins so, the part that is held, the next holder.
     beam: list[tuple[float, float, int, tuple[_Holder, ...]]] = [(0.0, 0.0, 0, ())]
     whole = []
-    while beam:
+    for _ in range(MAX_STAGES):
         longer = []
         for bound, held, following, chosen in beam:
             used = frozenset().union(*(each.devices for each in chosen))

@@ -16,6 +16,8 @@ from pxd.planning.links import GroupPath
 from pxd.planning.model import NodeOffer, Sharding
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.verify import mismatch, overcommitted
+from pxd.serving.status.view import model_views
+from pxd.views.groups import group_notes
 from tests.serving.plan.leader import GIB, Leader, Models, description
 
 ALONE_S = 0.4
@@ -111,6 +113,11 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_prefe
         grouping = leader.model().grouping
         assert grouping
         assert (grouping.gain, grouping.is_measured) == (1.48, True)
+        [view] = model_views(leader.plan, leader.cluster.members)
+        assert group_notes(view, lambda node, _: node) == [
+            "group of a 50% and b 50%; all-reduces take 100 µs over TLS",
+            "one answer is 1.48 times as fast as without a group (measured)",
+        ]
 
         leader.set_state("b", "dead")
         await trio.sleep(1.2)

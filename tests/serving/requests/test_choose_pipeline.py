@@ -361,3 +361,13 @@ def test_any_text_is_a_key() -> None:
 def test_where_the_key_ends_and_the_member_starts_counts() -> None:
     whole = [rendezvous(f"{i}1", ["x", "y"]) for i in range(20)]
     assert whole != [rendezvous(f"{i}", ["1x", "1y"])[1] for i in range(20)]
+
+
+@pytest.mark.parametrize("session", ["", "one", "two", "three"])
+def test_a_slower_pipeline_gets_requests_only_while_the_fastest_is_busy(session: str) -> None:
+    router, hints = Router(), RoutingHints(session=session)
+    candidates = [PipelineCandidate(id="p", is_slower=True), PipelineCandidate(id="q")]
+    for _ in range(3):
+        assert router.choose(candidates, hints, 0.0) == "q"
+        router.ended("q")
+    assert "p" in {router.choose(candidates, hints, 0.0) for _ in range(16)}

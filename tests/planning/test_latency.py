@@ -1,0 +1,110 @@
+"""Plans for one answer, against the formula of tensor parallelism and the devices' memory."""
+
+import random
+from itertools import combinations
+
+import pytest
+from msgspec.structs import replace
+
+from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.plan_memory import Claims, all_claims
+from pxd.cluster.plans import Epoch, ModelPlan, Plan
+from pxd.planning.context import settings_for
+from pxd.planning.grouping.goal import GroupingGoal
+from pxd.planning.grouping.latency import choose_fastest
+from pxd.planning.links import GroupPath, Link
+from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
+from pxd.planning.result import Basis, PlanInputs
+from pxd.serving.plan.divide_kv import divide_kv
+from pxd.serving.plan.several_models import PlanRequest, plan_beside
+from pxd.serving.plan.verify import mismatch
+from pxd.views.faster_cable import cable_gains
+
+GB = 10**9
+MODEL = ModelCost(
+    layer_bytes=(GB,) * 20,
+    embedding_bytes=GB,
+    lm_head_bytes=GB,
+    tied=False,
+    kv_bytes_per_token=(1024,) * 20,
+    splits=tuple(range(1, 20)),
+    hidden_size=2048,
+    context=4096,
+    shardings=(("", Sharding(units=8)),),
+)
+
+
+def offer(id: str, gb: float, bandwidth: float = 100.0, **more: object) -> NodeOffer:
+    return replace(NodeOffer(id, int(gb * GB), 10.0, bandwidth), **more)
+
+
+def inputs_of(*offers: NodeOffer, model: ModelCost = MODEL, p90: float = 1e-4) -> PlanInputs:
+    path, nodes = GroupPath(p90=p90, bandwidth=1.0), sorted({each.node for each in offers})
+    links = tuple(Link(a, b, 2 * p90, 1.0, path) for a, b in combinations(nodes, 2))
+    return PlanInputs(model=model, offers=offers, settings=settings_for(model), links=links)
+
+
+def holders(inputs: PlanInputs) -> set[str]:
+    choice = choose_fastest(Basis(inputs=inputs), GroupingGoal())
+    return {name for name, _, _ in choice.basis.previous[0]}
+
+
+@pytest.mark.parametrize("p90", [1e-4, 1e-3])
+def test_the_gain_of_a_pair_follows_the_formula(p90: float) -> None:
+    inputs = inputs_of(offer("a", 30), offer("b", 30), p90=p90)
+    alone, undivided = 0.21, 0.1
+    pair = alone * (undivided + (1 - undivided) / 2) + 2 * 20 * p90
+    gain = choose_fastest(Basis(inputs=inputs), GroupingGoal()).gain
+    assert gain == pytest.approx(alone / pair, rel=0.02)
+
+
+def test_a_group_that_gains_less_than_a_quarter_waits_for_a_faster_cable() -> None:
+    inputs = inputs_of(offer("a", 30), offer("b", 30), p90=1.5e-3)
+    assert holders(inputs) == {"a"}
+    gains = {each.cable: round(each.gain, 1) for each in cable_gains(inputs, GroupingGoal())}
+    assert gains["10 GbE"] == 1.8
+
+
+EQUAL = replace(MODEL, shardings=(("", Sharding(units=8, equal_only=True)),))
+GPUS = [offer(offer_id("box", n), 8, device=n) for n in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("inputs", "expected"),
+    [
+        (inputs_of(offer("a", 30, 300), offer("b", 30, 180)), {"a*5+b*3"}),
+        (inputs_of(offer("a", 30, 120), offer("b", 30, 70), model=EQUAL), {"a"}),
+        (inputs_of(offer("a", 30), offer("b", 30, software="other")), {"a"}),
+        (inputs_of(offer("a", 30), offer("b", 30, max_layers=4)), {"a"}),
+        (inputs_of(*GPUS), {"box*2+box#1*2+box#2*2+box#3*2"}),
+        (inputs_of(offer("a", 10), offer("b", 10), offer("c", 10, kind="cuda")), {"a*4+b*4", "c"}),
+        (inputs_of(offer("a", 14), offer("b", 14), model=replace(MODEL, splits=())), {"a*4+b*4"}),
+    ],
+)
+def test_who_holds_the_model(inputs: PlanInputs, expected: set[str]) -> None:
+    assert holders(inputs) == expected
+    choice = choose_fastest(Basis(inputs=inputs), GroupingGoal())
+    assert choice.basis.inputs.settings.min_kv_tokens == 4096
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_plans_fit_their_devices_and_pass_the_audit(seed: int) -> None:
+    draw = random.Random(seed)
+    sharding = Sharding(units=8, replicated_bytes=(GB // 50,) * 20, replicated_kv=seed % 2 == 0)
+    model = replace(MODEL, shardings=(("", sharding),), vision=VisionCost(GB, GB), context=1 << 16)
+    offers = [
+        offer(f"n{n}", draw.uniform(8, 22), draw.uniform(60, 120), ranks=1 + (seed > 5))
+        for n in range(draw.randint(3, 5))
+    ]
+    basis = Basis(inputs=inputs_of(*offers, model=model))
+    empty = ModelPlan(name="m", layers=20, context=model.context)
+    [made] = plan_beside([PlanRequest(empty, basis, grouping=GroupingGoal())], Claims())
+    usable = Claims({each.id: each.memory for each in offers})
+    [made] = divide_kv([made], usable, Claims())
+    assert any(stage.other_ranks for line in made.pipelines for stage in line.stages)
+    assert all_claims([made], whole_cache=True) <= usable
+    assert (mismatch(made), flaw(Plan(Epoch(1, "n0", 1), (made,)))) == ("", "")
+    backwards = replace(basis.inputs, offers=tuple(reversed(offers)))
+    request = PlanRequest(empty, Basis(inputs=backwards), grouping=GroupingGoal())
+    [again] = plan_beside([request], Claims())
+    assert [line.id for line in again.pipelines] == [line.id for line in made.pipelines]
