@@ -160,7 +160,7 @@ def test_a_plan_that_cannot_be_right_is_refused(
     path = make_torch_model("olmo2", tmp_path, num_hidden_layers=1)
     assert Backend("torch").describe(path).sharding.replicated_kv
     for plan, reason in (
-        (LlamaConfig.base_model_tp_plan, "does not shard olmo2"),
+        (LlamaConfig.base_model_tp_plan, "olmo2 is incomplete"),
         (None, "no plan"),
     ):
         monkeypatch.setattr("transformers.Olmo2Config.base_model_tp_plan", plan)

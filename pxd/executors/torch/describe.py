@@ -1,5 +1,6 @@
 """Describes a model for planning, from its files and a dry run without weights."""
 
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from pxd.executors.checkpoints import (
     splits_with_images,
     vision_to_run,
 )
-from pxd.executors.protocol import ExecutorError, ModelDescription, ModelRefused
+from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.executors.torch.host_experts import routed_experts
 from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.quantized_kv import packed_shapes
@@ -21,12 +22,14 @@ from pxd.executors.torch.recurrent import state_bytes
 from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.sharding import ShardingPlan
 from pxd.executors.torch.skeleton import make_skeleton, read_config
-from pxd.executors.torch.split import TorchSplitPlan, plan_stages
+from pxd.executors.torch.split import TorchSplitPlan, dry_run_each_kind, plan_stages
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
 from pxd.models.describe import Checkpoint
 from pxd.planning.model import MAX_REFUSAL, Sharding
 from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant, Shard
+
+log = logging.getLogger("pxd.executors.torch")
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -84,17 +87,20 @@ def _sharding(
         replicated.append(nbytes * kept // sum(sizes.values()))
     layout.narrow(skeleton)
     try:
-        narrow = plan_stages(skeleton, checkpoint)
-    except ExecutorError as error:
-        reason = f"transformers' plan does not shard {checkpoint.architecture}: {error.__cause__}"
-        return Sharding(refusal=reason[:MAX_REFUSAL])
+        narrow = dry_run_each_kind(skeleton, checkpoint.layers)
+    except (RuntimeError, ValueError, IndexError) as error:
+        log.info("the dry run of a shard failed: %s", error)
+        return Sharding(
+            refusal=f"transformers' plan to shard {checkpoint.architecture} is incomplete"
+        )
+    # If some layers divide theirs and others do not, plans count on more memory than is needed.
     return Sharding(
         units=plan.units,
         replicated_bytes=tuple(replicated),
-        replicated_kv=any(narrow.shapes[key] == shape for key, shape in whole.shapes.items()),
+        replicated_kv=any(whole.shapes[key] == shape for key, shape in narrow.shapes.items()),
         replicated_state=any(
-            narrow.states[key][name].shape == tensor.shape
-            for key, tensors in whole.states.items()
+            whole.states[key][name].shape == tensor.shape
+            for key, tensors in narrow.states.items()
             for name, tensor in tensors.items()
         ),
     )

@@ -8,6 +8,7 @@ that crosses a cut.
 
 import inspect
 import math
+from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -133,22 +134,15 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
     ]
     hooks = [layer.register_forward_hook(run.of_layer) for layer in layers]
     hooks += [module.register_forward_hook(run.of_end) for _, module in weighted]
-    tokens = torch.zeros(1, DRY_RUN_TOKENS, dtype=torch.long, device="meta")
-    positions = torch.arange(DRY_RUN_TOKENS, device="meta")[None]
     try:
-        # Some indexers select by a mask, whose values a dry run does not know.
-        all_selected = cast(Any, fx_config).patch(meta_nonzero_assume_all_nonzero=True)
-        with torch.enable_grad(), attention_backend(backend), all_selected:
-            logits = model(
-                input_ids=tokens, position_ids=positions, past_key_values=backend, use_cache=True
-            ).logits
+        logits = _dry_run(model, backend)
     finally:
         for hook in hooks:
             hook.remove()
     if run.called != list(layers):
         raise ValueError("its layers are not called once each and in order")
     hidden = run.hidden[0]
-    if hidden.shape[:2] != tokens.shape or any(
+    if hidden.shape[:2] != (1, DRY_RUN_TOKENS) or any(
         output.shape != hidden.shape for output in run.hidden
     ):
         raise ValueError("its layers do not all return the same kind of hidden state")
@@ -183,6 +177,39 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         states=backend.states,
         per_layer_size=per_layer_size,
     )
+
+
+def _dry_run(model: nn.Module, backend: UncachedAttention) -> Any:
+    tokens = torch.zeros(1, DRY_RUN_TOKENS, dtype=torch.long, device="meta")
+    positions = torch.arange(DRY_RUN_TOKENS, device="meta")[None]
+    # Some indexers select by a mask, whose values a dry run does not know.
+    all_selected = cast(Any, fx_config).patch(meta_nonzero_assume_all_nonzero=True)
+    with torch.enable_grad(), attention_backend(backend), all_selected:
+        return model(
+            input_ids=tokens, position_ids=positions, past_key_values=backend, use_cache=True
+        ).logits
+
+
+class _Finished(Exception):
+    """Ends a dry run early."""
+
+
+def dry_run_each_kind(model: nn.Module, count: int) -> UncachedAttention:
+    """Dry-run a skeleton again after `plan_split`, up to the first layer of each kind. Returns what
+    these layers store. Raises what the model raises."""
+
+    def finish(*_: Any) -> None:
+        raise _Finished
+
+    layers = find_layers(model, count)[1]
+    kinds = {
+        tuple((name, weight.shape) for name, weight in layer.named_parameters()): number
+        for number, layer in reversed([*enumerate(layers)])
+    }
+    with layers[max(kinds.values())].register_forward_hook(finish), suppress(_Finished):
+        _dry_run(model, backend := UncachedAttention())
+    _keep_windows_as_state(backend)
+    return backend
 
 
 def _keep_windows_as_state(backend: UncachedAttention) -> None:
