@@ -28,25 +28,27 @@ COLUMNS = (
     "speculation",
     "GGUF",
     "images",
+    "groups",
 )
 CELLS = {(True, True): "both", (True, False): "MLX", (False, True): "PyTorch", (False, False): "-"}
 
 
 def features(family: Family, path: Path, kind: str) -> list[bool]:
     """What an executor offers for a model, in the order of `COLUMNS`."""
-    splits = Backend(kind).describe(path).splits
+    description = Backend(kind).describe(path)
     pipeline = load(path, kind, 1)
     (info,) = pipeline.infos
     runner: Any = pipeline.engines[0].runner
     return [
         True,
-        bool(splits),
+        bool(description.splits),
         kind == "torch" or runner.batch_decodes,  # PyTorch has no other way to run a step
         info.prefix_cache,
         info.offload_slots > 0,
         info.can_rollback,
         family.gguf in ARCHITECTURES,
         family.architecture in vision_models.FAMILIES,  # which `image_matrix` tries on both
+        description.sharding.units > 1,
     ]
 
 

@@ -87,7 +87,7 @@ def test_ranks_hold_their_shares_and_add_biases_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[name for name, _ in CASES])
-@pytest.mark.extended("bits2]", "desc_act")
+@pytest.mark.extended("6 and 8 bits2]", "desc_act")
 def test_quantised_weights_are_cut_and_stay_as_small(number: int, tmp_path: Path) -> None:
     name, form = CASES[number]
     architecture = ("qwen3", "qwen3_moe")[number % 2]
@@ -98,6 +98,13 @@ def test_quantised_weights_are_cut_and_stay_as_small(number: int, tmp_path: Path
     error, group, alone = compare(path)
     assert error < 10 * TOLERANCE  # These weights are large.
     assert sum(map(layer_bytes, group.ranks)) < 1.1 * layer_bytes(alone)
+
+
+def test_attention_with_one_kv_head_is_replicated_and_not_summed(tmp_path: Path) -> None:
+    sizes = SIZES | {"num_key_value_heads": 1, "num_hidden_layers": 1}
+    path = quantize(make_torch_model("llama", tmp_path / "base", **sizes), FORMATS["AWQ"][0])
+    assert Backend("torch").describe(path).sharding.replicated_kv
+    assert compare(path)[0] < 10 * TOLERANCE
 
 
 @pytest.mark.parametrize("bits", [None, 4])

@@ -22,9 +22,9 @@ class AllReduce:
         modules = dict(model.named_modules())
         for name in filter(modules.__contains__, summed):  # without those of other stages
             parent = name.rpartition(".")[0]
-            layer = modules[parent.rpartition(".")[0]].forward
-            if hasattr(layer, "all_reduce"):  # a `KernelLayer`, whose module starts Numba
-                layer.all_reduce = self.of_array
+            layer, _, part = parent.rpartition(".")
+            if follow := getattr(modules[layer].forward, "follow", None):  # a `KernelLayer`
+                follow(part, self.of_array)
             else:
                 # These use the weight of their last projection, but do not call it.
                 fused = isinstance(modules[parent], FusedAttention | FusedMLP)

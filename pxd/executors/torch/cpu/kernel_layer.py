@@ -31,8 +31,12 @@ class KernelLayer:
             self._head_norms = [(self._queries, _norm(own.q_norm)), (self._keys, _norm(own.k_norm))]
         self._project, self._out = _linear(own.q_proj, own.k_proj, own.v_proj), _linear(own.o_proj)
         self._up, self._down = _linear(mlp.gate_proj, mlp.up_proj), _linear(mlp.down_proj)
-        self.all_reduce: Callable[[np.ndarray], np.ndarray] = lambda whole: whole
-        """In a group, it adds the other ranks' float32 ``(positions, hidden)``."""
+
+    def follow(self, part: str, then: Callable[[np.ndarray], np.ndarray]) -> None:
+        """Pass float32 outputs ``(positions, hidden)`` of `self_attn` or `mlp` through `then`."""
+        name = {"self_attn": "_out", "mlp": "_down"}[part]
+        own = getattr(self, name)
+        setattr(self, name, lambda inputs: then(own(inputs)))
 
     def __call__(
         self,
@@ -47,9 +51,8 @@ class KernelLayer:
         for some, norm in self._head_norms:
             heads[:, some] = norm(heads[:, some])
         rotate(heads, self._keys.stop, *_angles(*position_embeddings, self._head_dim))
-        attended = self._attend(heads, past_key_values).reshape(len(hidden), -1)
-        hidden = hidden + self.all_reduce(self._out(attended))
-        hidden += self.all_reduce(self._down(silu_and_mul(self._up(self._second_norm(hidden)))))
+        hidden = hidden + self._out(self._attend(heads, past_key_values).reshape(len(hidden), -1))
+        hidden += self._down(silu_and_mul(self._up(self._second_norm(hidden))))
         return torch.from_numpy(hidden[None])
 
     def _attend(self, heads: np.ndarray, rows: PagedAttention) -> Any:
