@@ -144,7 +144,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     hangs: Count = 0
     """How often it was killed because it stopped responding; included in `restarts`."""
     breaks: Count = 0
-    """Rank 0: how often its group broke, whichever rank or link was at fault."""
+    """Rank 0: how often its group broke, other than by its own executor's death."""
     out_of_memory: Count = 0
     """Steps that failed for lack of memory."""
     not_finite: Count = 0

@@ -65,8 +65,10 @@ def _stage_state(
 ) -> tuple[str, str, list[StageReport]]:
     """Return (state, reason if it is not ready, the reports of all ranks if it is)."""
     ranks = [_rank_state(stage, rank, pipeline, members, tested=tested) for rank in stage.ranks]
-    # Of ranks in the same state, rank 0 comes last: it may only be waiting for the others.
-    state, reason, _ = min(reversed(ranks), key=lambda each: _STATES.index(each[0]))
+    unready = [each for each in ranks[1:] if each[0] != "ready"]
+    if not unready or ranks[0][0] in (*_LOST, "failed"):
+        unready.append(ranks[0])  # Otherwise it may only be waiting for the others.
+    state, reason, _ = min(unready, key=lambda each: _STATES.index(each[0]))
     return state, reason, [report for *_, report in ranks if report and state == "ready"]
 
 

@@ -283,6 +283,9 @@ class FirstRank(_Rank):
                     await self._nack(self._latest, "executor-died", f"its group broke: {why}")
             else:
                 failures += 1
+                if self._has_joined and self.stage.collective != "tls":
+                    # All ranks load again, so only this tells the leader to try another collective.
+                    self.set(breaks=breaks + 1)
                 log.warning("the group of %s cannot be linked: %s", self._label(), why)
                 if trio.current_time() >= failing_since + FAILED_AFTER_S:
                     reason = f"its group cannot be linked: {why}"

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from pxd.chat.conversation import MessageImage
 from pxd.cluster.plans import PipelinePlan, RankPlan, StagePlan, pipeline_id
-from pxd.cluster.records import StageReport
+from pxd.cluster.records import StageReport, StageState
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.worker_process import WorkerExecutor
@@ -200,3 +200,23 @@ async def test_a_group_refuses_a_path_that_plans_must_not_use(
         assert f"its group cannot be linked: {why}" in readiness(pipeline, cluster.members).reason
         await cluster.kill("b")
         assert readiness(pipeline, cluster.members).lost
+
+
+@pytest.mark.parametrize(
+    ("first", "other", "state", "named"),
+    [
+        ("restarting", "loading", "loading", "b"),  # Requests wait for as long as that takes.
+        ("loading", "restarting", "restarting", "b"),
+        ("restarting", "ready", "restarting", "a"),
+        ("failed", "loading", "failed", "a"),
+    ],
+)
+def test_a_group_has_the_state_of_the_rank_that_it_waits_for(
+    first: StageState, other: StageState, state: str, named: str
+) -> None:
+    members = ServingCluster("a", "b").members
+    for member, own in zip(members.values(), (first, other), strict=True):
+        report = StageReport(model="m", pipeline="p", start=0, end=LAYERS, state=own)
+        member.record = replace(member.record, stages=(report,))
+    found = readiness(PipelinePlan("p", (pair("ab"),)), members)
+    assert (found.states, found.reason[0]) == ((state,), named)
