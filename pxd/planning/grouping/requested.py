@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
-from pxd.planning.grouping.goal import FIXED, GroupingChoice, GroupingGoal
+from pxd.planning.grouping.goal import FIXED, WAITING, GroupingChoice, GroupingGoal
 from pxd.planning.groups import Group, ranks_of
 from pxd.planning.model import NodeOffer
 from pxd.planning.replan import with_kept_context
@@ -40,8 +40,12 @@ def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     free = dict(asking)
     for group in filter(None, kept):
         _take(group, groups, free, goal)
+    # A node that returns would have the others drop what they load, while nothing answers.
+    is_loading = goal.waits == WAITING
     for alike in candidates.alike():
         for members in _sets([offer for offer in alike if offer.id in free], candidates):
+            if is_loading and len({offer.node for offer in members}) > 1:
+                continue
             if new := next(candidates.of(members), None):
                 _take(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
@@ -88,4 +92,6 @@ def _why_not(inputs: PlanInputs, goal: GroupingGoal, candidates: Candidates) -> 
         return f"the one that was tried failed: {goal.failures[-1].failure}"
     if count < ranks:
         return f"`--tp {ranks}` takes {ranks} devices that ask for it, and there are only {count}"
+    if goal.waits == WAITING:
+        return WAITING
     return candidates.why_unlinked(goal.name) or f"no {ranks} devices with `--tp {ranks}` are alike"

@@ -215,3 +215,17 @@ async def test_tp_forms_groups_at_once_and_falls_back_to_tls_and_then_to_none(
         await leader.follow(20)
         assert leader.holders == ["a", "b"]
         assert "no good" in leader.why
+
+
+async def test_a_rank_that_returns_does_not_prolong_the_recovery(clock: MockClock) -> None:
+    leader = Trials(a=8, b=8)
+    for name in "ab":
+        leader.record(name, tensor_parallel=2)
+    async with leader.running():
+        leader.set_state("b", "dead")
+        await trio.sleep(2)
+        leader.set_state("b", "alive")
+        await trio.sleep(5)
+        assert leader.holders[0] == "a"
+        await leader.follow(20)
+        assert leader.holders == ["a*4+b*4"]
