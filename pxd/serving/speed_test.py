@@ -32,9 +32,10 @@ SAMPLING = SamplingParams(temperature=0.0, presence_penalty=0.01)
 POLL_S, TIMEOUT_S = 0.5, 300.0
 PAUSE_S, DOUBT_PAUSE_S = 1.0, 4.0
 """Between the first `ROUNDS`, and between those that follow if these leave a doubt."""
-AGAIN_S = 30.0
+AGAIN_S, SELDOM_S = 30.0, 300.0
 """A group is tested again after use, but only so often. So it must be slower for more than a
-minute before it counts as slower, unless its links have changed."""
+minute before it counts as slower, unless its links have changed. Other pipelines are tested again
+seldom, in case the machines were busy before."""
 SLOWER, LINK_CHANGE = 1.1, 1.5
 
 
@@ -85,7 +86,8 @@ class SpeedTest:
             if max(link_s, tested_link_s) > LINK_CHANGE * min(link_s, tested_link_s):
                 rounds, due, tested_link_s, is_done = [], 0.0, link_s, False
             is_idle = self._is_idle(pipeline)
-            is_in_doubt |= not is_idle and any(stage.other_ranks for stage in pipeline.stages)
+            head = self._heads.reports().get(key)
+            is_in_doubt |= head is not None and head.running > 0
             if is_idle and trio.current_time() >= due and (not is_done or is_in_doubt):
                 async with self._turn:
                     seconds = await self._round(model.name, pipeline)
@@ -94,7 +96,8 @@ class SpeedTest:
                     is_done = is_done or _is_enough(rounds, model, pipeline)
                     is_in_doubt = is_done and seconds > SLOWER * min(rounds)
                 pause = PAUSE_S if len(rounds) < ROUNDS else DOUBT_PAUSE_S
-                due = trio.current_time() + (AGAIN_S if is_done else pause)
+                again = AGAIN_S if has_group(pipeline.chain) else SELDOM_S
+                due = trio.current_time() + (again if is_done else pause)
             if is_done:
                 self._stages.publish_speed(key, min(rounds))
             await trio.sleep(POLL_S)

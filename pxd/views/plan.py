@@ -120,7 +120,7 @@ class PlanView:
             yield Text("a faster cable would gain nothing (estimated)")
         is_assumed = dict(self._inputs.model.shardings).keys() == {""}
         if is_assumed and (cables or (choice and choice.gain)):
-            yield Padding.indent(Text(_ASSUMED, GREY), _INDENT)
+            yield Text(_ASSUMED, GREY)
 
     def _speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Words for the pipeline's heading, and lines to follow it."""

@@ -417,3 +417,24 @@ def test_a_context_on_a_small_node(tmp_path: Path, context: str, tokens: int) ->
     assert f"context of {tokens:,} tokens" in shown
     assert ("the model's own context is 8,192 tokens" in shown) == (tokens > 8192)
     assert re.search(r" \d+ of 896 MiB", shown)
+
+
+def test_a_plan_for_latency_has_a_group_or_names_the_cable_for_one(tmp_path: Path) -> None:
+    nodes = [{"id": "mac", "machine": "m4-pro-64", "count": 2}]
+
+    def planned(rtt_ms: float) -> Any:
+        file, rtt = tmp_path / "cluster.json", {"mac-1": {"mac-2": rtt_ms}}
+        width = {"mac-1": {"mac-2": 5}}
+        file.write_text(json.dumps({"nodes": nodes, "rtt_ms": rtt, "bandwidth_gbps": width}))
+        options = "--model", str(tmp_path / "config.json"), "--cluster", str(file)
+        return json.loads(pxd("plan", *options, "--prefer", "latency", "--json").stdout)
+
+    sizes = {"hidden_size": 8192, "intermediate_size": 28672, "vocab_size": 32000}
+    heads = {"num_attention_heads": 64, "num_key_value_heads": 8}
+    config = {"model_type": "llama", "num_hidden_layers": 16, **sizes, **heads}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    report = planned(5.0)
+    assert "would be slower" in report["why_no_group"]
+    assert report["cables"][-1]["ranks"] == ["mac-1", "mac-2"]
+    [[stage]] = planned(0.1)["pipelines"]
+    assert stage["ranks"] == [{"node": "mac-1", "share": 4}, {"node": "mac-2", "share": 4}]

@@ -265,5 +265,5 @@ class _Chooser:
         if gain >= self._needed(best, alone):
             return "prompts would take too long over this link; that takes a faster cable"
         link_ms = max(group.all_reduce_s for group in best.groups) * 1e3
-        verdict = "be slower" if gain < 1 else "gain too little"
+        verdict = "be slower" if round(gain, 1) < 1 else "gain too little"
         return f"with all-reduces of {link_ms:.2g} ms it would {verdict} ({gain:.1f} times as fast)"

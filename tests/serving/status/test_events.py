@@ -12,7 +12,7 @@ from pxd.cluster.records import LostAnswers
 from pxd.serving.status import events
 from pxd.serving.status.event_log import EventLog, read_history
 from pxd.serving.status.events import EventHistory
-from pxd.serving.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView
+from pxd.serving.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
 from pxd.views.events import event_sentence
 from tests.serving.views import view
 
@@ -195,3 +195,16 @@ async def test_a_damaged_file_and_a_full_disk_cost_nothing_else(
     assert path.read_bytes() == content
     await log.close()
     assert [each.kind for each in read_history(path)[0].events] == ["started", "met", "stopped"]
+
+
+def test_the_trial_of_a_group() -> None:
+    anna, alone, replace = Anna(), model("anna"), msgspec.structs.replace
+    anna.sees(BEN, alone)
+    ranks = [RankView(node=name, device=0, share=1) for name in ("anna", "ben")]
+    group = replace(alone, pipelines=[[replace(alone.pipelines[0][0], ranks=ranks)]])
+    assert anna.sees(BEN, group)[-1] == "m runs as a group on anna and ben"
+    assert anna.sees(BEN, replace(group, group_gain=1.5, group_gain_measured=True)) == [
+        "m is 1.50 times as fast with its group on anna and ben"
+    ]
+    back = replace(alone, why_no_group="it was slower")
+    assert anna.sees(BEN, back)[-1] == "m no longer has a group: it was slower"
