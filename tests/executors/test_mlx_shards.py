@@ -1,68 +1,20 @@
 """Shards on MLX against one node, in float32. `group_matrix.py` compares with transformers, too."""
 
-import copy
-from collections.abc import Callable
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.sharding import CHECKED
-from tests.executors.family_matrix import text
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from pxd.executors.protocol import ExecutorError
+from tests.executors.scheduled import ScheduledPipeline
+from tests.executors.shard_cases import TOLERANCE, logprobs, make_model
 from tests.executors.thread_group import load_groups
-from tests.tiny_configs import CONFIGS
 from tests.tiny_models import make_in_process
-
-TOLERANCE = 1e-4
-_WIDER = {
-    "num_attention_heads": 8,
-    "num_key_value_heads": 4,
-    "num_attention_groups": 4,
-    "linear_num_key_heads": 4,
-    "linear_num_value_heads": 8,
-    "num_heads": 8,
-    "index_n_heads": 16,
-}
-
-
-def widened(config: dict[str, Any]) -> dict[str, Any]:
-    """Give it four units, also if it is quantised in groups of 32."""
-    made = copy.deepcopy(config)
-    for name, value in config.items():
-        if isinstance(value, dict):
-            made[name] = widened(value)
-        elif name in _WIDER:
-            made[name] = _WIDER[name]
-        elif value and name.endswith(("intermediate_size", "ffn_hidden_size", "expert_dim")):
-            made[name] = 128
-    if made.get("model_type") == "qwen2":  # It has no setting for the size of heads.
-        made["hidden_size"] = 128
-    if "kv_lora_rank" in made:
-        made["num_key_value_heads"] = made["num_attention_heads"]
-    return made
-
-
-def make_model(family: str, path: Path, quantize: str = "") -> Path:
-    config = widened(CONFIGS[family])
-    return make_in_process(family, path, quantize=quantize, noise=0.1, config=config)
-
-
-def logprobs(pipeline: ScheduledPipeline, after_step: Callable[[], object] = list) -> np.ndarray:
-    """Those of the likeliest tokens: of a prompt in chunks, of a batch with a prefix hit, and with
-    draft tokens."""
-    prompt, known = text(0, BLOCK_TOKENS + 40), list[int]()
-    pipeline.start(lambda: Guesser(known), prefill_chunk=BLOCK_TOKENS // 2 + 5)
-    outputs = pipeline.run([prompt], 4)
-    outputs += pipeline.run([prompt[:-3], prompt[:3], prompt[:20]], 4, after_step=after_step)
-    assert outputs[1].cached == BLOCK_TOKENS
-    known += prompt + outputs[0].tokens
-    outputs += pipeline.run([prompt], 4, drafts=3)
-    assert any(row.num_samples > 1 for step in pipeline.steps for row in step.rows)
-    return np.array([[[logprob for _, logprob in top] for top in each.top] for each in outputs])
 
 
 @pytest.mark.parametrize("quantize", ["", "4"], ids=["plain", "quantized"])
@@ -75,3 +27,30 @@ def test_groups_compute_what_one_node_does(tmp_path: Path, family: str, quantize
     wanted = logprobs(ScheduledPipeline.load(path, (0, description.layers)))
     grouped = load_groups(path, (0, 3, description.layers), "mlx", [(2, 2), (1, 3)])
     assert np.abs(logprobs(grouped) - wanted).max() < TOLERANCE
+
+
+def test_ranks_that_would_split_batches_differently_run_the_same_passes(tmp_path: Path) -> None:
+    path = make_model("llama", tmp_path)
+    wanted = logprobs(ScheduledPipeline.load(path, (0, 6)))
+    grouped: Any = load_groups(path, (0, 6), "mlx", [(3, 1)])
+    runner = grouped.engines[0].ranks[1].runner
+    runner.batch_decodes, runner._max_pairs, runner._scratch_bytes = False, 1, 0
+    assert np.abs(logprobs(grouped) - wanted).max() < TOLERANCE
+
+
+def test_what_cannot_be_sharded_is_refused_by_name(tmp_path: Path) -> None:
+    gemma = make_in_process("gemma", tmp_path / "gemma")
+    assert describe(gemma).sharding.refusal == "mlx-lm cannot shard gemma models"
+    # Its MLP has three groups of columns, and its attention two KV heads.
+    llama = make_in_process("llama", tmp_path / "llama", quantize="4")
+    assert "groups of quantised weights" in describe(llama).sharding.refusal
+    with pytest.raises(ExecutorError, match="cannot have this share"):
+        load_groups(llama, (0, 6), "mlx", [(1, 1)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["minimax", "llama --stranger"])
+@pytest.mark.extended("[minimax]")
+def test_the_ring_adds_up_right_or_is_refused(options: str) -> None:
+    command = [sys.executable, "-m", "tests.executors.mlx_ring", *options.split()]
+    subprocess.run(command, check=True, timeout=200, cwd=Path(__file__).parents[2])

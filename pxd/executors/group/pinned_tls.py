@@ -18,14 +18,14 @@ def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
     if not peer.dialled:
         context.num_tickets = 0
     own = ssl.DER_cert_to_PEM_cert(spec.certificate).encode()
-    with _as_file(own) as certificate, _as_file(spec.key) as key:
+    with as_file(own) as certificate, as_file(spec.key) as key:
         context.load_cert_chain(certificate, key)
     return context
 
 
 @contextmanager
-def _as_file(data: bytes) -> Iterator[str]:
-    """The ssl module reads keys only from files. A pipe needs no place in the sandbox."""
+def as_file(data: bytes) -> Iterator[str]:
+    """For libraries that read only files. A pipe needs no place in the sandbox."""
     reading, writing = os.pipe()
     with open(reading, "rb"):
         with open(writing, "wb") as pipe:

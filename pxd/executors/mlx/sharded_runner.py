@@ -4,31 +4,35 @@ A stage divides a batch into passes by its own memory and trials. Ranks must run
 they first agree on the smallest that any of them needs.
 """
 
-import dataclasses
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.group.collective import Collective
+from pxd.executors.group.collective import Collective, Messenger
+from pxd.executors.mlx.distributed import MlxCollective
 from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.shard_group import ShardGroup
 from pxd.executors.mlx.stage import Caches
 from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.wire import CollectiveKind, LinkSpec
 
 
 class MlxShardedRunner(MlxRunner):
-    """Implements `pxd.executors.group.collective.ShardedRunner`. On the other ranks of a last
-    stage, `config.last` is false, and `forward` returns hidden states."""
+    """Implements `pxd.executors.group.collective.NativeCollectiveRunner`."""
 
     def __init__(self, group: ShardGroup, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._group = group
         self._collective: Collective | None = None
+
+    def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
+        return MlxCollective(kind, spec, link)
 
     def set_collective(self, collective: Collective | None) -> None:
         self._collective = collective
@@ -37,9 +41,11 @@ class MlxShardedRunner(MlxRunner):
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
         # Only here: the KV cache makes dry runs of the stage, each rank when it needs one.
-        self._group.all_sum = self._all_sum
+        lazy = self._collective if isinstance(self._collective, MlxCollective) else None
+        self._group.all_sum = lazy.all_sum if lazy else self._all_sum
         try:
-            return super()._run(batch, inputs, before_pass)
+            with lazy.evaluated() if lazy else nullcontext():
+                return super()._run(batch, inputs, before_pass)
         finally:
             self._group.all_sum = None
 
@@ -62,11 +68,9 @@ class MlxShardedRunner(MlxRunner):
         max_pairs = 0  # Short chunks are never split.
         if any(row.count > MIN_TOKENS for row in batch.rows):
             max_pairs = int(self._all_gather([self._max_pairs]).min())
-        # Only the rank that has `lm_head` knows which requests are pooled.
-        passes = split_batch(dataclasses.replace(batch, pooled=()), max_pairs, batch_decodes=True)
+        passes = split_batch(batch, max_pairs, batch_decodes=True)
         if len(decodes := passes[-1]) > 1:
-            together = [chunk for chunk in decodes if chunk.request not in batch.pooled]
-            groups = self._grouped(together) if self.batch_decodes and together else []
+            groups = self._grouped(decodes) if self.batch_decodes else []
             numbers = {chunk: number for number, group in enumerate(groups) for chunk in group}
             own = [numbers.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
             agreed = defaultdict(list)

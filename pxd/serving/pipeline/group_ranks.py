@@ -287,6 +287,9 @@ class FirstRank(_Rank):
                     # All ranks load again, so only this tells the leader to try another collective.
                     self.set(breaks=breaks + 1)
                 log.warning("the group of %s cannot be linked: %s", self._label(), why)
+                if self._has_joined and self.stage.collective != "tls":
+                    # The reload forgets `failures`. After a few breaks, the leader plans TLS.
+                    self.set(breaks=self.report.breaks + 1)
                 if trio.current_time() >= failing_since + FAILED_AFTER_S:
                     reason = f"its group cannot be linked: {why}"
                     self.set(state="failed", reason=reason[:MAX_REASON])
