@@ -16,10 +16,6 @@ from pxd.wire import Shard
 AllSum = Callable[[mx.array], mx.array]
 
 
-class UnevenCut(ValueError):
-    """A share would end within a head, or within a group of quantised weights."""
-
-
 class _Ratio(float):
     """A fraction that MLX takes for a float. Products and quotients with counts are exact."""
 
@@ -50,7 +46,7 @@ class _Ratio(float):
 
 def _whole(number: Fraction) -> int:
     if number.denominator != 1:
-        raise UnevenCut(f"it would hold {number} heads or groups of columns")
+        raise ValueError(f"it would hold {number} heads or groups of columns")
     return number.numerator
 
 
@@ -73,7 +69,7 @@ class ShardGroup:
         return self._size
 
     def own_part(self, array: mx.array, axis: int) -> mx.array:
-        """The rank's slice along `axis` of any array. Raises `UnevenCut`."""
+        """The rank's slice along `axis` of any array. Raises `ValueError`."""
         count = array.shape[axis] // self._size
         start = self._rank * count
         return array[(*[slice(None)] * (axis % array.ndim), slice(start, start + count))]

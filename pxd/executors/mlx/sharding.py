@@ -15,7 +15,7 @@ from mlx_lm.models.minimax import ShardedRMSNorm
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.layers import find_layers
 from pxd.executors.mlx.repack import format_of
-from pxd.executors.mlx.shard_group import ShardGroup, UnevenCut
+from pxd.executors.mlx.shard_group import ShardGroup
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import Checkpoint
@@ -38,7 +38,7 @@ def shard_layers(model: nn.Module, checkpoint: Checkpoint, own: range, group: Sh
     """Narrow the `own` layers of a model whose weights are not read yet. Raises `ModelRefused`."""
     try:
         _shard(model, checkpoint, own, group, group.own_part)
-    except UnevenCut as error:
+    except ValueError as error:
         raise ModelRefused(f"{checkpoint.architecture} cannot have this share: {error}") from error
     for layer in model.layers[own.start : own.stop]:
         # A slice would keep the whole tensor in memory.
