@@ -8,7 +8,6 @@ import multiprocessing
 import socket
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -82,15 +81,13 @@ def run_rank(spec: LinkSpec, sockets: list[socket.socket], models: list[Path]) -
     sys.exit(not right)
 
 
-def intrude(port: int, ranks: list[Any]) -> None:
-    """Connect whenever the port is open, and send on it, until the ranks have ended."""
-    with ExitStack() as connections:
-        while any(rank.is_alive() for rank in ranks):
-            with suppress(OSError):
-                connections.enter_context(socket.create_connection((HOST, port), 0.1)).send(
-                    b"x" * 99
-                )
-            time.sleep(0.002)
+def intrude(server: socket.socket, port: int, ranks: list[Any]) -> None:
+    """Take the ring's connection, which follows a trial, and connect to `port` in its place."""
+    server.settimeout(TIMEOUT_S)
+    with server, server.accept()[0], server.accept()[0]:
+        while ranks[0].is_alive():
+            with suppress(ConnectionRefusedError), socket.create_connection((HOST, port)):
+                ranks[0].join()
 
 
 def main() -> int:
@@ -102,7 +99,7 @@ def main() -> int:
     with ExitStack() as bound:
         servers = [bound.enter_context(socket.create_server((HOST, 0))) for _ in range(given.ranks)]
         ends = [LinkEnd(host=HOST, port=server.getsockname()[1]) for server in servers]
-    sockets = {}
+    stranger, sockets = socket.create_server((HOST, 0)), {}
     for rank in range(given.ranks):
         for other in range(rank):
             sockets[rank, other], sockets[other, rank] = socket.socketpair()
@@ -119,6 +116,9 @@ def main() -> int:
         ranks = []
         for rank, here in enumerate(ends):
             peers = [LinkPeer(n, here=here, there=end) for n, end in enumerate(ends) if n != rank]
+            if given.stranger and not rank:
+                diverted = LinkEnd(host=HOST, port=stranger.getsockname()[1])
+                peers[0] = LinkPeer(1, here=here, there=diverted)
             own = [sockets[rank, peer.rank] for peer in peers]
             arguments = LinkSpec(rank, b"", b"", tuple(peers)), own, models
             ranks.append(
@@ -128,7 +128,7 @@ def main() -> int:
             for each in own:
                 each.close()
         if given.stranger:
-            intrude(ends[-1].port, ranks)
+            intrude(stranger, ends[1].port, ranks)
         for each in ranks:
             each.join()
     return int(any(bool(each.exitcode) != given.stranger for each in ranks))

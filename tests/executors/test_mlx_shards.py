@@ -49,8 +49,17 @@ def test_what_cannot_be_sharded_is_refused_by_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["minimax", "llama --stranger"])
-@pytest.mark.extended("[minimax]")
-def test_the_ring_adds_up_right_or_is_refused(options: str) -> None:
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [("minimax", "shares (3, 1)"), ("llama --stranger", "a stranger has connected")],
+    ids=["right", "stranger"],
+)
+@pytest.mark.extended
+def test_the_ring_adds_up_right_or_is_refused(options: str, said: str) -> None:
     command = [sys.executable, "-m", "tests.executors.mlx_ring", *options.split()]
-    subprocess.run(command, check=True, timeout=200, cwd=Path(__file__).parents[2])
+    root = Path(__file__).parents[2]
+    done = subprocess.run(
+        command, check=False, timeout=200, cwd=root, capture_output=True, text=True
+    )
+    assert not done.returncode, done.stderr
+    assert said in done.stdout + done.stderr

@@ -28,7 +28,7 @@ CHECKED = frozenset(
         "deepseek_v2", "deepseek_v3", "deepseek_v32", "exaone_moe", "glm4_moe", "glm4_moe_lite",
         "glm_moe_dsa", "gpt_oss", "kimi_k25", "kimi_k3", "llama", "longcat_flash",
         "longcat_flash_ngram", "minimax", "ministral3", "mistral4", "qwen2",
-        "qwen3", "qwen3_5", "qwen3_5_moe", "qwen3_moe", "smollm3", "step3p5",
+        "qwen3", "qwen3_5", "qwen3_5_moe", "qwen3_moe", "step3p5",
     }
 )  # fmt: skip
 """The modules of mlx-lm whose shards compute what the whole model does (`test_mlx_shards.py`)."""
