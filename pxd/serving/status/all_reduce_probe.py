@@ -1,4 +1,4 @@
-"""Times all-reduces with other nodes, while a model prefers latency or when `pxd plan` asks.
+"""Times all-reduces with other nodes, for `--prefer latency`, `--tp` and `pxd plan`.
 
 Two nodes open a link just as the ranks of a group would, so they time the path that it would take.
 The one with the lesser id begins, and publishes the result.
@@ -75,7 +75,7 @@ class AllReduceProber:
     async def run(self) -> None:
         before: set[str] = set()
         while True:
-            changed, wanted = self._cluster.changed.event, self._latency_models()
+            changed, wanted = self._cluster.changed.event, self._models_for_groups()
             if wanted - before:
                 self._expire()
             before = wanted
@@ -114,10 +114,12 @@ class AllReduceProber:
         self._publish()
         return self._cluster.record.version
 
-    def _latency_models(self) -> set[str]:
+    def _models_for_groups(self) -> set[str]:
         cluster = self._cluster
         planned = cluster.plan.models if cluster.plan else ()
         names = {*cluster.choice.names, *(model.name for model in planned)}
+        if cluster.record.tensor_parallel > max(1, len(cluster.record.devices)):
+            return names  # Its groups span machines, and only a timed link is known to be trusted.
         return {name for name in names if cluster.options_of(name).prefer == "latency"}
 
     def _is_busy(self) -> bool:
