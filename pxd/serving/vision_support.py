@@ -19,10 +19,11 @@ def stages_without_images(model: ModelPlan, members: Members) -> str:
     if not states or any(state.takes_images or not state.ready for state in states):
         return ""
     reasons = {
-        _reason(members[stage.node].record.name, report)
+        _reason(members[rank.node].record.name, report)
         for pipeline in model.all_pipelines
         for stage in pipeline.stages
-        if (report := stage_report(members[stage.node].record, pipeline.id, stage.device))
+        for rank in stage.ranks
+        if (report := stage_report(members[rank.node].record, pipeline.id, rank.device))
         if not report.takes_images
     }
     return "; ".join(sorted(reasons))

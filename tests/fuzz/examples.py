@@ -6,6 +6,8 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
+from pxd.serving.pipeline.submission import Submission
+
 
 def example(kind: Any) -> Any:
     """In plain values, ready to be encoded."""
@@ -33,7 +35,7 @@ def _example(info: inspect.Type, depth: int) -> Any:
             telling = [kind for kind in kinds if not isinstance(kind, inspect.NoneType)]
             return _example(telling[0], depth) if depth < 6 else None
         case inspect.VarTupleType(item_type=item) | inspect.ListType(item_type=item):
-            count = max(info.min_length or 0, min(2, info.max_length or 2)) if depth < 6 else 0
+            count = max(info.min_length or 0, min(2, info.max_length or 2) if depth < 6 else 0)
             return [_example(item, depth + 1) for _ in range(count)]
         case inspect.TupleType(item_types=items):
             return [_example(item, depth + 1) for item in items]
@@ -65,6 +67,8 @@ def _example(info: inspect.Type, depth: int) -> Any:
 
 def _struct(info: inspect.StructType, depth: int) -> Any:
     fields = [(f.encode_name, _example(f.type, depth + 1)) for f in info.fields]
+    if info.cls is Submission:  # Its images must lie within its tokens.
+        fields.append(("images", [[0, 1, b"\x01" * 32]]))
     if info.array_like:
         tag = [] if info.tag is None else [info.tag]
         return [*tag, *(value for _, value in fields)]

@@ -78,7 +78,7 @@ def candidates_of(
         first = head_report(pipeline, members) if ready else None
         degraded = ready and (
             is_stalled(pipeline, members)
-            or any(members[stage.node].state != "alive" for stage in pipeline.stages)
+            or any(members[node].state != "alive" for node in pipeline.nodes)
         )
         candidate = PipelineCandidate(
             id=pipeline.id,
