@@ -7,6 +7,10 @@ import msgspec
 from msgspec import inspect
 
 from pxd.serving.pipeline.submission import Submission
+from pxd.wire import Shard
+
+_DEPENDENT = {(Submission, "images"): [[0, 1, b"\x01" * 32]], (Shard, "shares"): [1, 1]}
+"""Fields that must fit other fields, which their types cannot say."""
 
 
 def example(kind: Any) -> Any:
@@ -67,8 +71,7 @@ def _example(info: inspect.Type, depth: int) -> Any:
 
 def _struct(info: inspect.StructType, depth: int) -> Any:
     fields = [(f.encode_name, _example(f.type, depth + 1)) for f in info.fields]
-    if info.cls is Submission:  # Its images must lie within its tokens.
-        fields.append(("images", [[0, 1, b"\x01" * 32]]))
+    fields = [(name, _DEPENDENT.get((info.cls, name), value)) for name, value in fields]
     if info.array_like:
         tag = [] if info.tag is None else [info.tag]
         return [*tag, *(value for _, value in fields)]
