@@ -20,7 +20,6 @@ from pxd.wire import Buffer
 CHUNK = 256 * 1024
 RECORD = 16 * 1024
 """The maximum bytes in a TLS record. Parts that fit into one are encrypted together."""
-KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 
 @functools.cache
@@ -81,10 +80,7 @@ class TlsStream:
         self._unsent = memoryview(b"")
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         transport.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        transport.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE.items():
-            if hasattr(socket, name):
-                transport.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        tcp.keep_alive(transport, idle_s=10, interval_s=3, probes=3)
 
     async def handshake(self) -> bytes:
         """Returns the peer's certificate (DER). Raises `ssl.SSLError` or `StreamClosed`."""

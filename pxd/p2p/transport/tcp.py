@@ -132,3 +132,15 @@ async def listen_beside(host: str, port: int) -> list[trio.SocketListener]:
         except OSError as error:
             log.debug("the port after the listen port is taken: %s", error)
     return await listen(host, 0)
+
+
+def keep_alive(
+    connection: socket.socket | trio.SocketStream, *, idle_s: int, interval_s: int, probes: int
+) -> None:
+    """Have the kernel probe an idle connection, and end it after so many unanswered `probes`."""
+    # The first option is Linux's name for the idle time, the second that of macOS.
+    options = {"TCP_KEEPIDLE": idle_s, "TCP_KEEPALIVE": idle_s}
+    for name, value in (options | {"TCP_KEEPINTVL": interval_s, "TCP_KEEPCNT": probes}).items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -6,25 +6,18 @@ daemons keep an idle connection on the same path, whose TCP keepalive probes the
 """
 
 import socket
-import sys
 from contextlib import suppress
 
 import trio
 
-PROBE_EVERY_S, PROBES = 1, 4
+from pxd.p2p.transport.tcp import keep_alive
 
-if sys.platform == "darwin":
-    _IDLE = socket.TCP_KEEPALIVE
-else:
-    _IDLE = socket.TCP_KEEPIDLE
+PROBE_EVERY_S, PROBES = 1, 4
 
 
 async def wait_until_cut(connection: socket.socket) -> None:
     """Return when the other end of an idle connection is closed, sends, or no longer answers."""
     with suppress(OSError):  # It has ended already.
         if connection.family != socket.AF_UNIX:
-            connection.setsockopt(socket.IPPROTO_TCP, _IDLE, PROBE_EVERY_S)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY_S)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            keep_alive(connection, idle_s=PROBE_EVERY_S, interval_s=PROBE_EVERY_S, probes=PROBES)
         await trio.lowlevel.wait_readable(connection)
