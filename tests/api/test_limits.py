@@ -34,7 +34,7 @@ UNNOTICED = {
         "MAX_OFFLOADED_BLOCKS",
         "MAX_EVICTED",
     ),
-    *("MAX_WEIGHTS_BYTES", "MAX_CAUTION", "MAX_REASON", "MAX_COUNT", "MAX_NAME"),
+    *("MAX_WEIGHTS_BYTES", "MAX_CAUTION", "MAX_RANKS", "MAX_COUNT", "MAX_NAME"),
     # They choose a pipeline, or when to try another.
     *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
     "SUBMIT_TIMEOUT_S",

@@ -35,10 +35,14 @@ def test_a_description_holds_for_both_executors() -> None:
     sglang = replace(description(3), kv_bytes_per_token=(6, 6, 6), splits=())
     sglang = replace(sglang, layer_bytes=(2 * GIB,) * 3)
     both = combine({"sglang": sglang, "torch": torch})
+    assert dict(both.shardings) == {"sglang": sglang.sharding, "torch": torch.sharding}
+    both = replace(both, shardings=())
     assert both == replace(torch, kv_bytes_per_token=(6, 6, 9), layer_bytes=sglang.layer_bytes)
     for refusing, other in (("sglang", torch), ("torch", sglang)):
         found = combine({"sglang": sglang, "torch": torch, refusing: NO})
-        assert found == replace(other, refusals=(ExecutorRefusal(refusing, "no such layers"),))
+        assert dict(found.shardings).keys() == {"sglang", "torch"} - {refusing}
+        refusals = (ExecutorRefusal(refusing, "no such layers"),)
+        assert found == replace(other, refusals=refusals, shardings=found.shardings)
     with pytest.raises(ExecutorError, match="no such layers"):
         combine({"sglang": ExecutorError("another reason"), "torch": NO})
 

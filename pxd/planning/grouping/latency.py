@@ -16,10 +16,11 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.context import AGENT_CONTEXT, context_of_chain, for_tokens
 from pxd.planning.fallbacks import holds_model
 from pxd.planning.fixed_layers import has_fixed
+from pxd.planning.grouping.calibration import calibrated
 from pxd.planning.grouping.candidates import Candidates
 from pxd.planning.grouping.goal import FIXED, TESTING, GroupingChoice, GroupingGoal
 from pxd.planning.grouping.search import LatencySearch, token_seconds
-from pxd.planning.grouping.timings import PipelineTiming, calibrated, layout_of
+from pxd.planning.grouping.timings import PipelineTiming, layout_of
 from pxd.planning.groups import Group, devices_of, has_group, ranks_of
 from pxd.planning.model import Chain
 from pxd.planning.replan import CONTEXT_GAIN, INSERT_GAIN, is_served, with_kept_context
