@@ -14,7 +14,7 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from pxd.cluster.plans import DRAFT_PREFIX
+from pxd.cluster.plans import DRAFT_PREFIX, SPARE_PREFIX
 from scripts.benchmarks import report
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.delay import Switch, switch
@@ -169,12 +169,12 @@ class _Run:
 
 
 def _stages(served: Cluster) -> Stages:
-    """The reports of all stages and ranks but a draft model's."""
+    """The reports of all stages and ranks but spares and a draft model's."""
     return [
         stage | {"node": node["id"]}
         for node in served.nodes[0].status()["nodes"]
         for stage in node["stages"]
-        if not stage["pipeline"].startswith(DRAFT_PREFIX)
+        if not stage["pipeline"].startswith((DRAFT_PREFIX, SPARE_PREFIX))
     ]
 
 
