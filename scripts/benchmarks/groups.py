@@ -183,7 +183,7 @@ def _layout(stages: Stages) -> set[tuple[str, str, str]]:
 
 
 def _are_ready(stages: Stages) -> bool:
-    return {stage["state"] for stage in stages} == {"ready"}
+    return {(stage["state"], stage["untested"]) for stage in stages} == {("ready", False)}
 
 
 def _are_grouped(stages: Stages) -> bool:
