@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import cast
 
 from pxd.engine.blocks import blocks_for
-from pxd.engine.sampling import SamplingState
 from pxd.executors.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.cache_budget import CacheBudget
@@ -49,7 +48,7 @@ from pxd.executors.step_checks import (
 from pxd.executors.step_errors import code_of
 from pxd.executors.step_size import max_step_samples, max_step_tokens
 from pxd.units import layer_range
-from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, NewRequest, Row, Step, Tensor
+from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
@@ -319,7 +318,7 @@ class Engine:
             self._offloader.store(step, step.store)
         runner.kv_cache.open(step)
         for new_request in step.new_requests:
-            sampling = self._open_sampling(runner, new_request)
+            sampling = self._sampler.open(new_request) if runner.config.last else None
             self._requests[new_request.request] = RequestState.of(new_request, sampling)
         self._checkpoints.open(step)
         if self._offloader is not None and step.load is not None:
@@ -329,9 +328,6 @@ class Engine:
             if row.position < self._requests[row.request].seq_len:
                 self._roll_back(runner, row.request, row.position, replay)
                 self._requests[row.request].seq_len = row.position
-
-    def _open_sampling(self, runner: ModelRunner, request: NewRequest) -> SamplingState | None:
-        return self._sampler.open(request) if runner.config.last else None
 
     def _roll_back(
         self, runner: ModelRunner, request: int, length: int, replay: Replay | None
