@@ -44,6 +44,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     defaults: RequestDefaults = RequestDefaults()
     infill_eos: tuple[int, ...] = ()
     """The ids that end a fill-in-the-middle completion; empty if the model cannot fill in."""
+    has_chat_template: bool = True
 
     @property
     def message_ends(self) -> tuple[int, ...]:

@@ -124,6 +124,8 @@ class ChatTokenizer:
             tuple(token for token, each in added.items() if each.special),
             *more,
         )
+        if self._is_plain:
+            self.vocabulary = msgspec.structs.replace(self.vocabulary, has_chat_template=False)
         self._infill = InfillEncoder(tokenizer, infill, self.vocabulary.piece) if infill else None
         if self._infill:
             ends = tuple(dict.fromkeys((*eos, *self._infill.ends)))

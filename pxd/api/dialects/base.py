@@ -1,6 +1,7 @@
 """Defines what a dialect supplies: a parser for requests and a formatter for responses."""
 
 import secrets
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -68,10 +69,13 @@ class Choice:
         """Whether it has recovered from a failure since the previous delta."""
         self.load_s = 0.0
         """How long it has waited for its model to be loaded."""
+        self.first_ns = 0
+        """When its first delta came, by `time.monotonic_ns`; 0 until then."""
         self._recoveries = 0
 
     def add(self, delta: Delta, source: RequestStream) -> None:
         """Add the next delta, except its log probabilities, and what `source` knows by now."""
+        self.first_ns = self.first_ns or time.monotonic_ns()
         self.cached_tokens, self.embedding = source.cached_tokens, source.embedding
         self.prompt_logprobs = source.prompt_logprobs
         self.recovered = source.recoveries > self._recoveries

@@ -206,6 +206,9 @@ class ModelRoutes:
             "capabilities": model.capabilities,
             "state": model.state,
         }
+        if "insert" in model.capabilities:
+            # Editors such as Continue look for `.Suffix` here, and not at the capabilities.
+            content["template"] = "{{ .Prompt }}{{ .Suffix }}"
         return json_response(content)
 
     async def copy(self, request: Request) -> Response:

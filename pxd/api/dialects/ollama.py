@@ -36,6 +36,7 @@ VERSION = "0.13.5"
 """The release of Ollama whose API this is; clients ask for it."""
 
 _IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,9}))?\]")
+_BARE_TEMPLATE = re.compile(r"\{\{ *\.Prompt *\}\}")
 Images = Annotated[list[EncodedFile], Meta(max_length=MAX_MESSAGES)] | None
 
 
@@ -119,6 +120,8 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
 class OllamaChatRequest(OllamaRequest, kw_only=True):
     messages: Annotated[list[OllamaMessage], Meta(max_length=MAX_MESSAGES)] | None = None
     tools: Annotated[list[FunctionTool], Meta(max_length=MAX_TOOLS)] | None = None
+    truncate: bool | None = None
+    """Ollama's default is true, but pxd drops no message unasked."""
 
 
 class OllamaGenerateRequest(OllamaRequest, kw_only=True):
@@ -126,6 +129,7 @@ class OllamaGenerateRequest(OllamaRequest, kw_only=True):
     suffix: str | None = None
     system: str | None = None
     raw: bool | None = None
+    template: str | None = None
     images: Images = None
 
 
@@ -155,26 +159,34 @@ def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
     if not chat:
         return _load(request, _chat_part)
     tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
-    return request.parsed(tuple(chat), tools=tools), OllamaFormatter(_chat_part)
+    parsed = request.parsed(tuple(chat), tools=tools, drops_oldest=bool(request.truncate))
+    return parsed, OllamaFormatter(_chat_part)
 
 
 def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
     """Raises `InvalidRequest`."""
     request = decode_body(body, OllamaGenerateRequest)
-    if request.images and (request.raw or request.suffix):
-        raise refused("images", "they need the chat template, which `raw` and `suffix` leave out")
+    if request.template and not _BARE_TEMPLATE.fullmatch(request.template):
+        why = "pxd takes only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
+        raise refused("template", why)
+    raw = request.raw or request.template
+    if request.images and (raw or request.suffix):
+        why = "they need the chat template, which `raw`, `template` and `suffix` leave out"
+        raise refused("images", why)
     if request.suffix:
-        if request.raw or request.system:
-            raise refused("suffix", "it goes with neither `raw` nor `system`")
+        if raw or request.system:
+            raise refused("suffix", "it goes with none of `raw`, `template` and `system`")
         parsed = request.parsed(request.prompt or "", suffix=request.suffix)
         return parsed, OllamaFormatter(_text_part)
     if not request.prompt and not request.images:
         return _load(request, _text_part)
-    if request.raw and request.system:
+    if raw and request.system:
         raise refused("system", "a raw prompt has no template to put it into; write it there")
     system = (Message("system", request.system),) if request.system else ()
     chat = (*system, _with_images(Message("user", request.prompt or ""), request.images, "images"))
-    return request.parsed(request.prompt if request.raw else chat), OllamaFormatter(_text_part)
+    is_text = not request.system and not request.images
+    parsed = request.parsed(request.prompt if raw else chat, raw_for_base_model=is_text)
+    return parsed, OllamaFormatter(_text_part)
 
 
 def _with_images(message: Message, files: Images, param: str, first: int = 0) -> Message:
@@ -241,7 +253,6 @@ class OllamaFormatter(ResponseFormatter):
     def __init__(self, part: Any) -> None:
         self._part = part
         self._began = time.monotonic_ns()
-        self._first = 0
         self._last = Delta("", 0)
 
     def _line(self, choice: Choice, new: Delta | Choice, *calls: ToolCall) -> dict[str, Any]:
@@ -253,7 +264,7 @@ class OllamaFormatter(ResponseFormatter):
     def _statistics(self, choice: Choice) -> dict[str, Any]:
         """Durations in nanoseconds."""
         now = time.monotonic_ns()
-        first, load = self._first or now, int(choice.load_s * 1e9)
+        first, load = choice.first_ns or now, int(choice.load_s * 1e9)
         return {
             "done_reason": "length" if choice.finish == "length" else "stop",
             "total_duration": now - self._began,
@@ -269,7 +280,6 @@ class OllamaFormatter(ResponseFormatter):
         return self._line(choice, choice, *choice.calls) | self._statistics(choice)
 
     def piece(self, choice: Choice, delta: Delta, /) -> bytes:
-        self._first = self._first or time.monotonic_ns()
         if choice.finish:
             self._last = delta
         if choice.finish or not (delta.text or delta.reasoning):

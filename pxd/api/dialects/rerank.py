@@ -22,7 +22,7 @@ class RerankText(msgspec.Struct):
     text: str
 
 
-Documents = Annotated[list[str | RerankText], Meta(min_length=1, max_length=MAX_CHOICES)]
+Documents = Annotated[list[str | RerankText], Meta(max_length=MAX_CHOICES)]
 
 
 class RerankRequest(TruncationFields, kw_only=True):
@@ -55,8 +55,8 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
     """Cohere's second version truncates unasked. Raises `InvalidRequest`."""
     request = decode_body(body, RerankRequest)
     documents = [_text(each) for each in request.documents or request.texts or ()]
-    if not documents:
-        raise InvalidRequest("documents: send at least one", param="documents")
+    if request.documents is None and request.texts is None:
+        raise InvalidRequest("documents: send a list of texts", param="documents")
     if request.rank_fields not in (None, [], ["text"]):
         raise refused("rank_fields", "pxd ranks documents only by their `text`")
     if request.max_chunks_per_doc not in (None, 1):
@@ -74,11 +74,12 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
         user=request.user or "",
         keep_alive=request.keep_alive_s(),
         # The query is tokenised again with each document.
-        referenced_bytes=len(query) * (len(documents) - 1),
+        referenced_bytes=len(query) * len(documents[1:]),
     )
     echoed = documents if request.return_documents or request.return_text else None
     top_n = request.top_n or request.top_k or None
-    return parsed, RerankFormatter(top_n, echoed, as_list=request.documents is None)
+    as_list = request.documents is None
+    return parsed, RerankFormatter(request.model or "", top_n, echoed, as_list=as_list)
 
 
 def _text(given: str | RerankText) -> str:
@@ -86,9 +87,11 @@ def _text(given: str | RerankText) -> str:
 
 
 class RerankFormatter(ResponseFormatter):
-    def __init__(self, top_n: int | None, documents: list[str] | None, *, as_list: bool) -> None:
+    def __init__(
+        self, model: str, top_n: int | None, documents: list[str] | None, *, as_list: bool
+    ) -> None:
         """`documents` are repeated in the results. `as_list` is Text Embeddings Inference's."""
-        self._top_n, self._documents, self._as_list = top_n, documents, as_list
+        self._model, self._top_n, self._documents, self._as_list = model, top_n, documents, as_list
 
     def whole(self, choices: Sequence[Choice]) -> Any:
         best = sorted(choices, key=lambda choice: -choice.embedding[0])[: self._top_n]
@@ -96,10 +99,11 @@ class RerankFormatter(ResponseFormatter):
         if self._as_list:
             return results
         tokens = sum(choice.prompt_tokens for choice in choices)
+        first = choices[0] if choices else Choice(0, self._model)
         return {
-            "id": f"rerank-{choices[0].id}",
+            "id": f"rerank-{first.id}",
             "object": "list",
-            "model": choices[0].model,
+            "model": first.model,
             "results": results,
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
             "meta": {"tokens": {"input_tokens": tokens}},

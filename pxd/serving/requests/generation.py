@@ -133,6 +133,10 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     template_options: dict[str, Any] = {}
     suffix: str = ""
     """If it is not empty, the output fills the gap between the prompt, which is a text, and it."""
+    raw_for_base_model: bool = False
+    """Whether a model without a chat template gets only the text of the chat's last message."""
+    drops_oldest: bool = False
+    """Whether a chat that exceeds the context loses its oldest messages, or is refused."""
     ignore_eos: bool = False
     score_prompt: bool = False
     """Whether to compute the log probabilities of the prompt's tokens, too."""

@@ -48,6 +48,7 @@ from pxd.serving.requests.omitted_images import images_of, omit, omit_all
 from pxd.serving.requests.output_validation import Validation
 from pxd.serving.requests.recovery import PIPELINE_WAIT_S, RequestStream
 from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults, with_settings
+from pxd.serving.requests.truncated_chat import encode_newest
 from pxd.serving.requests.unresponsive_nodes import Failover
 from pxd.serving.vision_support import cannot_see, why_no_images
 from pxd.wire import (
@@ -69,7 +70,7 @@ class ChatIngress:
     """Accepts the requests of this node's clients.
 
     `generate` either raises a `RequestError`, or returns a stream that a head has accepted. A
-    prompt is never truncated, and a constraint is enforced or refused.
+    prompt is never truncated unasked, and a constraint is enforced or refused.
     """
 
     def __init__(
@@ -179,6 +180,8 @@ class ChatIngress:
         planned = await self._find(model, request)
         chat = await self._tokenizer(planned)
         settings = self.cluster.model_settings.of(planned.name)
+        if generation.raw_for_base_model and not chat.vocabulary.has_chat_template:
+            prompt = messages[-1].content if (messages := as_chat(prompt)) else prompt
         prompt, generation = with_settings(prompt, generation, settings)
         check_task(planned.name, chat.vocabulary.embedding.task, task_asked(prompt, generation))
         prompt = self._visible(planned, prompt)
@@ -200,7 +203,10 @@ class ChatIngress:
         why = partial(explain_context, planned, self.cluster.plan, self.cluster.members)
         limit = vocabulary.embedding.max_tokens if generation.embeds else None
         with _prompt_errors(_field(prompt, generation), min(limit or context, context), why):
-            encoded, task = await _encode(chat, planned, prompt, generation, context, tenant)
+            encode = partial(_encode, chat, planned, generation, tenant)
+            if generation.drops_oldest:
+                encode = partial(encode_newest, encode, generation.max_tokens)
+            encoded, task = await encode(prompt, context)
         tokens = encoded.tokens
         if generation.score_prompt and len(tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(
@@ -362,10 +368,10 @@ def _field(prompt: Prompt, generation: Generation) -> str:
 async def _encode(
     chat: TokenizerProcess,
     model: ModelPlan,
-    prompt: Prompt,
     generation: Generation,
-    context: int,
     tenant: str,
+    prompt: Prompt,
+    context: int,
 ) -> tuple[EncodedPrompt, Task]:
     """Return a prompt's tokens and task. Raises `PromptTooLong` if they exceed the `context`."""
     field, ids = _field(prompt, generation), _ids_of(prompt)

@@ -48,6 +48,14 @@ def test_every_list_says_whether_a_model_can_see(server: LiveServer, sees: bool)
     assert ("vision" in ollama.Client(server.url).show("demo").capabilities) == sees
 
 
+@pytest.mark.parametrize("inserts", [False, True])
+def test_editors_learn_whether_a_model_takes_a_suffix(server: LiveServer, inserts: bool) -> None:
+    status = server.daemon.cluster
+    model = replace(status.models[0], capabilities=["completion"] + ["insert"] * inserts)
+    server.daemon.cluster = replace(status, models=[model])
+    assert (".Suffix" in (ollama.Client(server.url).show("demo").template or "")) == inserts
+
+
 def test_ollamas_clients_get_digest_date_and_details(server: LiveServer, tmp_path: Path) -> None:
     os.utime(shutil.copytree(DEMO_DIRECTORY, tmp_path / "demo") / "config.json", (0, 86400))
     details = read_details(tmp_path / "demo", describe_checkpoint(tmp_path / "demo"))

@@ -15,6 +15,7 @@ def test_generate(server: LiveServer, stream: bool) -> None:
     assert "".join(part.response for part in parts) == "one two"
     assert [part.done for part in parts] == [*[False] * (len(parts) - 1), True]
     assert parts[-1].done_reason == "stop"
+    assert parts[-1].eval_duration > 0
     [(_, prompt, _)] = server.daemon.ingress.calls
     assert prompt == (Message("system", "Be brief."), Message("user", "one two"))
 

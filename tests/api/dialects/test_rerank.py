@@ -33,10 +33,15 @@ def test_the_best_documents_come_first_with_their_indices() -> None:
     assert answer(texts=["a", "bb"]) == [{"index": 1, "score": 2}, {"index": 0, "score": 1}]
 
 
+def test_no_documents_give_no_results(server: LiveServer) -> None:
+    body = {"model": "demo", "query": "q", "documents": []}
+    assert httpx.post(f"{server.url}/v1/rerank", json=body).json()["results"] == []
+
+
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"documents": []},
+        {"documents": None},
         {"documents": [{"image": "x"}]},
         {"rank_fields": ["title"]},
         {"max_chunks_per_doc": 4},
