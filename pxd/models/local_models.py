@@ -35,6 +35,8 @@ class LocalModel(msgspec.Struct, frozen=True):
     format: str
     size: int
     """In bytes."""
+    unusable: str = ""
+    """Why pxd cannot run it. `local_models` leaves this to `why_unusable`, which is slow."""
 
 
 def local_models() -> list[LocalModel]:
@@ -51,18 +53,18 @@ def local_models() -> list[LocalModel]:
     return sorted(found.values(), key=lambda model: model.name.lower())
 
 
-def find_local(name: str, *, hub_only: bool = False) -> str | None:
-    """The source of the model that `local_models` calls `name`, which may lack the usual version or
+def find_local(name: str, *, hub_only: bool = False) -> LocalModel | None:
+    """The model that `local_models` calls `name`, which may lack the usual version or
     quantisation. `hub_only` leaves out the models of other programs than the hub's client."""
     models = (model for model in local_models() if model.program == HUB or not hub_only)
-    sources = {model.name: model.source for model in models}
+    by_name = {model.name: model for model in models}
     # A repository with other weights, too, means those.
     names = (
         name,
         f"{name}:latest",
         *([f"{name}:{DEFAULT_QUANTIZATION}"] if may_be_gguf(name) else []),
     )
-    return next((sources[each] for each in names if each in sources), None)
+    return next((by_name[each] for each in names if each in by_name), None)
 
 
 def gguf_of(file: Path) -> Path:
@@ -154,11 +156,27 @@ def _paths() -> Iterator[tuple[str, Path]]:
             yield from ((HUB, path) for path in _in_directory(snapshot))
     for root in _roots("OLLAMA_MODELS", ".ollama/models", "/usr/share/ollama/.ollama/models"):
         yield from (("Ollama", path) for path in root.glob("manifests/*/*/*/*"))
-    for root in _roots("", ".lmstudio/models", ".cache/lm-studio/models"):
+    for root in _readable(*_lm_studio_roots()):
         for directory in root.glob("*/*/"):
             yield from (("LM Studio", path) for path in _in_directory(directory))
     for root in _roots("LLAMA_CACHE", ".cache/llama.cpp", "Library/Caches/llama.cpp"):
         yield from (("llama.cpp", path) for path in _in_directory(root))
+
+
+def _lm_studio_roots() -> list[Path]:
+    """The folders that LM Studio's settings name, and its usual ones. A file says where its own
+    directory is."""
+    homes, roots = [Path.home() / ".lmstudio", Path.home() / ".cache/lm-studio"], []
+    # Without the pointer or the settings, or with damaged ones, the usual places remain.
+    with suppress(OSError, ValueError):
+        homes.insert(0, Path((Path.home() / ".lmstudio-home-pointer").read_text().strip()))
+    for home in homes:
+        with suppress(ModelError, OSError):
+            if isinstance(folder := read_json(home / "settings.json").get("downloadsFolder"), str):
+                roots.append(Path(os.path.expanduser(folder)))
+        roots.append(home / "models")
+    found = (root for root in roots if root.is_absolute() and os.path.isdir(root))
+    return list({os.path.realpath(root): root for root in found}.values())
 
 
 def _roots(variable: str, *usual: str) -> list[Path]:

@@ -281,12 +281,14 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
 
 class AddedView(msgspec.Struct, frozen=True, kw_only=True):
     """A model that was added to this node with `pxd models add`. `progress` is from 0 to 1;
-    `reason` says where it comes from, or why it cannot."""
+    `reason` says where it comes from, or why it cannot. `notes` are sentences for the user who
+    has just added it."""
 
     name: str
     state: Literal["fetching", "here", "failed"]
     progress: float = 0.0
     reason: str = ""
+    notes: tuple[str, ...] = ()
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):

@@ -69,11 +69,22 @@ def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
         )
     }
     assert gguf_of(manifest) == blob
-    assert find_local("tiny") == str(manifest)
-    assert find_local("acme/tiny-GGUF") == str(quantized)
+    assert find_local("tiny") == found["tiny"]
+    assert find_local("acme/tiny-GGUF") == found["acme/tiny-GGUF:Q4_K_M"]
     assert find_local("acme/other") is None
     put(home / f"{HUB}both/snapshots/1/both-Q4_K_M.gguf")
     assert find_local("acme/both") is None, "its other weights are not here yet"
+
+
+def test_lm_studio_says_where_its_models_are(home: Path) -> None:
+    put(home / "disk/acme/moved/moved.gguf")
+    put(home / ".lmstudio/models/acme/old/old.gguf")
+    (home / ".lmstudio/settings.json").write_text("{")
+    (home / ".lmstudio-home-pointer").write_text(f"{home}/studio\n")
+    settings = put(home / "studio/settings.json")
+    for folder, names in (("disk", ["moved", "old"]), (".lmstudio/models", ["old"])):
+        settings.write_text(json.dumps({"downloadsFolder": str(home / folder)}))
+        assert [model.name for model in local_models()] == names
 
 
 def test_unreadable_directories_are_skipped(home: Path) -> None:

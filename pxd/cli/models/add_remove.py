@@ -66,6 +66,8 @@ def add(
 def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
     """Add a model to the node and, if `wait` is set, show the progress until it is there."""
     added = call_with_progress(client, "add", AddedView, body, quiet=quiet)
+    for note in added.notes:
+        typer.echo(clean(note), err=True)
     if not wait:
         return added
     status = progress.wait(client, lambda status: _until_here(status, added.name), quiet=quiet)

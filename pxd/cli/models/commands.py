@@ -250,7 +250,7 @@ def _chosen(result: ModelChoiceResult) -> str:
     words = words if names else "No model is pinned."
     if left_out := ", ".join(map(clean, result.left_out)):
         words += f"\n{clean(result.model)} has settings that pxd ignores: {left_out}."
-    return words
+    return "\n".join((*map(clean, result.notes), words))
 
 
 def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:

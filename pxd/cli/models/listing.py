@@ -3,6 +3,7 @@
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
@@ -36,6 +37,9 @@ from pxd.views.stored import (
     stored_on,
 )
 from pxd.views.tables import Column, table
+
+DRY_RUNS = 4
+"""How many GGUF files are checked at a time. Each takes some hundred MB of memory."""
 
 LIST_HELP = with_examples(
     "Show all models with their states, what each machine stores of them, and its free disk. "
@@ -173,9 +177,15 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
 
 
 def _list_local(*, as_json: bool) -> None:
+    from concurrent.futures import ThreadPoolExecutor
+
+    from pxd.models.convert.dry_run import why_unusable
     from pxd.models.local_models import local_models
 
-    models = local_models()
+    found = local_models()
+    with ThreadPoolExecutor(DRY_RUNS) as pool:
+        reasons = pool.map(why_unusable, [each.source for each in found])
+    models = [replace(each, unusable=why) for each, why in zip(found, reasons, strict=True)]
     if as_json:
         print_json({"models": models})
     elif models:
@@ -184,10 +194,14 @@ def _list_local(*, as_json: bool) -> None:
             Column("format", [clean(each.format) for each in models]),
             Column("from", [each.program for each in models]),
         ]
+        unusable = [each for each in models if each.unusable]
+        if unusable:
+            columns.append(Column("runs", ["no" if each.unusable else "yes" for each in models]))
         names = [each.name for each in models]
         show(
             _with_names(names, columns, screen_width()),
             "",
+            *(clean(f"pxd cannot run {each.name}: {each.unusable}.") for each in unusable),
             "`pxd run MODEL` chats with one of them.",
         )
     else:

@@ -77,8 +77,9 @@ class Downloads:
     ) -> AddedView:
         """Start to fetch all of a model, or to make a copy of it quantised to `bits` bits. `named`
         explains `wanted`, and `located` explains `hub_only`."""
+        notes: list[str] = []
         try:
-            source = await self._models.located(asked, hub_only=hub_only)
+            source = await self._models.located(asked, hub_only=hub_only, notes=notes)
             async with named(self._cluster, source, wanted) as name:
                 recipe = QuantRecipe(name, bits) if bits is not None else None
                 await self._models.check(name, asked=True)
@@ -91,9 +92,10 @@ class Downloads:
                         raise ModelError(f"{recipe.name} is already the name of {other}")
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             message = f"{name_for(asked)} is not available: {error}"
-            raise ChoiceError("bad_model", message) from error
+            raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
-            return await self._begin(recipe.name if recipe else name, recipe)
+            view = await self._begin(recipe.name if recipe else name, recipe)
+        return msgspec.structs.replace(view, notes=tuple(notes))
 
     async def _begin(self, name: str, recipe: QuantRecipe | None) -> AddedView:
         if name not in self._views:

@@ -23,6 +23,7 @@ from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
 from pxd.models.catalogue import asked_for, repository_of, unknown_model_advice
 from pxd.models.config import ModelConfig
+from pxd.models.convert.dry_run import why_unusable
 from pxd.models.describe import describe_checkpoint, revision_of
 from pxd.models.errors import (
     ChecksumError,
@@ -45,7 +46,7 @@ from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.adapted_copy import adapted
 from pxd.serving.models.converted_gguf import converted
-from pxd.serving.models.converter import Converter
+from pxd.serving.models.converter import START_BYTES, Converter
 from pxd.serving.models.name_resolution import known_sources
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.peers.fetch_model import PeerFetcher
@@ -203,20 +204,32 @@ class ModelSource:
         kinds = {record.software for record in self._cluster.live_records() if record.software}
         return bool(kinds - {self._cluster.record.software})
 
-    async def located(self, asked: str, *, hub_only: bool = False) -> str:
+    async def located(
+        self, asked: str, *, hub_only: bool = False, notes: list[str] | None = None
+    ) -> str:
         """Return the path for a name that another program on this machine gives to a model, and for
         a GGUF file on the hub, which this fetches; the repository for a short name of `pxd models`;
-        and anything else unchanged. `hub_only` leaves out the models of other programs."""
+        and anything else unchanged. `hub_only` leaves out the models of other programs. So
+        does a file that pxd cannot run, and `notes` gets a sentence about it."""
         model, adapter = split_adapter(asked)
         if adapter:
-            return with_adapter(await self.located(model), adapter)
+            return with_adapter(await self.located(model, notes=notes), adapter)
         known = called(asked, known_sources(self._cluster))
         # Users delete GGUF files, and pxd's copies of them, and may want the model again.
         is_here = known and (not may_be_gguf(asked) or await self._has_files(known))
         if is_here or os.path.isabs(asked):
             return asked
         if found := await _in_thread(partial(find_local, asked, hub_only=hub_only)):
-            return found
+            async with self._converter.lend(START_BYTES):
+                why = await _in_thread(why_unusable, found.source)
+            if not why:
+                return found.source
+            note = f"{found.program} has {found.name}, but pxd cannot run that file: {why}"
+            if "/" not in repository_of(asked):
+                raise ModelError(f"{note}; {unknown_model_advice(asked, ())}")
+            log.warning("%s", note)
+            if notes is not None:
+                notes.append(f"{note}. pxd takes the hub's model instead.")
         nodes = [each for each in self._cluster.live_records() if each.devices and not each.drained]
         if (repository := repository_of(asked, nodes)) != asked:
             # Nodes may have joined since another repository was chosen for this name.

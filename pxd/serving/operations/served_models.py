@@ -148,8 +148,9 @@ class ServedModels:
             if bits is not None:
                 asked, wanted = (await manager.downloads.add(asked, bits, wanted)).name, ""
                 await manager.downloads.completed(asked)
+            notes: list[str] = []
             try:
-                source = await manager.models.located(asked, hub_only=hub_only)
+                source = await manager.models.located(asked, hub_only=hub_only, notes=notes)
                 if trust_code is not None:
                     await self._trust(source, trust=trust_code)
                 async with named(cluster, source, wanted) as name:
@@ -160,7 +161,7 @@ class ServedModels:
                         drafter = await self._drafter(name, drafter)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 message = f"{name_for(asked)} cannot be loaded: {error}"
-                raise ChoiceError("bad_model", message) from error
+                raise ChoiceError("bad_model", " ".join((*notes, message))) from error
             before = cluster.options_of(name)
             # With an entry in the table, a node that joins cannot bring other settings along.
             if changes or name not in cluster.model_settings.models:
@@ -174,7 +175,7 @@ class ServedModels:
                 self._forget_asked()
             result = await self._choose(name, choice, left_out)
             changed = result.changed or result.options != before
-            return msgspec.structs.replace(result, changed=changed)
+            return msgspec.structs.replace(result, changed=changed, notes=tuple(notes))
 
     async def _drafter(self, model: str, asked: str) -> str:
         """Find and check the draft model of `model`; return its name. Raises what `use` expects."""

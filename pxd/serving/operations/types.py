@@ -138,6 +138,8 @@ class ModelChoiceResult(msgspec.Struct, frozen=True):
     options: ModelOptions = ModelOptions()
     on_demand: bool = False
     """Whether `model` was stopped without having been pinned."""
+    notes: tuple[str, ...] = ()
+    """Sentences for the user about how `model` was found."""
 
 
 class SettingsView(msgspec.Struct, frozen=True):

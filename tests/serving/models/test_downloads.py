@@ -38,7 +38,7 @@ class Models:
         self.refuses: dict[str, str] = {}
         self.fetched: list[str] = []
 
-    async def located(self, asked: str, *, hub_only: bool = False) -> str:
+    async def located(self, asked: str, **_: object) -> str:
         return asked
 
     async def check(self, name: str, *, asked: bool) -> None:

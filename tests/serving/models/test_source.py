@@ -25,6 +25,7 @@ from pxd.serving.models.converter import Converter
 from pxd.serving.models.source import ModelSource, PinnedFiles
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
+from tests.models.gguf_files import write_gguf, write_ollama
 from tests.serving.plan.leader import description
 from tests.serving.views import Remembered, view
 from tests.tiny_models import save_code_tokenizer, save_tokenizer
@@ -335,6 +336,25 @@ async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     assert await source.models.located("qwen3:8b") == "Qwen/Qwen3-8B", "it is served already"
     source.cluster.local_sources["qwen3:8b"] = "/data/manifests/registry.ollama.ai/library/qwen3/8b"
     assert await source.models.located("qwen3:8b") == "qwen3:8b"
+
+
+async def test_a_file_of_another_program_is_taken_only_if_pxd_can_run_it(
+    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    models, notes = Source(nursery, tmp_path, FakeFetcher(None)).models, list[str]()
+    write_gguf(file := tmp_path / "a.gguf")
+    manifest = tmp_path / "manifests/registry.ollama.ai/library/qwen3/8b"
+    manifest.parent.mkdir(parents=True)
+    write_ollama(tmp_path, file).rename(manifest)
+    assert (await models.located("qwen3:8b", notes=notes), notes) == (str(manifest), [])
+    file.write_bytes(file.read_bytes().replace(b"llama", b"other"))
+    write_ollama(tmp_path, file).rename(manifest)
+    assert await models.located("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
+    assert "Ollama has qwen3:8b, but pxd cannot run that file: its architecture" in notes[0]
+    manifest.rename(manifest.with_name("mine"))
+    with pytest.raises(ModelError, match=r"Ollama has qwen3:mine.*pxd models search"):
+        await models.located("qwen3:mine")
 
 
 async def test_a_gguf_file_of_the_hub_is_fetched_again_once_it_is_gone(

@@ -135,7 +135,7 @@ class Models:
     def models(self) -> "Models":
         return self
 
-    async def located(self, asked: str, *, hub_only: bool = False) -> str:
+    async def located(self, asked: str, **_: object) -> str:
         await trio.lowlevel.checkpoint()
         return FILE if asked == "tiny:8b" else asked
 
