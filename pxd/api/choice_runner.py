@@ -156,6 +156,7 @@ class ChoiceRunner:
         if not self.is_named:
             choice.id = source.id
         choice.model, choice.prompt_tokens = source.model, source.prompt_tokens
+        choice.may_reason = source.may_reason
         choice.load_s = self._lease.waited
         max_tokens = self._parsed.generation.max_tokens
         self._daemon.loader.reserve(self._lease, source.prompt_tokens, max_tokens)

@@ -91,6 +91,7 @@ class FakeAnswer:
         self.prompt = ""
         self.prompt_logprobs = ()
         self.embedding = (0.6, 0.8)
+        self.may_reason = False
         self.recoveries = 0
         self.notice = WaitNotice()
         self.waiting = threading.Event()

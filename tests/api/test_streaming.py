@@ -7,10 +7,12 @@ from itertools import pairwise
 from typing import Any, Literal
 
 import httpx
+import httpx2
 import ollama
 import pytest
 import trio
 import trio.testing
+from anthropic import Anthropic
 from anthropic.types import RawMessageStreamEvent
 from openai.types.chat import ChatCompletionChunk
 from openai.types.responses import ResponseStreamEvent
@@ -18,11 +20,13 @@ from pydantic import TypeAdapter
 
 from pxd.api.app import create_app
 from pxd.api.streaming import BEGIN_S, KEEP_ALIVE_S, NOTICES
+from pxd.chat.tool_calls import CallDelta
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
 
 from .fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step
 
 CHAT = "/v1/chat/completions"
+CALL = CallDelta(0, '{"a": 1}', "call_1", "f")
 BODY = {"messages": [{"role": "user", "content": "hi"}], "stream": True}
 
 
@@ -225,6 +229,50 @@ async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
             event_type.validate_json(line)
         ids.update(re.findall(rb'"id":"(?:resp_|\w*cmpl-)(\w+)', piece))
     assert len(ids) <= 1
+
+
+@pytest.mark.parametrize(
+    ("load_s", "may_reason", "first", "blocks"),
+    [
+        (0, False, Delta("a", 1), [("text", "a")]),
+        (100, False, Delta("a", 1), [("text", "a")]),
+        (0, True, Delta("a", 1, reasoning="b"), [("thinking", "b"), ("text", "a")]),
+        (700, True, Delta("", 1, calls=(CALL,)), [("thinking", ""), ("tool_use", {"a": 1})]),
+    ],
+)
+async def test_a_slow_message_has_deltas_and_stays_right(
+    autojump_clock: trio.testing.MockClock,
+    load_s: int,
+    may_reason: bool,
+    first: Delta,
+    blocks: list[tuple[str, object]],
+) -> None:
+    """Claude Code does not count pings."""
+
+    class Slow(FakeAnswer):
+        async def __aiter__(self) -> AsyncIterator[Delta]:
+            for delta in (first, Delta("", 1, "stop")):
+                await trio.sleep(700)
+                yield delta
+
+    async def late(*_: Any) -> FakeAnswer:
+        await trio.sleep(load_s)
+        answer = Slow(0, "demo", 1, [])
+        answer.may_reason = may_reason
+        return answer
+
+    daemon = FakeDaemon()
+    daemon.ingress.generate = late
+    request = Asgi(daemon, "/v1/messages")
+    await request.run()
+    times = [at for at, piece in request.pieces if re.search(rb"_delta|message_start", piece)]
+    assert max(b - a for a, b in pairwise(times)) < 300
+    sent = httpx2.Response(200, content=b"".join(piece for _, piece in request.pieces))
+    http = httpx2.Client(transport=httpx2.MockTransport(lambda _: sent))
+    client = Anthropic(api_key="none", http_client=http)
+    with client.messages.stream(model="demo", max_tokens=9, messages=[]) as stream:
+        content = stream.get_final_message().content
+    assert [(b.type, getattr(b, b.type.replace("tool_use", "input"))) for b in content] == blocks
 
 
 async def test_a_failure_after_an_empty_chunk_is_an_event(

@@ -98,7 +98,7 @@ class FakeTokenizer:
     top_k = 0
     min_p = 0.0
     repetition_penalty = 1.0
-    penalty_window = None
+    penalty_window = markers = None
     stops = ()
     defaults = RequestDefaults()
     tool_format = PLAIN
@@ -108,6 +108,9 @@ class FakeTokenizer:
     @property
     def vocabulary(self) -> "FakeTokenizer":
         return self
+
+    def thinks(self, _: object) -> bool:
+        return False
 
     def with_think_tags(self) -> "FakeTokenizer":
         return self

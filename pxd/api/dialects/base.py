@@ -57,6 +57,8 @@ class Choice:
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
         self.embedding: Sequence[float] = ()
         """The prompt's embedding, if it was requested."""
+        self.may_reason = True
+        """False once it is known that the output is unlikely to begin with reasoning."""
         self.text = self.reasoning = ""
         self.calls: list[ToolCall] = []
         self.logprobs: list[TokenLogprobs] = []

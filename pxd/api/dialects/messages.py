@@ -34,6 +34,8 @@ CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """Begins the system prompt of Claude Code, and changes each time. Left in, it would defeat prefix
 caching, and each turn would prefill the whole conversation."""
 
+_MAX_BARE_PINGS = 24
+"""That is four minutes. Clients give up after five or ten."""
 _MAX_NESTING = 8
 _NO_THINKING = ("disabled", "between_tools")
 
@@ -305,7 +307,7 @@ def _image(source: BlockSource, asked: ImageTransformations | None, param: str) 
 class MessagesFormatter(ResponseFormatter):
     def __init__(self, stops: Sequence[str], max_tokens: int) -> None:
         self._stops, self._max_tokens = stops, max_tokens
-        self._blocks = 0
+        self._blocks = self._pings = 0
         self._open = ""
 
     def whole(self, choices: Sequence[Choice]) -> Any:
@@ -345,11 +347,9 @@ class MessagesFormatter(ResponseFormatter):
     def piece(self, _: Choice, delta: Delta, /) -> bytes:
         data = b""
         if delta.reasoning:
-            data += self._turn_to("thinking", {"type": "thinking", "thinking": "", "signature": ""})
-            data += self._grow({"type": "thinking_delta", "thinking": delta.reasoning})
+            data += self._write("thinking", delta.reasoning)
         if delta.text:
-            data += self._turn_to("text", {"type": "text", "text": ""})
-            data += self._grow({"type": "text_delta", "text": delta.text})
+            data += self._write("text", delta.text)
         for call in delta.calls:
             if call.id:
                 data += self._turn_to(call.id, _tool_use(ToolCall(call.id, call.name, "{}")))
@@ -357,12 +357,22 @@ class MessagesFormatter(ResponseFormatter):
                 data += self._grow({"type": "input_json_delta", "partial_json": call.arguments})
         return data
 
-    def keep_alive(self, _: Choice, /) -> bytes:
-        # Anthropic's libraries drop pings, so the timers of programs above them need a delta.
-        data, kind = self._event("ping"), self._open
-        if kind in ("text", "thinking"):
-            data += self._grow({"type": f"{kind}_delta", kind: ""})
+    def keep_alive(self, choice: Choice, /) -> bytes:
+        # Anthropic's libraries drop pings, so the timers of programs above them need a delta, and
+        # that needs an open block. A wrong guess of its type leaves it empty, so the guess waits
+        # for the model to be loaded, as long as those timers allow.
+        self._pings += 1
+        data = self._event("ping")
+        if self._open not in ("", "text", "thinking"):
+            return data + self._grow({"type": "input_json_delta", "partial_json": ""})
+        if self._open or choice.prompt_tokens or self._pings > _MAX_BARE_PINGS:
+            data += self._write(self._open or ("thinking" if choice.may_reason else "text"), "")
         return data
+
+    def _write(self, kind: str, text: str) -> bytes:
+        """Add to a block of `text` or `thinking`."""
+        block = {"type": kind, kind: ""} | ({"signature": ""} if kind == "thinking" else {})
+        return self._turn_to(kind, block) + self._grow({"type": f"{kind}_delta", kind: text})
 
     def _turn_to(self, name: str, block: dict[str, Any]) -> bytes:
         """Make this the open content block."""

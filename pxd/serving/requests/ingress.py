@@ -236,6 +236,9 @@ class ChatIngress:
             encoded.images,
             encoded.files,
         )
+        stream.may_reason = vocabulary.thinks(tokens) or bool(
+            chat.vocabulary.markers and generation.template_options.get("enable_thinking", True)
+        )
         if grammar:
             stream.check = Validation(chat, generation, tenant).check
         try:

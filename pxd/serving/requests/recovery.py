@@ -123,6 +123,8 @@ class RequestStream:
         self.prompt_logprobs: list[TokenLogprobs] = []
         """Of all its tokens, if they are asked for; known with the first output token."""
         self.embedding: Sequence[float] = ()
+        self.may_reason = False
+        """Whether the output is likely to begin with reasoning."""
         self.recoveries = 0
         """How often the request was submitted again after a failure."""
         self.check: Callable[[Delta], Awaitable[None]] | None = None

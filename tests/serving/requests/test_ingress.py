@@ -11,8 +11,11 @@ import jsonschema
 import msgspec
 import pytest
 
+from pxd.chat.reasoning import THINK, ReasoningMarkers
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.models.config import RequestDefaults
+from pxd.serving.requests.generation import Generation, Message
+from pxd.serving.requests.reasoning_effort import thinking_options
 from tests.serving.requests.http_harness import BOTH, Babbler, demo, serving
 
 PLACE = {
@@ -142,3 +145,22 @@ async def test_a_suffix_is_filled_in_or_refused(monkeypatch: pytest.MonkeyPatch)
         answer = (await client.post("/api/generate", **body)).json()
         assert (answer["response"], answer["prompt_eval_count"]) == ("one", 4)
         assert (await client.complete(**body, echo=True)).status_code == 400
+
+
+@pytest.mark.parametrize(
+    ("markers", "effort", "expected"),
+    [(None, None, False), (THINK, None, True), (THINK, "none", False)],
+)
+async def test_whether_reasoning_may_come_is_known_before_the_first_token(
+    monkeypatch: pytest.MonkeyPatch,
+    markers: ReasoningMarkers | None,
+    effort: str | None,
+    expected: bool,
+) -> None:
+    own = msgspec.structs.replace(demo().vocabulary, markers=markers)
+    monkeypatch.setattr(demo(), "vocabulary", own)
+    generation = Generation(template_options=thinking_options(effort))
+    async with serving("Yes.") as client:
+        chat = (Message("user", "Hi"),)
+        async with await client.node.ingress.generate(None, chat, generation) as stream:
+            assert stream.may_reason == expected
