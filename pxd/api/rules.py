@@ -12,7 +12,8 @@ from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
 from pxd.api.callers import caller_of
-from pxd.api.errors import SERVER, ApiError
+from pxd.api.cors import is_from_foreign_page
+from pxd.api.errors import SERVER, ApiError, forbidden
 from pxd.api.request_body import MAX_BODY
 from pxd.serving.requests.generation import Overloaded
 from pxd.wire import MAX_TIMEOUT_S
@@ -86,6 +87,11 @@ class RuledRoute(Route):
             return
         if not self.knows_caller(request):
             raise _needs_key()
+        cors = request.app.state.daemon.settings.cors
+        if caller.key is None and is_from_foreign_page(request, cors):
+            raise forbidden(
+                "a page of another site sent this request; `pxd start --cors ORIGIN` allows that"
+            )
         if self.rule.who == "owner" and request.method in (self.methods or ()):
             sign_in.require(request)
         if caller.is_client and not caller.is_admitted:

@@ -40,7 +40,7 @@ def query_from_file(path: Path, model: str | None) -> PlanQuery:
 
 def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     """Raises `CommandError`."""
-    live = client.get("/cluster/planning?time_links=true", Planning)
+    live = client.get("/cluster/time-links", Planning, {})
     names = unique_names(live.names)
     if model is None and not live.model:
         raise UsageError("no model is loaded: name one to plan for, as in `--model qwen3:8b`")

@@ -41,3 +41,23 @@ def test_pages_of_other_sites() -> None:
             assert (asked.status_code, told.status_code) == (status, 401)
             allowed = origin if status == 200 else None
             assert told.headers.get("access-control-allow-origin") == allowed
+
+
+def test_a_foreign_page_cannot_make_the_node_work() -> None:
+    with live_server(FakeDaemon(cors="https://chat.example")) as server:
+
+        def status(path: str, mode: str, dest: str = "empty", **more: str) -> int:
+            said = {"sec-fetch-site": "cross-site", "sec-fetch-mode": mode, "sec-fetch-dest": dest}
+            return httpx.get(server.url + path, headers=said | more).status_code
+
+        for path in ("/cluster/status", "/metrics", "/v1/models"):
+            assert status(path, "no-cors", "image") == status(path, "navigate", "document") == 403
+            assert status(path, "cors", origin="https://evil.example") == 403
+            assert status(path, "cors", origin="null") == 403
+            assert status(path, "cors", origin="https://chat.example") == 200
+            assert status(path, "cors", origin="app://editor") == 200
+        assert status("/", "navigate", "document") == 200
+        assert status("/", "navigate", "iframe") == 403
+        # Over plain HTTP to another machine, a browser names only the origin, and only of a POST.
+        url = f"{server.url}/cluster/time-links"
+        assert httpx.post(url, headers={"origin": "https://evil.example"}).status_code == 415
