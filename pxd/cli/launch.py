@@ -32,7 +32,6 @@ from pxd.views.agents import (
     AGENTS,
     NO_KEY,
     AgentTarget,
-    Recipe,
     context_warning,
     loaded_for_agents,
 )
@@ -97,14 +96,15 @@ def launch(
     vision = "vision" in (loaded or client.model(chosen)).capabilities
     target = AgentTarget(url=found.url, key=key, model=chosen, context=context, vision=vision)
     recipe = agent.recipe(target)
-    recipe = Recipe(recipe.env, [*recipe.command, *(arguments or ())], recipe.files)
+    recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *(arguments or ())])
+    variables = recipe.variables(os.environ)
     unknown = f"{chosen} is not loaded, so these settings lack its context. A real launch loads it."
     warnings = [each for each in [context_warning(agent, loaded) if loaded else unknown] if each]
     if found.token and found.url.startswith("https:"):
         warnings.append(_TLS.format(url=found.url))
     if as_json:
         shown = {"model": chosen, "context": context or None, "warnings": warnings}
-        print_json(msgspec.structs.asdict(recipe) | shown)
+        print_json({"env": variables, "command": recipe.command, "files": recipe.files} | shown)
         return
     for warning in warnings:
         warn(clean(warning))
@@ -115,7 +115,7 @@ def launch(
     if warnings and not arguments and sys.stdin.isatty() and sys.stderr.isatty():
         typer.confirm("Start anyway?", default=True, abort=True, err=True)
     paths = {name: str(_write_settings(text, data_dir)) for name, text in recipe.files.items()}
-    _run(program, Recipe(recipe.env | paths, recipe.command))
+    _run(program, recipe.command, variables | paths)
 
 
 def _list_agents(*, as_json: bool) -> None:
@@ -197,12 +197,12 @@ def _write_settings(text: str, data_dir: Path | None) -> Path:
     return path.absolute()
 
 
-def _run(program: str, recipe: Recipe) -> NoReturn:
+def _run(program: str, command: list[str], variables: dict[str, str]) -> NoReturn:
     """Become the agent, so that it has the terminal, the signals and the exit code."""
     # Python ignores these, and the agent would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:
-        os.execve(program, recipe.command, os.environ | recipe.env)
+        os.execve(program, command, os.environ | variables)
     except OSError as error:
         raise CommandError(f"cannot start {program}: {error.strerror or error}") from error

@@ -5,7 +5,8 @@
 
 import json
 import shlex
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -14,6 +15,8 @@ from pxd.settings import DEFAULT_MODEL
 
 NO_KEY = "none"
 """For a node that asks for none: agents insist on one."""
+_NO_PROXY = ("NO_PROXY", "no_proxy")
+"""Programs differ in which of the two they read."""
 
 
 class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +30,10 @@ class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
     """Claude Code and Codex send images to any model. The others drop them unless they are told."""
 
     @property
+    def host(self) -> str:
+        return urlsplit(self.url).hostname or ""
+
+    @property
     def max_output(self) -> int:
         """Agents keep this much of the context free. Their own default can exceed all of it."""
         return min(32_000, self.context // 4)
@@ -35,14 +42,25 @@ class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
 class Recipe(msgspec.Struct, frozen=True):
     """Keys are in `env` only, since other users can read a program's arguments."""
 
+    host: str
+    """The node's. It is added to the hosts that the user reaches without a proxy."""
     env: dict[str, str]
     command: list[str]
     files: dict[str, str] = {}
     """Settings that the agent reads from files only: each text by the variable for its path."""
 
+    def variables(self, shell: Mapping[str, str]) -> dict[str, str]:
+        """What to set on top of the variables of the user's shell."""
+        own = dict.fromkeys(filter(None, map(shell.get, _NO_PROXY)))
+        # Most programs know the wildcard only if it stands alone.
+        direct = "*" if "*" in own else ",".join([*own, self.host])
+        return dict.fromkeys(_NO_PROXY, direct) | self.env
+
     def for_shell(self) -> str:
         """One command, with each variable and each option on a line of its own."""
-        lines = [f"{name}={shlex.quote(value)}" for name, value in self.env.items()]
+        own = "".join(f"${{{name}:+${name},}}" for name in _NO_PROXY)
+        lines = [f'{name}="{own}"{shlex.quote(self.host)}' for name in _NO_PROXY]
+        lines += [f"{name}={shlex.quote(value)}" for name, value in self.env.items()]
         lines += [
             f'{name}="$(f=$(mktemp) && printf %s {shlex.quote(text)} >"$f" && echo "$f")"'
             for name, text in self.files.items()
@@ -65,8 +83,12 @@ class Agent(msgspec.Struct, frozen=True):
 
 def _claude(target: AgentTarget) -> Recipe:
     tiers = ("FABLE", "OPUS", "SONNET", "HAIKU")
+    clouds = ("BEDROCK", "MANTLE", "VERTEX", "FOUNDRY", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD")
     env = {
         "ANTHROPIC_BASE_URL": target.url,
+        # Each of these would win over that address.
+        **{f"CLAUDE_CODE_USE_{provider}": "" for provider in (*clouds, "GATEWAY")},
+        "ANTHROPIC_UNIX_SOCKET": "",
         "ANTHROPIC_AUTH_TOKEN": target.key,
         # The user's key for Anthropic must not go to the node.
         "ANTHROPIC_API_KEY": "",
@@ -83,7 +105,7 @@ def _claude(target: AgentTarget) -> Recipe:
     if target.context:
         env["CLAUDE_CODE_MAX_CONTEXT_TOKENS"] = str(target.context)
         env["CLAUDE_CODE_MAX_OUTPUT_TOKENS"] = str(target.max_output)
-    return Recipe(env, ["claude", "--model", target.model])
+    return Recipe(target.host, env, ["claude", "--model", target.model])
 
 
 def _codex(target: AgentTarget) -> Recipe:
@@ -100,7 +122,7 @@ def _codex(target: AgentTarget) -> Recipe:
     for name, value in settings.items():
         # For these types, TOML writes values as JSON does.
         command += ["-c", f"{name}={json.dumps(value, ensure_ascii=False)}"]
-    return Recipe({"PXD_API_KEY": target.key}, command)
+    return Recipe(target.host, {"PXD_API_KEY": target.key}, command)
 
 
 def _opencode(target: AgentTarget) -> Recipe:
@@ -117,28 +139,43 @@ def _opencode(target: AgentTarget) -> Recipe:
         "models": {target.model: entry},
     }
     model = f"pxd/{target.model}"
-    settings = {"model": model, "small_model": model, "provider": {"pxd": provider}}
+    settings: dict[str, object] = {
+        "model": model,
+        "small_model": model,
+        "provider": {"pxd": provider},
+    }
+    # The user's settings may give an agent another provider, or upload every session.
+    settings |= {"enabled_providers": ["pxd"], "share": "disabled"}
+    agents = ("build", "plan", "general", "explore", "title", "summary", "compaction")
+    settings["agent"] = {name: {"model": model} for name in agents}
     env = {"PXD_API_KEY": target.key, "OPENCODE_CONFIG_CONTENT": json.dumps(settings, indent=1)}
-    return Recipe(env, ["opencode"])
+    return Recipe(target.host, env, ["opencode"])
 
 
 def _qwen(target: AgentTarget) -> Recipe:
     options = ["--auth-type", "openai", "--openai-base-url", f"{target.url}/v1"]
     settings = {"model": {"generationConfig": {"modalities": {"image": True}}}}
     files = {"QWEN_CODE_SYSTEM_DEFAULTS_PATH": json.dumps(settings)} if target.vision else {}
-    command = ["qwen", *options, "--model", target.model]
-    return Recipe({"OPENAI_API_KEY": target.key}, command, files)
+    # Some releases ignore NO_PROXY. They take a space for no proxy, and an empty text for unset.
+    command = ["qwen", *options, "--model", target.model, "--proxy", " "]
+    # Else it gives up on an answer after 15 minutes.
+    env = {"OPENAI_API_KEY": target.key, "QWEN_STREAM_MAX_LIFETIME_MS": "0"}
+    return Recipe(target.host, env, command, files)
 
 
 def _aider(target: AgentTarget) -> Recipe:
-    options = ["--openai-api-base", f"{target.url}/v1", "--model", f"openai/{target.model}"]
+    # Options win over its .env files, which win over the shell.
+    options = ["--set-env", f"OPENAI_BASE_URL={target.url}/v1"]
+    options += ["--set-env", "USE_LITELLM_PROXY=False", "--openai-api-base", f"{target.url}/v1"]
+    for option in ("--model", "--weak-model", "--editor-model"):
+        options += [option, f"openai/{target.model}"]
     options += ["--no-show-model-warnings"]
     # This replaces the user's own entry for the model, which would have its context.
     entry = {"supports_vision": True, "litellm_provider": "openai", "mode": "chat"}
     entry |= {"max_input_tokens": target.context} if target.context else {}
     metadata = json.dumps({f"openai/{target.model}": entry}, ensure_ascii=False)
     files = {"AIDER_MODEL_METADATA_FILE": metadata} if target.vision else {}
-    return Recipe({"AIDER_OPENAI_API_KEY": target.key}, ["aider", *options], files)
+    return Recipe(target.host, {"AIDER_OPENAI_API_KEY": target.key}, ["aider", *options], files)
 
 
 AGENTS = {

@@ -50,6 +50,15 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
     assert "not shared" in pxd("share", "--off").stdout
 
 
+def test_the_shell_cannot_send_the_prompt_elsewhere(node: LiveServer, tmp_path: Path) -> None:
+    program = tmp_path / "claude"
+    program.write_text('#!/bin/sh\necho "$CLAUDE_CODE_USE_BEDROCK|$HTTP_PROXY|$no_proxy"')
+    program.chmod(0o755)
+    own = {"CLAUDE_CODE_USE_BEDROCK": "1", "HTTP_PROXY": "http://127.0.0.1:1"}
+    done = run("launch", "claude", PATH=str(tmp_path), NO_PROXY="corp", no_proxy="", **own)
+    assert done.stdout == "|http://127.0.0.1:1|corp,127.0.0.1\n"
+
+
 def test_an_agent_is_told_that_the_model_sees(node: LiveServer, tmp_path: Path) -> None:
     assert "image" not in pxd("launch", "opencode", "--print").stdout
     models = node.daemon.cluster.models

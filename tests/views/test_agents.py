@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from pxd.serving.status_types import ModelView
-from pxd.views.agents import AGENTS, AgentTarget, Recipe, context_warning, loaded_for_agents
+from pxd.views.agents import AGENTS, AgentTarget, context_warning, loaded_for_agents
 from pxd.wire import ModelOptions
 
 README = Path(__file__).parents[2] / "pxd/api/README.md"
@@ -39,14 +40,17 @@ def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Pa
     assert ODD.key in recipe.env.values()
     assert ODD.key not in " ".join(recipe.command), "other users can read arguments"
     echo = "import json, os, sys; print(json.dumps([dict(os.environ), sys.argv[1:]]))"
-    line = Recipe(recipe.env, [sys.executable, "-IS", "-c", echo, *recipe.command], recipe.files)
+    line = replace(recipe, command=[sys.executable, "-IS", "-c", echo, *recipe.command])
+    own = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "NO_PROXY": "b", "no_proxy": "c,d"}
     shell = ["sh", "-c", line.for_shell()]
-    env, command = json.loads(
-        subprocess.check_output(shell, env=os.environ | {"TMPDIR": str(tmp_path)})
-    )
+    env, command = json.loads(subprocess.check_output(shell, env=own))
     assert {variable: Path(env[variable]).read_text() for variable in recipe.files} == recipe.files
     assert command == recipe.command
     assert recipe.env.items() <= env.items()
+    for variables in (env, recipe.variables(own)):
+        for variable in ("NO_PROXY", "no_proxy"):
+            assert set(variables[variable].split(",")) == set("abcd"), "the node's and the user's"
+    assert recipe.variables({"no_proxy": "*"})["NO_PROXY"] == "*"
 
 
 def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
