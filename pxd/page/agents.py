@@ -2,6 +2,7 @@
 
 import shlex
 from typing import Annotated
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -16,6 +17,9 @@ class AgentsQuery(msgspec.Struct):
     url: Annotated[str, msgspec.Meta(max_length=512)]
     """The node's, as the browser knows it."""
     model: Name = ""
+
+    def __post_init__(self) -> None:
+        urlsplit(self.url)  # Its `ValueError` refuses the request.
 
 
 class AgentCard(msgspec.Struct, frozen=True):

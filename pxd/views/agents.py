@@ -52,9 +52,12 @@ class Recipe(msgspec.Struct, frozen=True):
     def variables(self, shell: Mapping[str, str]) -> dict[str, str]:
         """What to set on top of the variables of the user's shell."""
         own = dict.fromkeys(filter(None, map(shell.get, _NO_PROXY)))
-        # Most programs know the wildcard only if it stands alone.
-        direct = "*" if "*" in own else ",".join([*own, self.host])
-        return dict.fromkeys(_NO_PROXY, direct) | self.env
+        direct = dict.fromkeys(_NO_PROXY, ",".join([*own, self.host]))
+        if "*" in own:
+            # Codex does not apply the wildcard to addresses, and curl knows it only by itself.
+            proxies = ("http_proxy", "https_proxy", "all_proxy")
+            direct |= {name: "" for name in shell if name.lower() in proxies}
+        return direct | self.env
 
     def for_shell(self) -> str:
         """One command, with each variable and each option on a line of its own."""

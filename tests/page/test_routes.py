@@ -195,6 +195,7 @@ def test_the_recipes_have_the_address_that_the_browser_uses() -> None:
     with client_of(daemon) as client:
         body, owner = {"url": "https://example.org/pxd"}, {"x-pxd-control": TOKEN}
         shown = html.unescape(client.post("/page/agents", json=body, headers=owner).text)
+        assert client.post("/page/agents", json={"url": "//["}, headers=owner).status_code == 400
     target = AgentTarget(url=body["url"], key="YOUR_KEY", model="demo", context=4096)
     for name, agent in AGENTS.items():
         assert f"pxd launch {name} --model demo --node https://example.org/pxd" in shown

@@ -50,7 +50,7 @@ def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Pa
     for variables in (env, recipe.variables(own)):
         for variable in ("NO_PROXY", "no_proxy"):
             assert set(variables[variable].split(",")) == set("abcd"), "the node's and the user's"
-    assert recipe.variables({"no_proxy": "*"})["NO_PROXY"] == "*"
+    assert recipe.variables({"no_proxy": "*", "ALL_PROXY": "p"})["ALL_PROXY"] == ""
 
 
 def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
