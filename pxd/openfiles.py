@@ -8,6 +8,8 @@ MACOS_MAX = 10240
 
 RESERVED = 96
 """For files that a daemon itself opens: libraries, state, executors, listening sockets."""
+ALL_CONNECTIONS = 5120
+"""The maxima of HTTP, libp2p and data channels together."""
 
 
 def raise_limit() -> None:
@@ -29,8 +31,8 @@ def raise_limit() -> None:
 
 def connections_allowed(maximum: int) -> int:
     """How many connections of one kind are allowed, at most `maximum`. HTTP, libp2p and data
-    channels share what the limit leaves."""
+    channels share what the limit leaves, in proportion to their maxima."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return maximum
-    return min(maximum, max(8, (soft - RESERVED) // 3))
+    return min(maximum, max(8, (soft - RESERVED) * maximum // ALL_CONNECTIONS))

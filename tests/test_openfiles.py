@@ -15,7 +15,7 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], openfiles.connections_allow
 """
 
 
-@pytest.mark.parametrize(("soft", "hard", "connections"), [(64, 400, 101), (128, 128, 10)])
+@pytest.mark.parametrize(("soft", "hard", "connections"), [(64, 400, 60), (128, 128, 8)])
 def test_the_soft_limit_is_raised_to_the_hard_one(soft: int, hard: int, connections: int) -> None:
     command = f'ulimit -Sn {soft} && ulimit -Hn {hard} && exec "$0" -c "$1"'
     arguments = ["sh", "-c", command, sys.executable, _TELL]

@@ -9,6 +9,7 @@ import hashlib
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 from weakref import WeakValueDictionary
 
 import trio
@@ -28,6 +29,12 @@ MAX_MEMORY = 192 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
 MAX_SEQUENCES = 64
 """A key's sequences that run at once, unless it has a limit of its own. Further ones wait."""
+MAX_KEYLESS_SEQUENCES = 1024
+"""The same for an address without a key, which may be many people's. Its bursts must wait here,
+as a pipeline refuses what exceeds its queue."""
+MAX_LOAD_WAITERS = 32
+"""A caller's requests that follow the loading of a model. Each change in the cluster wakes them
+all, so further ones queue behind them."""
 
 REQUEST_S, BYTE_S = 1e-3, 1e-8
 """About how long a request, and each byte of it, keep the event loop busy."""
@@ -47,6 +54,7 @@ class CallerQuotas:
         self.connections = Quota(connections_allowed(MAX_CONNECTIONS) * 7 // 8)
         self.memory = Quota(MAX_MEMORY)
         self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
+        self.load_waiters: WeakValueDictionary[object, trio.Semaphore] = WeakValueDictionary()
         self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._cpu: dict[str, TokenBucket] = {}
 
@@ -141,10 +149,19 @@ class Caller:
             )
         self._held += size
 
-    def sequences(self) -> trio.Semaphore:
-        """Limits the sequences that run at once: those of a key, or else of this request."""
-        limit = trio.Semaphore((self.key.parallel if self.key else 0) or MAX_SEQUENCES)
-        return self._quotas.sequences.setdefault(self.name, limit) if self.key else limit
+    def sequences(self) -> list[trio.Semaphore]:
+        """Limit the sequences that run at once: those of a key, or else those of this request and
+        of its address. A sequence acquires each, in this order."""
+        shared = partial(self._quotas.sequences.setdefault, self.name)
+        if self.key:
+            return [shared(trio.Semaphore(self.key.parallel or MAX_SEQUENCES))]
+        own = trio.Semaphore(MAX_SEQUENCES)
+        return [own] if self.is_owner else [own, shared(trio.Semaphore(MAX_KEYLESS_SEQUENCES))]
+
+    def load_waiters(self, model: str | None) -> trio.Semaphore:
+        """Limits its requests that wait for that model to be loaded."""
+        limit = trio.Semaphore(MAX_LOAD_WAITERS)
+        return self._quotas.load_waiters.setdefault((self.name, model), limit)
 
 
 def caller_of(request: Request) -> Caller:

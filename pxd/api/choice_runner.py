@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import msgspec
 import trio
@@ -73,7 +73,9 @@ class ChoiceRunner:
             may_load=self._caller.may_load,
             deadline=self._deadline,
         )
-        async with using as self._lease:
+        async with AsyncExitStack() as stack:
+            async with self._acquired(self._caller.load_waiters(parsed.model)):
+                self._lease = await stack.enter_async_context(using)
             if not self.choices:
                 loader.require_ready(self._lease)
             await self._run_all(take)
@@ -82,7 +84,7 @@ class ChoiceRunner:
         try:
             async with trio.open_nursery() as nursery:
                 for choice in self.choices:
-                    if choice.index and not self._slots.value:
+                    if choice.index and not all(slots.value for slots in self._slots):
                         self._accepted.set()
                     await nursery.start(self._run_one, choice, take, nursery.cancel_scope)
                 self._accepted.set()
@@ -102,7 +104,7 @@ class ChoiceRunner:
         task_status: "trio.TaskStatus[None]",
     ) -> None:
         try:
-            async with self._slot(), await self._start(choice) as source:
+            async with self._acquired(*self._slots), await self._start(choice) as source:
                 self._note_start(choice, source)
                 task_status.started()
                 await self._accepted.wait()
@@ -119,17 +121,14 @@ class ChoiceRunner:
             await trio.lowlevel.checkpoint()
 
     @asynccontextmanager
-    async def _slot(self) -> AsyncIterator[None]:
-        with trio.move_on_at(self._deadline) as waiting:
-            await self._slots.acquire()
-        if waiting.cancelled_caught:
-            raise DeadlineExceeded(
-                "the request's time was over while other requests of its key ran"
-            )
-        try:
+    async def _acquired(self, *semaphores: trio.Semaphore) -> AsyncIterator[None]:
+        async with AsyncExitStack() as held:
+            with trio.move_on_at(self._deadline) as waiting:
+                for semaphore in semaphores:
+                    await held.enter_async_context(semaphore)
+            if waiting.cancelled_caught:
+                raise DeadlineExceeded("the request's time was over behind your other requests")
             yield
-        finally:
-            self._slots.release()
 
     async def _start(self, choice: Choice) -> RequestStream:
         await self._caller.compute(REQUEST_S if choice.index else 0)

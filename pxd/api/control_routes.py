@@ -73,7 +73,7 @@ class CreateKeyBody(KeyBody):
     """In seconds."""
     models: KeyModels = ()
     parallel: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
-    """The maximum number of requests at once on each node; 0 for no limit."""
+    """The maximum number of sequences at once on each node; 0 for the default."""
     shares_cache: bool = False
     no_load: bool = False
 

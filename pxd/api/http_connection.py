@@ -15,8 +15,9 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ConnectionState
 from hypercorn.utils import parse_socket_addr
 
-MAX_CONNECTIONS = 512
-"""Each can take 100 KiB before its caller is charged."""
+MAX_CONNECTIONS = 3072
+"""Each can take 100 KiB before its caller is charged. A caller's share is above 1,000, because
+programs such as Open WebUI send all chunks of a document at once, and retry none."""
 SEND_TIMEOUT_S = 30.0
 PIECE_BYTES = 64 << 10
 RECEIVE_BYTES = 8 << 10

@@ -31,7 +31,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     costly: bool = False
     """Whether a caller's requests run one at a time, and are charged the time that they take."""
     counted: bool = False
-    """Whether it counts as a request of its key, also for `--parallel`."""
+    """Whether it counts as a request of its key in `pxd key list`."""
 
 
 PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
@@ -65,7 +65,7 @@ class RuledRoute(Route):
             async with AsyncExitStack() as stack:
                 caller = caller_of(request)
                 if self.rule.counted and caller.key is not None and request.method == "POST":
-                    stack.enter_context(request.app.state.daemon.api_keys.request(caller.key))
+                    request.app.state.daemon.api_keys.count_request(caller.key)
                 if self.rule.costly:
                     await stack.enter_async_context(caller.exclusive())
                 await super().handle(scope, receive, tracked)
@@ -95,7 +95,10 @@ class RuledRoute(Route):
         if self.rule.who == "owner" and request.method in (self.methods or ()):
             sign_in.require(request)
         if caller.is_client and not caller.is_admitted:
-            raise Overloaded("you have your share of this node's connections in use")
+            raise Overloaded(
+                "you have your share of this node's connections in use; send fewer requests at "
+                "once. In Open WebUI, raise the embedding batch size"
+            )
 
 
 def _needs_key() -> ApiError:

@@ -22,7 +22,7 @@ from pxd.p2p.transport.tcp import COMMON, limit_segments
 log = logging.getLogger("pxd.api")
 
 KEYLESS_WEIGHT = 8
-BACKLOG = 256
+BACKLOG = MAX_CONNECTIONS
 IDLE_TIMEOUT_S = 30.0
 GRACE_S = 3.0
 

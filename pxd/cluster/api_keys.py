@@ -35,8 +35,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     models: KeyModels = ()
     """The only models that it may use; empty for all."""
     parallel: Count = 0
-    """The maximum number of requests, and of sequences, at once on each node; 0 for no limit of its
-    own."""
+    """The maximum number of sequences at once on each node; 0 for no limit of its own."""
     shares_cache: bool = False
     """Whether it shares cached prompts with the owner, and with all keys that do."""
     no_load: bool = False

@@ -10,7 +10,6 @@ import trio
 
 from pxd.api.app import create_app
 from pxd.page.routes import page_routes
-from pxd.serving.requests.generation import Delta
 
 from .fakes import TOKEN, FakeDaemon, LiveServer, live_server
 
@@ -83,16 +82,6 @@ def test_the_limits_of_a_key(server: LiveServer) -> None:
         assert refused.status_code == 403
         assert refused.json()["error"]["param"] == "model"
     assert chat(server, make(server, "demo", "demo")).json()["model"] == "demo"
-
-    key, go_on = make(server, "one", parallel=1), trio.Event()
-    server.daemon.ingress.scripts.append([Delta("first", 1), go_on, Delta("", 0, "stop")])
-    url, headers = f"{server.url}/v1/chat/completions", {"x-api-key": key}
-    with httpx.stream("POST", url, json=CHAT | {"stream": True}, headers=headers) as running:
-        lines = running.iter_lines()
-        assert next(lines).startswith("data: ")
-        assert chat(server, key).status_code == 429
-        server.set(go_on)
-        assert "data: [DONE]" in list(lines)
 
 
 def test_a_browser_is_asked_for_the_key_and_learns_nothing(asking: LiveServer) -> None:

@@ -4,17 +4,19 @@ import json
 import socket
 import tracemalloc
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 import httpx
 import msgspec
 import pytest
 import trio
 
+from pxd import openfiles
 from pxd.api import callers
 from pxd.api.app import create_app
 from pxd.api.body_size import decoded_size
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
+from pxd.serving.requests.model_loader import ModelLease
 
 from .fakes import TOKEN, FakeDaemon, LiveServer, live_server
 from .test_api_keys import CHAT, chat, make
@@ -39,11 +41,13 @@ def others_get_through(server: LiveServer) -> None:
     assert httpx.post(url, headers=OWNER, json={"name": "guest"}).status_code == 200
 
 
-def running(stack: ExitStack, server: LiveServer, key: str, padding: int = 0) -> None:
-    """Start an answer that never ends."""
-    server.daemon.ingress.scripts.append([Delta("a", 1), trio.Event()])
+def running(stack: ExitStack, server: LiveServer, key: str, padding: int = 0) -> trio.Event:
+    """Start an answer that ends only with the event that is returned."""
+    end = trio.Event()
+    server.daemon.ingress.scripts.append([Delta("a", 1), end, Delta("", 0, "stop")])
     body = json.dumps(CHAT | {"stream": True}).encode() + b" " * padding
     read_until(begin(stack, server, key, body, len(body)), b'"content":"a"')
+    return end
 
 
 def test_a_key_gets_its_share_of_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,6 +80,53 @@ def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) ->
             begin(stack, server, key, b"{", 100)
         others_get_through(server)
         assert not any(answer.left.is_set() for answer in server.daemon.ingress.answers[:7])
+
+
+@pytest.mark.slow
+def test_a_burst_waits_while_others_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
+    openfiles.raise_limit()
+    monkeypatch.setattr(callers, "CPU_BURST_S", 60)
+    body = json.dumps(CHAT).encode()
+    with live_server() as server, ExitStack() as stack:
+        guest = make(server, "guest", parallel=1)
+        go_on = running(stack, server, guest)
+        burst = [begin(stack, server, guest, body, len(body)) for _ in range(1000)]
+        read_until(begin(stack, server, make(server, "laura"), body, len(body)), b"HTTP/1.1 200")
+        assert len(server.daemon.ingress.answers) == 2
+        server.set(go_on)
+        for connection in burst:
+            read_until(connection, b"HTTP/1.1 200")
+
+
+async def test_only_a_part_of_a_burst_reaches_the_loader_and_the_pipeline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(callers, "MAX_LOAD_WAITERS", 2)
+    monkeypatch.setattr(callers, "MAX_KEYLESS_SEQUENCES", 3)
+    daemon, loaded, go_on = FakeDaemon(), trio.Event(), trio.Event()
+    daemon.ingress.scripts += [[go_on, Delta("a", 1, "stop")] for _ in range(5)]
+
+    @asynccontextmanager
+    async def use(*_: object, **__: object) -> AsyncIterator[ModelLease]:
+        await loaded.wait()
+        yield ModelLease("demo")
+
+    async def ask() -> None:
+        (await client.post("http://localhost/v1/chat/completions", json=CHAT)).raise_for_status()
+
+    monkeypatch.setattr(daemon.loader, "use", use)
+    async with (
+        httpx.AsyncClient(transport=httpx.ASGITransport(create_app(daemon))) as client,
+        trio.open_nursery() as nursery,
+    ):
+        for _ in range(5):
+            nursery.start_soon(ask)
+        await trio.testing.wait_all_tasks_blocked()
+        assert loaded.statistics().tasks_waiting == 2
+        loaded.set()
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(daemon.ingress.answers) == 3
+        go_on.set()
 
 
 async def test_a_flood_slows_down_only_its_sender(autojump_clock: trio.testing.MockClock) -> None:

@@ -1,4 +1,4 @@
-"""Creates, lists and revokes API keys, and enforces per-key limits.
+"""Creates, lists and revokes API keys, and counts their use.
 
 The keys travel among the members with the cluster key; see `pxd.serving.operations.access_control`.
 Each node counts what it did for a key since it started.
@@ -6,8 +6,7 @@ Each node counts what it did for a key since it started.
 
 import secrets
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -20,7 +19,6 @@ from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
-from pxd.serving.requests.generation import Overloaded
 from pxd.wire import Count
 
 ASK_TIMEOUT_S = 2.0
@@ -43,7 +41,6 @@ class ApiKeys:
         self._network = network
         self._cluster = cluster
         self._access = access
-        self._running: Counter[bytes] = Counter()
         self._requests: Counter[bytes] = Counter()
         self._tokens: Counter[bytes] = Counter()
         self._launch_lock = trio.Lock()
@@ -53,18 +50,8 @@ class ApiKeys:
         """The valid key with that text."""
         return self._access.api_keys.find(secret, self._cluster.now())
 
-    @contextmanager
-    def request(self, key: ApiKey) -> Iterator[None]:
-        """Count a request while it runs. Raises `Overloaded` if the key has too many on this
-        node."""
-        if key.parallel and self._running[key.hash] >= key.parallel:
-            raise Overloaded(f"the API key {key.name} allows {key.parallel} requests at once")
-        self._running[key.hash] += 1
+    def count_request(self, key: ApiKey) -> None:
         self._requests[key.hash] += 1
-        try:
-            yield
-        finally:
-            self._running[key.hash] -= 1
 
     def spend(self, key: ApiKey, tokens: int) -> None:
         """Count the tokens of a prompt and its output."""
