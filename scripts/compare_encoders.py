@@ -9,7 +9,6 @@ such as a GGUF file, is compared with the one on the right.
 import argparse
 import sys
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -49,9 +48,7 @@ def difference(url: str, served: str, original: str) -> float:
     else:
         found = _post(f"{url}/api/embed", model=served, input=TEXTS)["embeddings"]
         model = library.SentenceTransformer(original)
-        # Where no file says otherwise, pxd normalises.
-        plain = Path(original).is_dir() and not Path(original, "modules.json").exists()
-        expected = model.encode(TEXTS, normalize_embeddings=plain or served != original)
+        expected = model.encode(TEXTS, normalize_embeddings=True)
     return float(np.abs(np.array(found) - expected).max())
 
 

@@ -54,6 +54,7 @@ class ModelSettings(
     max_tokens: Annotated[int, Meta(ge=1, le=MAX_CONTEXT)] | None = None
     stop: Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)] | None = None
     reasoning: Reasoning | None = None
+    truncate: Literal["on"] | None = None
     context: Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)] | None = None
     kv_bits: KvBits | None = None
     vision: Literal["on", "off"] | None = None
@@ -82,6 +83,7 @@ _ALLOWED = {
     "stop": f"at most {MAX_STOPS} texts of 1 to {MAX_STOP_LENGTH} characters",
     "reasoning": "off, on, low, medium or high",
     "context": f"{MIN_CONTEXT} to {MAX_CONTEXT} tokens",
+    "truncate": "on",
     "kv_bits": "8 or 16",
     "vision": "on or off",
     "prefer": "latency or throughput",

@@ -79,8 +79,13 @@ class EmbeddingConfig(msgspec.Struct, frozen=True):
     def finish(self, vector: bytes, dimensions: int | None) -> Sequence[float]:
         """Truncate and normalise the float32 ``(size,)`` of a `pxd.wire.Vector`."""
         values = array("f", vector)[:dimensions]
-        length = math.hypot(*values) if self.normalizes else 1.0
-        return array("f", (value / (length or 1.0) for value in values))
+        return normalized(values) if self.normalizes else values
+
+
+def normalized(vector: Sequence[float]) -> Sequence[float]:
+    """The vector with length 1, in float32. Zeros stay zeros."""
+    length = math.hypot(*vector) or 1.0
+    return array("f", (value / length for value in vector))
 
 
 class _Module(msgspec.Struct):

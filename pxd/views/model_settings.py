@@ -25,6 +25,7 @@ _DEFAULTS = {
     "max_tokens": "no limit",
     "stop": "none",
     "reasoning": "as its template has it",
+    "truncate": "if a request asks for it",
     "context": "as much as fits",
     "kv_bits": "16",
     "vision": "on if it can see and memory allows",

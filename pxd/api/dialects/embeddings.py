@@ -13,6 +13,7 @@ from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormat
 from pxd.api.dialects.completions import TextList, Texts, prompts_of
 from pxd.api.fields import Label, decode_body
 from pxd.api.keep_alive import KeepAliveFields
+from pxd.models.pooling import normalized
 from pxd.serving.requests.generation import Generation
 from pxd.wire import MAX_CONTEXT, Name
 
@@ -33,8 +34,10 @@ class TruncationFields(KeepAliveFields, kw_only=True):
         """See `Generation.truncate`."""
         if tokens := self.truncate_prompt_tokens:
             return tokens if tokens > 0 else MAX_CONTEXT
-        asked = next(each for each in (self.truncate, self.truncation, default) if each is not None)
-        return MAX_CONTEXT if asked in (True, "END") else None
+        asked = self.truncation if self.truncate is None else self.truncate
+        if asked is None:
+            return MAX_CONTEXT if default else None
+        return MAX_CONTEXT if asked in (True, "END") else 0
 
 
 class EmbeddingRequest(TruncationFields, kw_only=True):
@@ -141,6 +144,8 @@ class EmbeddingFormatter(ResponseFormatter):
 
 
 class EmbedFormatter(ResponseFormatter):
+    """Ollama's clients count on vectors of length 1, whatever the model's files say."""
+
     def __init__(self, model: str) -> None:
         self._model, self._began = model, time.monotonic_ns()
 
@@ -149,7 +154,7 @@ class EmbedFormatter(ResponseFormatter):
             return {"model": self._model, "embeddings": []}
         return {
             "model": choices[0].model,
-            "embeddings": [_as_json(choice.embedding) for choice in choices],
+            "embeddings": [_as_json(normalized(choice.embedding)) for choice in choices],
             "total_duration": time.monotonic_ns() - self._began,
             "load_duration": int(choices[0].load_s * 1e9),
             "prompt_eval_count": sum(choice.prompt_tokens for choice in choices),

@@ -87,6 +87,9 @@ def set_settings(
             metavar="LEVEL", help="off, on, low, medium or high, as far as its template can."
         ),
     ] = None,
+    truncate: Annotated[
+        bool, typer.Option("--truncate", help="Shorten texts that are too long to embed or rerank.")
+    ] = False,
     context: Annotated[
         str | None,
         typer.Option(metavar="TOKENS|auto", help="Such as 32k. auto takes as much as fits."),
@@ -119,6 +122,7 @@ def set_settings(
         "max_tokens": max_tokens,
         "stop": stop or None,
         "reasoning": reasoning,
+        "truncate": "on" if truncate else None,
         "kv_bits": kv_bits,
         "vision": vision_setting(vision),
         "prefer": prefer,

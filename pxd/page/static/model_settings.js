@@ -14,7 +14,7 @@ function valueOf(name, text) {
   if (!text.trim()) return null
   if (name === 'stop')
     return text.split(/\r?\n/).filter(Boolean).map(line => line.replace(/\\([nr\\])/g, (_, letter) => ESCAPES[letter]))
-  return ['system', 'reasoning', 'vision'].includes(name) ? text : Number(text)
+  return ['system', 'reasoning', 'truncate', 'vision', 'prefer'].includes(name) ? text : Number(text)
 }
 
 async function open(model) {

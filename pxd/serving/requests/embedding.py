@@ -1,6 +1,7 @@
 """Checks that a model can do what a request asks for, and tokenises texts to embed or to rerank."""
 
 from collections.abc import Collection
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -70,21 +71,21 @@ async def encode_embedded(
 
     Raises `PromptTooLong`, and what `TokenizerProcess.encode` raises.
     """
-    embedding, truncate = chat.vocabulary.embedding, generation.truncate is not None
+    embedding, truncate = chat.vocabulary.embedding, bool(generation.truncate)
     # A decoder's context can be longer than the texts that its makers embed.
     max_tokens = min(max_tokens, embedding.max_tokens or max_tokens)
     max_tokens = min(max_tokens, generation.truncate or max_tokens)
     prefix = embedding.prompts.get(generation.prompt_name, "")
     if isinstance(prompt, tuple):
-        found = InputTokens([token for token in prompt if isinstance(token, int)])
-        if len(prompt) > max_tokens and not truncate:
-            raise PromptTooLong(len(prompt))
-        added = (await chat.encode_input("", MAX_TOKENS, truncate=False, tenant=tenant)).tokens
-        if embedding.encoder:
-            _check_first_token(found.tokens, added)
-        if len(prompt) > max_tokens and found.tokens[-1:] == added[-1:]:
-            # As in a text that is truncated, the closing special token stays.
-            found = InputTokens([*found.tokens[: max_tokens - 1], added[-1]])
+        ids = [token for token in prompt if isinstance(token, int)]
+        opening, closing = await _special_tokens(chat, tenant)
+        _check_own_ids(ids, opening, closing)
+        if len(ids) > max_tokens:
+            if not truncate:
+                raise PromptTooLong(len(ids))
+            # As in a text that is truncated, the closing special tokens stay.
+            ids[max(0, max_tokens - len(closing)) :] = closing
+        found = InputTokens(ids)
     else:
         text = prefix + prompt if isinstance(prompt, str) else _prefixed(prefix, prompt)
         found = await chat.encode_input(text, max_tokens, truncate=truncate, tenant=tenant)
@@ -93,15 +94,29 @@ async def encode_embedded(
     return found.tokens[:max_tokens], task
 
 
-def _check_first_token(tokens: list[int], added: list[int]) -> None:
-    """Some clients send the ids of OpenAI's tokenizer, whose embeddings would mean nothing. The
-    model's own puts the tokens `added` around each text."""
-    if len(added) > 1 and tokens[:1] != added[:1]:
-        raise InvalidRequest(
-            f"input: this model's token ids begin with {added[0]}, so these are not its "
-            "own; send texts. In LangChain, set check_embedding_ctx_length=False",
-            param="input",
-        )
+async def _special_tokens(chat: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
+    """The tokens that the model's tokenizer puts before each text, and those after it."""
+    encode = partial(chat.encode_input, truncate=False, tenant=tenant)
+    added, sample = (await encode("", MAX_TOKENS)).tokens, (await encode("a", MAX_TOKENS)).tokens
+    before = max(count for count in range(len(added) + 1) if added[:count] == sample[:count])
+    return added[:before], added[before:]
+
+
+def _check_own_ids(ids: list[int], opening: list[int], closing: list[int]) -> None:
+    """Some clients send the ids of OpenAI's tokenizer, whose embeddings would mean nothing. Only
+    the special tokens around a text show that ids are the model's own."""
+    if not opening and not closing:
+        why = "this model has no special tokens by which pxd could recognise its token ids"
+    elif ids[: len(opening)] != opening:
+        why = f"this model's token ids begin with {opening}, so these are not its own"
+    elif ids[len(ids) - len(closing) :] != closing:
+        why = f"this model's token ids end with {closing}, so these are not its own"
+    else:
+        return
+    raise InvalidRequest(
+        f"input: {why}; send texts. In LangChain, set check_embedding_ctx_length=False",
+        param="input",
+    )
 
 
 def _prefixed(prefix: str, pair: TextPair) -> TextPair:

@@ -145,7 +145,8 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     dimensions: int | None = None
     """How many dimensions the embedding has; None means all."""
     truncate: int | None = None
-    """To how many tokens at most a text to embed is truncated. None refuses one that is longer."""
+    """To how many tokens at most a text to embed is truncated. 0 refuses one that is too long,
+    and so does None unless the model's settings say otherwise."""
     prompt_name: str = ""
     """Which of the model's own prompts precedes a text to embed; empty for its default."""
     raw_score: bool = False

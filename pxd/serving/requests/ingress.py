@@ -428,7 +428,7 @@ def _prompt_errors(field: str, context: int, why: Callable[[], str] = str) -> It
     except PromptTooLong as error:
         advice = why()
         if field in ("input", "documents"):
-            advice += ' `"truncate": true` shortens it.'
+            advice += ' `"truncate": true` shortens it, as does `pxd models set MODEL --truncate`.'
         raise ContextExceeded(error.tokens, context, advice.strip(), field) from error
     except TokenizerStopped as error:
         raise GenerationFailed(str(error)) from error

@@ -35,6 +35,8 @@ def with_settings(
     """Fill in what a request leaves open. As in Ollama, a chat gets the system prompt unless it
     begins with one."""
     if generation.embeds:
+        if generation.truncate is None and settings.truncate:
+            generation = msgspec.structs.replace(generation, truncate=MAX_CONTEXT)
         return prompt, generation
     values = {name: getattr(settings, name) for name in _SAMPLING} | {
         "penalty_window": settings.repeat_last_n,

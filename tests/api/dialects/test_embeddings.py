@@ -5,6 +5,8 @@ import ollama
 import openai
 import pytest
 
+from pxd.api.dialects.base import Choice
+from pxd.api.dialects.embeddings import EmbedFormatter
 from pxd.serving.requests.generation import ContextExceeded
 from tests.api.fakes import LiveServer
 
@@ -32,11 +34,18 @@ def test_ollamas_endpoints(server: LiveServer) -> None:
         return httpx.post(f"{server.url}{path}", json={"model": "demo", **body}).json()
 
     answer = post("/api/embed", input=["one", "two"])
-    assert (answer["embeddings"], answer["prompt_eval_count"]) == ([[0.6, 0.8]] * 2, 2)
+    assert answer["embeddings"] == [pytest.approx([0.6, 0.8])] * 2
+    assert answer["prompt_eval_count"] == 2
     assert post("/api/embeddings", prompt="one") == {"embedding": [0.6, 0.8]}
     assert post("/api/embed", input=[]) == {"model": "demo", "embeddings": []}
     assert post("/api/embed", input="", keep_alive=0)["embeddings"] == []
     assert server.daemon.loader.calls[-1] == {"unload": "demo"}
+
+
+def test_api_embed_gives_length_one_whatever_the_model_gives() -> None:
+    choice = Choice(0, "demo")
+    choice.embedding = (0.0, -8.0)
+    assert bytes(EmbedFormatter("demo").whole([choice])["embeddings"][0]) == b"[0.0,-1.0]"
 
 
 def test_an_error_says_which_text_is_too_long(server: LiveServer) -> None:

@@ -8,7 +8,9 @@ import pytest
 
 from pxd.api.dialects.base import Choice
 from pxd.api.dialects.rerank import read
+from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import InvalidRequest, TextPair
+from pxd.serving.requests.sampling_defaults import with_settings
 from tests.api.fakes import LiveServer
 
 
@@ -53,13 +55,17 @@ def test_what_cannot_be_done_is_refused_by_name(wrong: dict[str, Any]) -> None:
         answer(**{"documents": ["a"]} | wrong)
 
 
-def test_texts_are_truncated_only_if_the_client_or_its_dialect_says_so(server: LiveServer) -> None:
-    def truncates(path: str, **more: object) -> bool:
+def test_texts_are_truncated_only_if_client_dialect_or_setting_say_so(server: LiveServer) -> None:
+    unset, on = ModelSettings(), ModelSettings(truncate="on")
+
+    def truncates(path: str, settings: ModelSettings = unset, **more: object) -> bool:
         texts = {"input": "a"} if "embed" in path else {"query": "q", "documents": ["a"]}
         httpx.post(server.url + path, json={"model": "demo", **texts, **more}).raise_for_status()
-        return server.daemon.ingress.calls[-1][2].truncate is not None
+        _, prompt, generation = server.daemon.ingress.calls[-1]
+        return bool(with_settings(prompt, generation, settings)[1].truncate)
 
     for path in ("/rerank", "/reranking", "/v1/embeddings"):
         assert (truncates(path), truncates(path, truncate=True)) == (False, True)
+        assert (truncates(path, on), truncates(path, on, truncate=False)) == (True, False)
     for path in ("/v2/rerank", "/api/embed"):
         assert (truncates(path), truncates(path, truncate=False)) == (True, False)

@@ -1,4 +1,4 @@
-"""Token ids that a client sends to an encoder."""
+"""Token ids that a client sends to be embedded."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -13,19 +13,25 @@ from pxd.serving.requests.generation import Generation, InvalidRequest
 CLS, SEP = 101, 102
 
 
-async def encoded(*ids: int, max_seq_length: int | None = None) -> list[int]:
-    async def empty_text(*_: object, **__: object) -> InputTokens:
-        return InputTokens([CLS, SEP])
+async def encoded(
+    *ids: int, template: str = f"{CLS} $ {SEP}", max_seq_length: int | None = None
+) -> list[int]:
+    async def encode(text: str, *_: object, **__: object) -> InputTokens:
+        return InputTokens([int(each) for each in template.replace("$", text and "7").split()])
 
-    embedding = EmbeddingConfig(encoder="embedding", max_tokens=max_seq_length)
-    vocabulary = SimpleNamespace(embedding=embedding)
-    chat: Any = SimpleNamespace(vocabulary=vocabulary, encode_input=empty_text)
+    vocabulary = SimpleNamespace(embedding=EmbeddingConfig(max_tokens=max_seq_length))
+    chat: Any = SimpleNamespace(vocabulary=vocabulary, encode_input=encode)
     return (await encode_embedded(chat, ids, Generation(embeds=True, truncate=4), 512, ""))[0]
 
 
-async def test_ids_are_truncated_like_their_text_and_those_of_other_tokenizers_refused() -> None:
+async def test_ids_are_truncated_like_their_text() -> None:
     assert await encoded(CLS, 1, 2, 3, SEP) == [CLS, 1, 2, SEP]
-    assert await encoded(CLS, 1, 2, 3, 4) == [CLS, 1, 2, 3]
     assert await encoded(CLS, 1, 2, 3, SEP, max_seq_length=3) == [CLS, 1, SEP]
-    with pytest.raises(InvalidRequest, match="not its own"):
-        await encoded(9906, 1917)
+    assert await encoded(CLS, 1, 2, 3, 4, template=f"{CLS} $") == [CLS, 1, 2, 3]
+    assert await encoded(1, 2, 3, 4, SEP, template=f"$ {SEP}") == [1, 2, 3, SEP]
+
+
+@pytest.mark.parametrize("template", ["1 $ 2", "1 $", "$ 2", "$", "9906 $ 2", "1 $ 1917"])
+async def test_the_ids_of_other_tokenizers_are_refused(template: str) -> None:
+    with pytest.raises(InvalidRequest, match="check_embedding_ctx_length=False"):
+        await encoded(9906, 1917, template=template)
