@@ -24,6 +24,8 @@ BOUND = re.compile(r"_?(MAX|MOST|LONGEST)(_\w+)?|\w+_(TIMEOUT|DEADLINE)_S")
 SHARED = ("fields", "sampling_params", "response_format", "tool_choice", "message_content")
 """The modules with fields of several dialects."""
 UNNOTICED = {
+    # It only changes which events keep a stream alive.
+    "_MAX_BARE_PINGS",
     # They divide work among steps and frames.
     *(
         "MAX_DRAFT_TOKENS",
