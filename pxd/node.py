@@ -15,11 +15,11 @@ from pxd import identity, log_output, startup
 from pxd.api.app import create_app
 from pxd.api.server import serve as serve_http
 from pxd.api.sharing import Sharing
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport
-from pxd.executors.backends import KINDS
 from pxd.executors.devices import store_speeds
 from pxd.executors.executor_choice import software
 from pxd.executors.ready_executors import ReadyExecutors
@@ -62,7 +62,6 @@ from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.self_test import SelfTest
 from pxd.serving.speed_test import SpeedTest
 from pxd.serving.status.event_log import EventLog
-from pxd.serving.status.events import latest
 from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import LinkProber
@@ -75,12 +74,12 @@ from pxd.serving.status.view import (
     planning,
     with_speeds,
 )
-from pxd.serving.status_types import ClusterStatus, Event, Recommendation, SearchResult, Started
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEFAULT_MODEL, Settings, StartupError
 from pxd.startup import StoredIdentity, with_offers
 from pxd.units import parse_layers
-from pxd.views.events import WARNING_EVENTS, event_sentence
+from pxd.views.events import WARNING_EVENTS, event_sentence, latest
 from pxd.views.formats import unique_names
+from pxd.views.status_types import ClusterStatus, Event, Recommendation, SearchResult, Started
 from pxd.wire import Buffer, Filler, Frame, Weights
 
 log = logging.getLogger("pxd.node")

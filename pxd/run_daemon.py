@@ -23,7 +23,7 @@ from pxd.signals import stop_on_signal
 
 if TYPE_CHECKING:
     from pxd.node import Node
-    from pxd.serving.status_types import Started
+    from pxd.views.status_types import Started
 
 log = logging.getLogger("pxd.node")
 

@@ -22,7 +22,8 @@ import numpy as np
 from huggingface_hub import hf_hub_download
 from safetensors.numpy import load_file, save_file
 
-from pxd.executors.backends import KINDS, Backend
+from pxd.cluster.executor_kinds import KINDS
+from pxd.executors.backends import Backend
 from pxd.executors.checkpoints import open_checkpoint
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalogue

@@ -27,7 +27,7 @@ import typer
 
 from pxd.cluster.model_names import name_for
 from pxd.serving.pipeline.stage import FETCH_SHARE
-from pxd.serving.status_types import ModelView
+from pxd.views.status_types import ModelView
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.nodes import PXD, Node
 from scripts.benchmarks.processes import memory_of

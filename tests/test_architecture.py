@@ -15,10 +15,11 @@ LAYERS = (
     "__init__ version",
     "wire settings identity hardware openfiles lean_imports notify signals old_names units",
     "cluster planning engine",
+    "control",
     "process weights models chat p2p log_file log_output",
-    "executors",
+    "executors views",
     "serving",
-    "views startup",
+    "startup",
     "doctor bench",
     "api",
     "page",
@@ -31,7 +32,7 @@ LAYER = {name: level for level, names in enumerate(LAYERS) for name in names.spl
 SERVER_SIDE = {"api", "page"}
 """The command line reaches these over HTTP. What it shares with them is in `views`."""
 
-PURE_PACKAGES = {"cluster", "planning", "engine"}
+PURE_PACKAGES = {"cluster", "planning", "engine", "control"}
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
 IMPURE_STDLIB = {
     "asyncio",

@@ -24,9 +24,9 @@ from pxd.identity import IdentityError, Ticket
 from pxd.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
 from pxd.serving.operations.model_settings import checked_settings
-from pxd.serving.operations.types import Bits, DrainSeconds, ModelChoiceResult
-from pxd.serving.status_types import MAX_FOUND, Leaving
+from pxd.views.operation_types import Bits, DrainSeconds, ModelChoiceResult
 from pxd.views.sharing import with_address
+from pxd.views.status_types import MAX_FOUND, Leaving
 from pxd.views.stored import removal_sentences
 from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, Identifier, KvBits, ModelOptions, Preference
 

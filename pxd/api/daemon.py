@@ -20,8 +20,8 @@ from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.view import Planning
-from pxd.serving.status_types import ClusterStatus, Recommendation, SearchResult, Started
 from pxd.settings import Settings
+from pxd.views.status_types import ClusterStatus, Recommendation, SearchResult, Started
 
 
 class Daemon(Protocol):

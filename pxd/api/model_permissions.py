@@ -6,7 +6,7 @@ from pxd.api.callers import caller_of
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
 from pxd.models.catalogue import asked_for
-from pxd.serving.status_types import ClusterStatus
+from pxd.views.status_types import ClusterStatus
 
 
 def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:

@@ -27,7 +27,7 @@ from pxd.cluster.model_names import without_affixes
 from pxd.models.catalogue import asked_for, repositories_of, repository_of, unknown_model_advice
 from pxd.models.hugging_face import DEMO, is_hub_id
 from pxd.serving.models.source import FROM_HUB
-from pxd.serving.status_types import ClusterStatus
+from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import listed_models, removal_sentences
 from pxd.wire import Name
 

@@ -19,8 +19,8 @@ from pxd.api.proxies import is_forwarded
 from pxd.api.server import NetworkListener
 from pxd.identity import write_private
 from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
-from pxd.serving.operations.types import SharingStatus, nothing_changed
 from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
+from pxd.views.operation_types import SharingStatus, nothing_changed
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.api")

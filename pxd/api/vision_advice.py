@@ -3,8 +3,8 @@
 from collections.abc import Collection
 
 from pxd.models.catalogue import catalogue
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.chat_models import vision_models
+from pxd.views.status_types import ClusterStatus
 
 _NAMED = 3
 

@@ -21,8 +21,8 @@ from pxd.bench.metrics import LoadResult
 from pxd.bench.redact import model_name, redact
 from pxd.cluster.records import FastPath
 from pxd.executors.environments import releases
-from pxd.serving.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 from pxd.views.formats import device, gib, plural
+from pxd.views.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 
 
 class ReportedStage(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,9 +16,9 @@ from pxd.cli.options import (
     say,
     with_examples,
 )
-from pxd.serving.operations.types import Confirmations, KeyRotation, KickResult
 from pxd.settings import DataFiles, data_dir_option
 from pxd.views.formats import clean, plural, seconds
+from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 
 TICKET_HELP = with_examples(
     "Print the line that lets another machine join. It holds the cluster's key: keep it private.",

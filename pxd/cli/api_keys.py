@@ -21,8 +21,8 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cli.output import has_unicode, screen_width, show
-from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.views.formats import clean
+from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.views.tables import Column, table
 
 CREATE_HELP = with_examples(

@@ -12,8 +12,8 @@ from pxd.cli import progress, welcome
 from pxd.cli.find_daemon import NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
-from pxd.serving.status_types import Started
 from pxd.settings import Settings
+from pxd.views.status_types import Started
 
 POLL_S = 0.2
 

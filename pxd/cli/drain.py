@@ -16,11 +16,11 @@ from pxd.cli.options import (
     say,
     with_examples,
 )
-from pxd.serving.operations.types import MAX_DRAIN_S, DrainResult
-from pxd.serving.status_types import ClusterStatus
 from pxd.units import layer_range
 from pxd.views.drain import node_argument, until, why_blocked
 from pxd.views.formats import clean, listed
+from pxd.views.operation_types import MAX_DRAIN_S, DrainResult
+from pxd.views.status_types import ClusterStatus
 
 HELP = with_examples(
     "Take a machine out of service, to have its memory back: others take over its layers and its "

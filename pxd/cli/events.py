@@ -10,10 +10,10 @@ from pxd.cli import output
 from pxd.cli.find_daemon import NotRunning, local_data_dir
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, print_json, with_examples
-from pxd.serving.status_types import Event
 from pxd.settings import DataFiles
 from pxd.views.events import event_lines, event_table
 from pxd.views.formats import clean
+from pxd.views.status_types import Event
 
 HELP = with_examples(
     "Show what has happened, oldest first: machines that came and went, models that were loaded "

@@ -6,8 +6,8 @@ import typer
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, say, with_examples
-from pxd.serving.operations.types import NodeRef
 from pxd.views.formats import clean
+from pxd.views.operation_types import NodeRef
 
 HELP = with_examples(
     "Take a machine that is offline or stopped off the status and the page, on all nodes. It keeps "

@@ -14,8 +14,8 @@ import msgspec
 
 from pxd.cli.find_daemon import DaemonAddress, find_controlled, find_daemon
 from pxd.cli.options import CommandError
-from pxd.serving.status_types import ClusterStatus
 from pxd.settings import is_loopback
+from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS
 
 TIMEOUT_S = 10.0

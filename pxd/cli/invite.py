@@ -9,8 +9,8 @@ from pxd.cli.http_client import Client
 from pxd.cli.join import start_here
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
 from pxd.identity import InvitationStatus
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.formats import clean, format_code, listed, plural
+from pxd.views.status_types import ClusterStatus
 
 HELP = with_examples(
     "Let another machine join: show a code that works once, for ten minutes, and report who "

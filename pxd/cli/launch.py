@@ -25,8 +25,6 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cli.output import screen_width, show
-from pxd.serving.operations.types import SharingStatus
-from pxd.serving.status_types import ModelView
 from pxd.settings import DataFiles, NoHome
 from pxd.views.agents import (
     AGENTS,
@@ -36,6 +34,8 @@ from pxd.views.agents import (
     loaded_for_agents,
 )
 from pxd.views.formats import clean, clean_output, listed
+from pxd.views.operation_types import SharingStatus
+from pxd.views.status_types import ModelView
 from pxd.views.tables import Column, table
 
 HELP = with_examples(

@@ -16,9 +16,9 @@ from rich.text import Text
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import FETCH_SHARE, StageReport
-from pxd.serving.status_types import ClusterStatus, NodeView
 from pxd.units import layer_range
 from pxd.views.formats import clean, gib, listed, seconds
+from pxd.views.status_types import ClusterStatus, NodeView
 from pxd.views.tables import BLUE, GREY
 
 EVERY_S = 0.5

@@ -12,10 +12,10 @@ from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import CommandError, DataDir, print_wrapped, with_examples
 from pxd.cli.service_managers import STARTS_S, service_manager
 from pxd.cli.stop import GOODBYE_S, POLL_S, waiting_for
-from pxd.serving.operations.types import Restarting
-from pxd.serving.status_types import NodeView
 from pxd.settings import data_dir_option
 from pxd.views.formats import clean, listed
+from pxd.views.operation_types import Restarting
+from pxd.views.status_types import NodeView
 
 HELP = with_examples(
     "Restart a node with the options that it was started with, where it runs now: in its "

@@ -14,8 +14,8 @@ from pxd.cli.options import (
     say,
     with_examples,
 )
-from pxd.serving.operations.types import SharingStatus
 from pxd.settings import data_dir_option
+from pxd.views.operation_types import SharingStatus
 from pxd.views.sharing import sharing_sentences
 
 HELP = with_examples(

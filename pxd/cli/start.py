@@ -21,7 +21,6 @@ from pxd.cli.installation import command_path
 from pxd.cli.options import UsageError, fail, with_examples
 from pxd.old_names import current_option
 from pxd.process import self_restart
-from pxd.serving.status_types import Started
 from pxd.settings import (
     DEFAULT_HTTP,
     DEFAULT_LISTEN,
@@ -39,6 +38,7 @@ from pxd.settings import (
     parse_devices,
 )
 from pxd.units import parse_layers
+from pxd.views.status_types import Started
 
 _JOIN = "PXD_JOIN"
 _OF_THE_MODEL = ("model", "vision", "prefer")

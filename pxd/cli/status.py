@@ -16,8 +16,8 @@ from pxd.cli import output
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, print_json, with_examples
 from pxd.old_names import with_old_fields
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.status import Overview
+from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import GREY, RED
 
 HELP = with_examples(

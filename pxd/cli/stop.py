@@ -11,8 +11,8 @@ from pxd.cli.find_daemon import find_controlled, is_running
 from pxd.cli.http_client import Client
 from pxd.cli.models import commands as models
 from pxd.cli.options import CommandError, DataDir, Node, fail, with_examples
-from pxd.serving.status_types import ClusterStatus, Leaving
 from pxd.views.formats import clean
+from pxd.views.status_types import ClusterStatus, Leaving
 
 HELP = with_examples(
     "Stop the node on this machine. It waits until others have taken over and running requests "

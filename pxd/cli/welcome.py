@@ -4,9 +4,9 @@ import sys
 import textwrap
 
 import pxd
-from pxd.serving.status_types import Started
 from pxd.settings import DEFAULT_MODEL, Settings, data_dir_option
 from pxd.views.formats import clean
+from pxd.views.status_types import Started
 
 
 def welcome(settings: Settings, started: Started, end: str) -> None:

@@ -3,10 +3,10 @@
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
-from pxd.serving.status_types import ModelView
 from pxd.units import layer_range
 from pxd.views import formats
 from pxd.views.status_text import condition, model_sentence, node_state
+from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
 

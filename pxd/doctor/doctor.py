@@ -43,9 +43,9 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, ClockProber
 from pxd.p2p.nat.dial_back import DIAL, DialBackService
 from pxd.serving.cluster import Cluster
-from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_LISTEN, Settings, parse_endpoint
 from pxd.views import formats
+from pxd.views.status_types import ClusterStatus
 
 log = logging.getLogger("pxd.doctor")
 

@@ -1,9 +1,9 @@
 """Checks which executor works on this machine, and why others do not."""
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device, NodeRecord, device_labels
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.executors.backends import KINDS
 from pxd.executors.environments import is_installed, python_for
 from pxd.executors.executor_choice import missing_for_images
 from pxd.executors.protocol import ExecutorError

@@ -17,9 +17,9 @@ from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import direct
 from pxd.planning.links import GroupPath
-from pxd.serving.status_types import ClusterStatus
 from pxd.settings import Settings
 from pxd.views.formats import unique_names
+from pxd.views.status_types import ClusterStatus
 
 
 class Peer(msgspec.Struct, frozen=True):

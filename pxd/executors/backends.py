@@ -1,17 +1,13 @@
 """Lists the kinds of executor, and imports the chosen one inside its worker process."""
 
-import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-import msgspec
-
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.lean_imports import import_quickly, with_torch
-from pxd.planning.cost.encoders import FAMILIES
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
@@ -19,67 +15,6 @@ if TYPE_CHECKING:
     from pxd.executors.encoder_engine import EncoderEngine
     from pxd.executors.engine import Engine
     from pxd.executors.group.shard_engine import ShardEngine
-
-
-class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes one kind of executor to the rest of pxd.
-
-    Its `package` has the functions `loader.load_runner`, `describe.describe` and `measure.measure`.
-    """
-
-    package: str
-    title: str  # its name for people
-    is_preferred_on: Callable[[Device], bool] | None = None
-    """Makes it an addition to the kind that measures a node: on these devices it runs the models
-    that it can. See `executor_per_model.py`."""
-    uses_cpu_beside_gpus: bool = False  # whether it is fast enough there to do so unasked
-    needs_torch: bool = True
-    reads_mlx_weights: bool = True  # whether it can run the quantised copies that MLX makes
-    for_one_model: bool = False  # whether a process that has described a model can run no other
-    skips_layers: bool = True  # whether it supports `Engine.skip_to`
-    gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
-    expands_quantized: bool = False  # whether quantised weights take as much memory as plain ones
-    offloads_experts: bool = False  # whether routed experts can stay in the memory of a GPU's host
-    expands_float8: bool = False  # the same for 8-bit floating-point weights
-    images_need: str = ""  # a distribution without which it takes no images
-    encoders: tuple[str, ...] = ()
-    """The `model_type`s that `encoder.check_encoder` and `load_encoder` of its package take."""
-
-
-def _suits_sglang(device: Device) -> bool:
-    # The variable is SGLang's own, without which it does not run on a CPU.
-    return device.kind == "cuda" or os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
-
-
-KINDS = {
-    "mlx": ExecutorKind(
-        package="pxd.executors.mlx",
-        title="MLX",
-        needs_torch=False,
-        images_need="mlx-vlm",
-        encoders=("bert", "roberta", "xlm-roberta", "camembert", "modernbert"),
-    ),
-    "torch": ExecutorKind(
-        package="pxd.executors.torch",
-        title="PyTorch",
-        uses_cpu_beside_gpus=True,
-        expands_quantized=True,
-        offloads_experts=True,
-        expands_float8=True,
-        encoders=FAMILIES,
-    ),
-    "sglang": ExecutorKind(
-        package="pxd.executors.sglang",
-        title="SGLang",
-        is_preferred_on=_suits_sglang,
-        for_one_model=True,
-        reads_mlx_weights=False,
-        skips_layers=False,
-        # An estimate: up to 512 MiB as the workspace of attention, 200 MiB of tables for a context
-        # of 262,144, and the CUDA graphs.
-        gpu_overhead=1 << 30,
-    ),
-}
 
 
 class Backend:

@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd import hardware
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import GPU_KINDS, Device, device_labels
-from pxd.executors.backends import KINDS
 from pxd.executors.executor_choice import choose_executor, installed_versions
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.unusable_gpu import ACCEPT, REQUIRED, expected_maker, explain_unused

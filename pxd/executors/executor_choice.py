@@ -9,6 +9,7 @@ the same with either.
 NVIDIA GPUs also get SGLang, if it is installed. `executor_per_model.py` decides between the two.
 """
 
+import os
 import sys
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
@@ -16,8 +17,8 @@ from importlib import metadata
 
 from msgspec.structs import replace
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device
-from pxd.executors.backends import KINDS
 from pxd.executors.environments import is_in_this_environment, is_installed, releases
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device
@@ -49,7 +50,9 @@ def software(settings: Settings, device: Device) -> str:
 def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
     for name, kind in KINDS.items() if wanted == "auto" else ():
-        if kind.is_preferred_on and kind.is_preferred_on(device) and is_installed(name):
+        # The variable is SGLang's own, without which it does not run on a CPU.
+        anywhere = kind.preferred_on and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
+        if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
             return replace(device, executors=(name, *device.executors))
     return device
 
@@ -74,7 +77,7 @@ async def choose_executor(
     elif sys.platform == "darwin" and "mlx" in kinds:
         kinds = ("mlx",)
     else:
-        kinds = tuple(kind for kind in kinds if not KINDS[kind].is_preferred_on)
+        kinds = tuple(kind for kind in kinds if not KINDS[kind].preferred_on)
     return await best_device(kinds, timeout, environment)
 
 

@@ -12,11 +12,11 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Mapping
-from itertools import zip_longest
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.plans import ModelPlan, Plan, StagePlan
 from pxd.cluster.records import (
     MAX_DOWNGRADES,
@@ -24,29 +24,14 @@ from pxd.cluster.records import (
     Device,
     Downgrade,
     FastPath,
-    NodeRecord,
 )
-from pxd.executors.backends import KINDS
 from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.planning.model import MAX_REFUSAL, ExecutorRefusal, ModelCost
+from pxd.planning.model import MAX_REFUSAL, ExecutorRefusal, with_larger_sizes
 
 log = logging.getLogger("pxd.executors")
 
 MAX_CRASHES = 3
 """So often the preferred executor may fail while it serves a model. Loading may fail only once."""
-
-
-SizesT = TypeVar("SizesT", ModelDescription, ModelCost)
-
-
-def with_larger_sizes(one: SizesT, other: SizesT) -> SizesT:
-    """Count each layer with the larger of its weights and caches on two executors."""
-    return replace(
-        one,
-        layer_bytes=tuple(map(max, one.layer_bytes, other.layer_bytes)),
-        kv_bytes_per_token=tuple(map(max, one.kv_bytes_per_token, other.kv_bytes_per_token)),
-        state_bytes=tuple(map(max, zip_longest(one.state_bytes, other.state_bytes, fillvalue=0))),
-    )
 
 
 def combine(found: Mapping[str, ModelDescription | ExecutorError]) -> ModelDescription:
@@ -85,24 +70,6 @@ def _difference(own: ModelDescription, other: ModelDescription) -> str:
     if own.layers != other.layers or (own.splits and own.hidden_size != other.hidden_size):
         return "its stages pass on other values than those of other executors"
     return ""
-
-
-def executors_for(device: Device, cost: ModelCost) -> tuple[str, ...]:
-    """Those of a device's executors that have not refused a model, the preferred one first."""
-    refused = {each.executor for each in cost.refusals}
-    return tuple(kind for kind in device.executors if kind not in refused)
-
-
-def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCost) -> str:
-    """The executor whose sizes a plan counts on for a device; empty if the record names none."""
-    kinds = executors_for(record.devices[device], cost) or record.devices[device].executors
-    running = {
-        each.executor for each in record.stages if (each.model, each.device) == (model, device)
-    }
-    if not kinds:
-        return ""
-    downgraded = kinds[-1] in running or any(each.model == model for each in record.downgrades)
-    return kinds[-1 if downgraded else 0]
 
 
 class Selection(NamedTuple):

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from pxd import hardware
-from pxd.executors.backends import KINDS
+from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.environments import releases
 from pxd.executors.executor_per_model import combine
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import msgspec
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device
 from pxd.engine.sampling import ConstraintError
-from pxd.executors.backends import KINDS, Backend
+from pxd.executors.backends import Backend
 from pxd.executors.encoder_engine import EncoderEngine
 from pxd.executors.encoder_files import is_encoder
 from pxd.executors.engine import Engine

@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.serving.status_types import ModelView
 from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, context_warning
+from pxd.views.status_types import ModelView
 from pxd.wire import Name
 
 ANY_KEY = "YOUR_KEY"

@@ -12,15 +12,6 @@ import msgspec
 
 from pxd.cluster.records import StageReport
 from pxd.page.model_list import DiskItem, ModelListItem, disk_items, loaded_percent, model_items
-from pxd.serving.status_types import (
-    ClusterStatus,
-    KvView,
-    ModelView,
-    NodeView,
-    PipelineMetrics,
-    PipelineStageView,
-    SpeedMetrics,
-)
 from pxd.units import layer_range
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.events import EventLine, event_lines
@@ -45,6 +36,15 @@ from pxd.views.status_text import (
     node_state,
     short_name,
     stage_state,
+)
+from pxd.views.status_types import (
+    ClusterStatus,
+    KvView,
+    ModelView,
+    NodeView,
+    PipelineMetrics,
+    PipelineStageView,
+    SpeedMetrics,
 )
 from pxd.views.stored import disk_notes
 

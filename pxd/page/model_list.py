@@ -3,11 +3,11 @@
 import msgspec
 
 from pxd.cluster.records import StageReport
-from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_MODEL
 from pxd.views import stored
 from pxd.views.formats import clean
 from pxd.views.status_text import context_words
+from pxd.views.status_types import ClusterStatus
 
 
 class ModelListItem(msgspec.Struct, frozen=True):

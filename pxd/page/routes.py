@@ -34,12 +34,12 @@ from pxd.page.advice import advice
 from pxd.page.agents import AgentsQuery, agent_cards
 from pxd.page.dashboard import build_dashboard
 from pxd.page.markdown_process import MarkdownRenderer
-from pxd.serving.operations.types import NewApiKey
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.agents import loaded_for_agents
 from pxd.views.formats import clean, clean_output, format_code, gib, rate
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
+from pxd.views.operation_types import NewApiKey
 from pxd.views.sharing import sharing_sentences
+from pxd.views.status_types import ClusterStatus
 from pxd.wire import MAX_CONTEXT, MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"

@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Container
-from typing import Annotated, Literal
+from itertools import zip_longest
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
@@ -337,3 +338,16 @@ class Shortage(msgspec.Struct, frozen=True):
     missing_bytes: int
     missing_layers: int
     reason: str
+
+
+SizesT = TypeVar("SizesT", bound=msgspec.Struct)
+
+
+def with_larger_sizes(one: SizesT, other: SizesT) -> SizesT:
+    """Count each layer with the larger of its weights and caches on two executors. Takes a
+    `ModelCost`, or an executor's description with the same fields."""
+    larger = {
+        field: tuple(map(max, zip_longest(getattr(one, field), getattr(other, field), fillvalue=0)))
+        for field in ("layer_bytes", "kv_bytes_per_token", "state_bytes")
+    }
+    return msgspec.structs.replace(one, **larger)

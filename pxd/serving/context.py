@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from pxd.cluster.pipeline_status import Members, is_loaded, readiness, stage_report
 from pxd.cluster.plan_memory import rank_sizes, sizes_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -13,7 +14,6 @@ from pxd.planning.context import AGENT_CONTEXT
 from pxd.planning.model import ModelCost
 from pxd.planning.shortage import in_gib
 from pxd.serving.cluster import Cluster
-from pxd.serving.readiness import Members, is_loaded, readiness, stage_report
 from pxd.wire import MAX_CONTEXT
 
 log = logging.getLogger("pxd.serving.context")

@@ -14,15 +14,15 @@ from statistics import median_low
 
 import trio
 
+from pxd.cluster.pipeline_status import head_report, is_starting, readiness
 from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.control.inputs import timed_all_reduce_s
 from pxd.p2p.network import NetworkError
 from pxd.planning.grouping.latency import KEEP_GAIN, LINK_CHANGE
 from pxd.planning.groups import ALL_REDUCES, has_group
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.pipeline.submission import Submission
-from pxd.serving.plan.inputs import timed_all_reduce_s
-from pxd.serving.readiness import head_report, is_starting, readiness
 from pxd.wire import SamplingParams
 
 log = logging.getLogger("pxd.serving.speedtest")

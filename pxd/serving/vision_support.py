@@ -3,9 +3,9 @@
 The plan may have left out its vision encoder, or a stage may have failed to load it.
 """
 
+from pxd.cluster.pipeline_status import Members, readiness, stage_report
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import VISION_ENCODER, StageReport
-from pxd.serving.readiness import Members, readiness, stage_report
 
 
 def why_no_images(model: ModelPlan, members: Members) -> str:

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.serving.status_types import ModelView
 from pxd.settings import DEFAULT_MODEL
+from pxd.views.status_types import ModelView
 
 NO_KEY = "none"
 """For a node that asks for none: agents insist on one."""

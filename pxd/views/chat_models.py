@@ -1,7 +1,7 @@
 """Lists the models that `pxd chat` and the page's chat offer."""
 
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.status_text import condition
+from pxd.views.status_types import ClusterStatus
 
 
 def chat_models(status: ClusterStatus) -> dict[str, str]:

@@ -3,8 +3,8 @@
 import shlex
 from datetime import datetime
 
-from pxd.serving.status_types import ClusterStatus, NodeView
 from pxd.views.formats import clean, listed
+from pxd.views.status_types import ClusterStatus, NodeView
 
 
 def until(end: float | None) -> str:

@@ -1,6 +1,7 @@
 """Puts events into words, for `pxd events`, `pxd status`, the page and the log."""
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import assert_never
 
@@ -8,13 +9,16 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from pxd.serving.status_types import Event, EventKind, NodeView
 from pxd.views.formats import clean, listed, seconds, unique_names
+from pxd.views.status_types import Event, EventKind, NodeView
 from pxd.views.tables import AMBER, GREY
 
 WARNING_EVENTS: frozenset[EventKind] = frozenset(
     {"crashed", "died", "missing", "interrupted", "failed", "lost"}
 )
+ROUTINE: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moved"})
+"""These are frequent where models load on demand, so they never displace the other kinds."""
+MAX_OF_ONE = 100
 
 
 def event_sentence(event: Event, names: Mapping[str, str]) -> str:
@@ -111,3 +115,17 @@ def event_table(lines: Iterable[EventLine]) -> Table:
     for line in lines:
         grid.add_row(line.time, Text(line.words, AMBER if line.is_warning else ""))
     return grid
+
+
+def latest(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
+    """The last events, up to so many of each class. A machine or model that keeps coming and going
+    has at most `MAX_OF_ONE`."""
+    left, about, kept = {False: notable, True: routine}, Counter[str](), []
+    for event in reversed(events):
+        is_routine = event.kind in ROUTINE
+        subject = event.model or "".join(event.nodes)
+        about[subject] += not is_routine
+        if left[is_routine] and (is_routine or about[subject] <= MAX_OF_ONE):
+            left[is_routine] -= 1
+            kept.append(event)
+    return tuple(reversed(kept))

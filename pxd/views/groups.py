@@ -3,8 +3,8 @@
 from collections.abc import Callable, Sequence
 
 from pxd.cluster.records import StageReport
-from pxd.serving.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.views.formats import clean, listed, short_time
+from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES
 
 Place = Callable[[str, int], str]

@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 
 from pxd.cluster.model_settings import FIELDS
-from pxd.serving.operations.types import SettingsView
 from pxd.views.formats import clean
+from pxd.views.operation_types import SettingsView
 
 SET, FILES, DEFAULT = "set for this model", "the model's files", "default"
 PRECEDENCE = "A request's own fields and system message come first."

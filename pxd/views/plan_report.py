@@ -22,7 +22,6 @@ from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import advise_no_vision
-from pxd.serving.status_types import SpeedMetrics
 from pxd.views.faster_cable import CableGain, cable_gains
 from pxd.views.formats import GIB
 from pxd.views.one_more_machine import (
@@ -33,6 +32,7 @@ from pxd.views.one_more_machine import (
     tokens_per_s,
 )
 from pxd.views.speeds import THEORETICAL
+from pxd.views.status_types import SpeedMetrics
 
 
 class PlanQuery(msgspec.Struct, frozen=True):

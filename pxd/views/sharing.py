@@ -2,7 +2,7 @@
 
 import msgspec
 
-from pxd.serving.operations.types import NewApiKey, SharingStatus
+from pxd.views.operation_types import NewApiKey, SharingStatus
 
 NO_NETWORK = "This machine is in no network now, so it has no address that others can reach."
 NOT_YET = "The API is not shared yet: the address and the link work after `pxd share`."

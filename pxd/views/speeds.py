@@ -1,7 +1,7 @@
 """Puts the speed of a pipeline into words, each figure with the load that it was measured under."""
 
-from pxd.serving.status_types import SpeedMetrics
 from pxd.views.formats import rate, short_time, three_digits
+from pxd.views.status_types import SpeedMetrics
 
 NOT_MEASURED = "speed not measured yet; `pxd bench` does that"
 THEORETICAL = (

@@ -10,8 +10,14 @@ from rich.text import Text
 
 from pxd.cluster.model_names import split_adapter, with_adapter
 from pxd.cluster.records import StageReport
-from pxd.serving.status.events import latest
-from pxd.serving.status_types import (
+from pxd.units import layer_range
+from pxd.views.drain import until
+from pxd.views.events import event_lines, event_table, latest
+from pxd.views.formats import GIB, clean, device, gib, seconds
+from pxd.views.groups import group_notes, report_key, shard_words, slowest_name, stage_name
+from pxd.views.speeds import NOT_MEASURED, device_speed, speed_words
+from pxd.views.status_text import StatusText, condition, context_words, node_state, stage_state
+from pxd.views.status_types import (
     ClusterStatus,
     DeviceView,
     KvView,
@@ -20,13 +26,6 @@ from pxd.serving.status_types import (
     PipelineMetrics,
     PipelineStageView,
 )
-from pxd.units import layer_range
-from pxd.views.drain import until
-from pxd.views.events import event_lines, event_table
-from pxd.views.formats import GIB, clean, device, gib, seconds
-from pxd.views.groups import group_notes, report_key, shard_words, slowest_name, stage_name
-from pxd.views.speeds import NOT_MEASURED, device_speed, speed_words
-from pxd.views.status_text import StatusText, condition, context_words, node_state, stage_state
 from pxd.views.stored import download_lines
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 

@@ -11,10 +11,10 @@ import msgspec
 
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
-from pxd.serving.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView
 from pxd.units import layer_range
 from pxd.views.drain import node_argument
 from pxd.views.formats import clean, listed, plural, seconds, unique_names
+from pxd.views.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView
 
 Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""

@@ -4,7 +4,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from pxd.serving.status_types import (
+from pxd.views.formats import clean, gib, gib_of, listed, seconds
+from pxd.views.status_text import StatusText, condition
+from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
     DownloadView,
@@ -14,8 +16,6 @@ from pxd.serving.status_types import (
     StoredCopy,
     StoredModel,
 )
-from pxd.views.formats import clean, gib, gib_of, listed, seconds
-from pxd.views.status_text import StatusText, condition
 
 ON_DISK, INCOMPLETE, DOWNLOADING = "on disk", "incomplete", "downloading"
 

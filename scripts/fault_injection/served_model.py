@@ -8,12 +8,12 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from pxd.cluster.records import Device
+from pxd.control.inputs import stage_overhead
 from pxd.models.describe import describe_checkpoint
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import settings_for
-from pxd.serving.plan.inputs import stage_overhead
 from pxd.startup import DAEMON_BYTES
 from scripts.benchmarks.float32 import copy_in_float32
 

@@ -30,14 +30,6 @@ from pxd.serving.operations.drain import Drain
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.leave import ActiveRequests
 from pxd.serving.operations.model_settings import SettingsManager
-from pxd.serving.operations.types import (
-    Confirmations,
-    DrainResult,
-    KeyRotation,
-    KickResult,
-    ModelChoiceResult,
-    NodeRef,
-)
 from pxd.serving.requests.generation import (
     NO_KEY,
     Delta,
@@ -52,7 +44,16 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.model_loader import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.status.view import Planning
-from pxd.serving.status_types import (
+from pxd.settings import Settings
+from pxd.views.operation_types import (
+    Confirmations,
+    DrainResult,
+    KeyRotation,
+    KickResult,
+    ModelChoiceResult,
+    NodeRef,
+)
+from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
     ModelView,
@@ -63,7 +64,6 @@ from pxd.serving.status_types import (
     RemovedCopy,
     Started,
 )
-from pxd.settings import Settings
 from pxd.wire import ModelOptions
 from tests.memory_network import MemoryHub
 from tests.serving.views import view

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from pxd.api.app import create_app
 from pxd.serving.requests.generation import Message
-from pxd.serving.status_types import StoredModel
+from pxd.views.status_types import StoredModel
 
 from .fakes import FakeDaemon
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from pxd.api.dialects import completions
 from pxd.serving.requests.generation import InvalidRequest
-from pxd.serving.status_types import StoredModel
+from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
 
 

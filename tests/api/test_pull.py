@@ -12,7 +12,7 @@ import trio
 
 from pxd.api import pull
 from pxd.api.control_token import CONTROL_HEADER
-from pxd.serving.status_types import DownloadView
+from pxd.views.status_types import DownloadView
 
 from .fakes import FakeDaemon, live_server
 

@@ -12,7 +12,7 @@ from pxd.api.errors import ApiError
 from pxd.cluster.model_names import with_adapter
 from pxd.doctor.findings import DoctorReport
 from pxd.page.routes import page_routes
-from pxd.serving.status_types import ClusterStatus, ModelView
+from pxd.views.status_types import ClusterStatus, ModelView
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
 
 CONTROL = {"X-Pxd-Control": TOKEN}

@@ -11,7 +11,7 @@ import pytest
 
 from pxd.bench import standard_loads
 from pxd.cluster.records import FastPath, StageReport
-from pxd.serving.status_types import ClusterStatus, DeviceView, ModelView, NodeView
+from pxd.views.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 from tests.bench import fake_server as fake
 from tests.bench.fake_server import Body, Response, fake_server
 from tests.cli.tools import pxd, write_daemon_file

@@ -18,7 +18,7 @@ from pxd.cli import stop as stop_module
 from pxd.cli.main import app
 from pxd.old_names import with_old_fields
 from pxd.serving.status.recommendations import recommend
-from pxd.serving.status_types import Recommendation
+from pxd.views.status_types import Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
 from tests.serving.status.test_recommendations import machine
 

@@ -9,7 +9,7 @@ from pxd.cli import detach, invite, progress
 from pxd.identity import Ticket
 from pxd.p2p.discovery import find_inviter
 from pxd.p2p.discovery.find_inviter import NoTicket
-from pxd.serving.status_types import ClusterStatus
+from pxd.views.status_types import ClusterStatus
 from tests.api.fakes import LiveServer
 
 from .tools import pxd, write_daemon_file

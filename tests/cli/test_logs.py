@@ -8,7 +8,7 @@ import pytest
 
 from pxd.process import self_restart
 from pxd.serving.status.events import EventHistory
-from pxd.serving.status_types import Event
+from pxd.views.status_types import Event
 
 from .tools import pxd
 

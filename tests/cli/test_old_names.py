@@ -6,7 +6,7 @@ from pathlib import Path
 import httpx
 from msgspec.structs import replace
 
-from pxd.serving.status_types import PipelineMetrics
+from pxd.views.status_types import PipelineMetrics
 from tests.api.fakes import LiveServer
 
 from .test_start import FakeNode, node  # noqa: F401

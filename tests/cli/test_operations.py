@@ -13,7 +13,7 @@ from pxd.cli.drain import _left
 from pxd.cli.http_client import Client
 from pxd.cluster.model_names import with_adapter
 from pxd.serving.operations.drain import Drain
-from pxd.serving.status_types import (
+from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
     DownloadView,

@@ -14,7 +14,7 @@ from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning, planning
-from pxd.serving.status_types import StoredModel
+from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
 from tests.serving.status.test_recommendations import machine

@@ -4,7 +4,7 @@ import pytest
 
 from pxd.cli import progress
 from pxd.cluster.records import FETCH_SHARE, StageReport
-from pxd.serving.status_types import ClusterStatus, ModelView, NodeView
+from pxd.views.status_types import ClusterStatus, ModelView, NodeView
 
 
 def test_changed_numbers_alone_are_rarely_worth_a_line(

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from pxd import log_output
 from pxd.cli.start import build_settings, command_line, resolve_model
 from pxd.identity import IdentityError, Ticket
-from pxd.serving.status_types import Started
 from pxd.settings import Settings, StartupError, keep_caches_below
+from pxd.views.status_types import Started
 
 from .tools import pxd, run
 

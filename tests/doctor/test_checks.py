@@ -23,8 +23,8 @@ from pxd.doctor.facts import Peer
 from pxd.executors import unusable_gpu
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import ClockOffset
-from pxd.serving.status_types import ModelView
 from pxd.views import formats
+from pxd.views.status_types import ModelView
 from tests.api.fakes import node
 
 from .fakes import IDS, facts, levels, only, peer, record, status

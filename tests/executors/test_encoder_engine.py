@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.executors.backends import KINDS, Backend
+from pxd.cluster.executor_kinds import KINDS
+from pxd.executors.backends import Backend
 from pxd.executors.encoder_engine import EncoderEngine, batches
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.self_check import SelfCheck

@@ -42,7 +42,7 @@ from pxd.p2p.transport.multistream import accept_protocol, select
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message
-from pxd.serving.status_types import ClusterStatus
+from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS, max_count
 from tests.chat.test_reasoning import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example

@@ -20,7 +20,7 @@ from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
 from pxd.models.hugging_face import DEMO_DIRECTORY
-from pxd.serving.status_types import Event
+from pxd.views.status_types import Event
 from tests.api.fakes import TOKEN, FakeDaemon, live_server
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
 

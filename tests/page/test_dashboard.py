@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.page.dashboard import HUES, build_dashboard
-from pxd.serving.status_types import (
+from pxd.views.status_types import (
     AddedView,
     KvView,
     PipelineMetrics,

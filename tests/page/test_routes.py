@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from pxd.page.routes import STATIC, TEMPLATES
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.agents import AGENTS, AgentTarget
+from pxd.views.status_types import ClusterStatus
 from tests.api.fakes import DEADLINE_S, TOKEN, FakeDaemon, live_server
 
 BROWSER = {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}

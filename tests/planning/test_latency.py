@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import Claims, all_claims
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
+from pxd.control.divide_kv import divide_kv
+from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.planning.context import settings_for
 from pxd.planning.grouping.goal import GroupingGoal
 from pxd.planning.grouping.latency import choose_fastest
 from pxd.planning.links import GroupPath, Link
 from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
 from pxd.planning.result import Basis, PlanInputs
-from pxd.serving.plan.divide_kv import divide_kv
-from pxd.serving.plan.several_models import PlanRequest, plan_beside
 from pxd.serving.plan.verify import mismatch
 from pxd.views.faster_cable import cable_gains
 

@@ -36,7 +36,7 @@ from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.verdicts import Examiner
 from pxd.serving.requests.generation import ContextExceeded, Generation
 from pxd.serving.status.view import model_views
-from pxd.serving.status_types import ModelView
+from pxd.views.status_types import ModelView
 from pxd.wire import DEFAULT_VARIANT, Buffer, ModelVariant, Nack, Sampled, Step
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode

@@ -9,6 +9,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import Plan, StagePlan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
+from pxd.control.inputs import basis_of, inputs_of
 from pxd.executors.executor_per_model import MAX_CRASHES, ExecutorSelector, combine
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -20,7 +21,6 @@ from pxd.executors.protocol import (
 )
 from pxd.planning.model import ExecutorRefusal, ModelCost
 from pxd.serving.models.source import CostWithVision, merged_cost
-from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.status.view import _problems
 from pxd.wire import ModelVariant
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode

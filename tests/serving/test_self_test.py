@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.probes import ProbePrompt, ProbePrompts
+from pxd.cluster.pipeline_status import readiness
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.serving.readiness import readiness
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.self_test import (
     LIKE_NOISE,

@@ -4,7 +4,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.serving.readiness import head_report
+from pxd.cluster.pipeline_status import head_report
 from pxd.serving.speed_test import SpeedTest
 from pxd.wire import ModelOptions, Preference
 from tests.serving.harness import ServingCluster

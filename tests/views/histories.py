@@ -22,7 +22,7 @@ from pxd.serving.requests.lost_answers import LostAnswerLog
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.view import model_views, node_views
-from pxd.serving.status_types import ClusterStatus
+from pxd.views.status_types import ClusterStatus
 from tests.serving import views
 from tests.serving.plan.leader import GIB, Leader, Models, description
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from pxd.serving.status_types import ModelView
 from pxd.views.agents import AGENTS, AgentTarget, context_warning, loaded_for_agents
+from pxd.views.status_types import ModelView
 from pxd.wire import ModelOptions
 
 README = Path(__file__).parents[2] / "pxd/api/README.md"

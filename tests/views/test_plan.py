@@ -20,12 +20,12 @@ from pxd.planning.model import (
     StageAllocation,
 )
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
-from pxd.serving.status_types import SpeedMetrics
 from pxd.views.formats import GIB, rate, short_time
 from pxd.views.groups import group_words
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, PlanReport
+from pxd.views.status_types import SpeedMetrics
 
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}
 MACHINES = {"a": "rtx-4090", "b": "2x rtx-3090"}

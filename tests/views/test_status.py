@@ -11,7 +11,9 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from pxd.cluster.records import FastPath
-from pxd.serving.status_types import (
+from pxd.views.formats import GIB, clean, clean_output, device, gib, seconds, three_digits
+from pxd.views.status import Overview
+from pxd.views.status_types import (
     ClusterStatus,
     KvView,
     ModelView,
@@ -20,8 +22,6 @@ from pxd.serving.status_types import (
     SpareView,
     SpeedMetrics,
 )
-from pxd.views.formats import GIB, clean, clean_output, device, gib, seconds, three_digits
-from pxd.views.status import Overview
 from pxd.views.tables import bar
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 

@@ -11,9 +11,9 @@ from rich.console import Console
 
 from pxd.page.dashboard import build_dashboard
 from pxd.serving.operations import former_members
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.status import Overview
 from pxd.views.status_text import MAX_CLAUSES, StatusText
+from pxd.views.status_types import ClusterStatus
 from tests.serving.conftest import inline_clock
 from tests.views.histories import LAYERS, MACHINES, History
 

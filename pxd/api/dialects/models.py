@@ -21,7 +21,7 @@ from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
 from pxd.models.catalogue import asked_for
 from pxd.serving.requests.find_model import not_served
-from pxd.serving.status_types import ModelView, NodeView, StoredModel
+from pxd.views.status_types import ModelView, NodeView, StoredModel
 from pxd.wire import Name
 
 FOR_EVER_S = 100 * 365 * 86400

@@ -19,8 +19,8 @@ from pxd.cli.bench.options import BenchOptions
 from pxd.cli.bench.server import wait_until_warm
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, print_json
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.formats import clean
+from pxd.views.status_types import ClusterStatus
 
 
 @dataclass

@@ -22,10 +22,10 @@ from pxd.cli.chat.image_paths import find_file, find_images
 from pxd.cli.chat.user_message import AS_TEXT, AttachedImage, UserMessage, read_image, with_images
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import CommandError
-from pxd.serving.status_types import ClusterStatus
 from pxd.settings import DEFAULT_MODEL, DataFiles, NoHome
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.formats import clean, plural
+from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import BLUE, GREY, RED
 
 COMMANDS = {

@@ -23,8 +23,8 @@ from pxd.cli.options import (
     say,
     with_examples,
 )
-from pxd.serving.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.formats import clean
+from pxd.views.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.stored import download_lines, removal_sentences
 
 ADD_HELP = with_examples(

@@ -36,12 +36,12 @@ from pxd.cli.options import (
 )
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.planning.grouping.goal import UNDECIDED
-from pxd.serving.operations.types import ModelChoiceResult
-from pxd.serving.status_types import ClusterStatus, ModelView
 from pxd.settings import DEFAULT_MODEL
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes
+from pxd.views.operation_types import ModelChoiceResult
 from pxd.views.status_text import StatusText, context_words, model_sentence
+from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.views.stored import download_lines
 from pxd.wire import KvBits
 

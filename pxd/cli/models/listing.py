@@ -19,11 +19,11 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.old_names import with_old_fields
-from pxd.serving.status_types import ClusterStatus, ModelView
 from pxd.views.chat_models import vision_models
 from pxd.views.formats import clean, gib, listed
 from pxd.views.groups import group_notes
 from pxd.views.status_text import StatusText
+from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.views.stored import (
     ListedModel,
     copy_words,

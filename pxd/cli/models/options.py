@@ -10,7 +10,7 @@ from pxd.cli.options import (
 )
 from pxd.cli.start import resolve_model
 from pxd.cluster.model_names import with_adapter, without_affixes
-from pxd.serving.operations.types import BITS
+from pxd.views.operation_types import BITS
 from pxd.wire import Preference
 
 Model = Annotated[

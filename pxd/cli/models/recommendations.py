@@ -6,8 +6,8 @@ from rich.console import RenderableType
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, UsageError, print_json
 from pxd.cli.output import screen_width, show
-from pxd.serving.status_types import Recommendation
 from pxd.views.formats import gib, rate
+from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, table
 
 

@@ -9,8 +9,8 @@ from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, fail, print_json, print_wrapped, with_examples
 from pxd.cli.output import show
-from pxd.serving.status_types import MAX_FOUND, FoundModel, SearchResult
 from pxd.views.formats import clean, gib
+from pxd.views.status_types import MAX_FOUND, FoundModel, SearchResult
 from pxd.views.tables import AMBER, GREEN, GREY, RED
 
 HELP = with_examples(

@@ -23,9 +23,9 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.cluster.model_settings import FIELDS, MAX_SYSTEM_PROMPT, checked_values
-from pxd.serving.operations.types import SettingsChange, SettingsView
 from pxd.views.formats import clean, clean_output
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
+from pxd.views.operation_types import SettingsChange, SettingsView
 from pxd.views.tables import Column, table
 
 SET_HELP = with_examples(

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.backends import KINDS
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang.architectures import CPU_ENGINE, register
 from pxd.executors.sglang.passes import MAX_SEQS

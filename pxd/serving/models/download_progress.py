@@ -10,7 +10,7 @@ from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, NodeRecord
 from pxd.models.running_downloads import RunningDownload, running_downloads
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.name_resolution import known_name
-from pxd.serving.status_types import DownloadView
+from pxd.views.status_types import DownloadView
 from pxd.wire import MAX_COUNT
 
 EVERY_S = 1.0

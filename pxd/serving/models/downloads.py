@@ -17,7 +17,7 @@ from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.name_resolution import known_sources, named
 from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe
 from pxd.serving.models.source import ModelSource
-from pxd.serving.status_types import AddedView
+from pxd.views.status_types import AddedView
 
 log = logging.getLogger("pxd.serving.downloads")
 

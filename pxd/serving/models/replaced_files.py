@@ -1,7 +1,7 @@
 """Decides when new files of a served model replace the old ones."""
 
+from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan
-from pxd.serving.readiness import Members
 
 
 def are_replaced(model: ModelPlan, members: Members) -> bool:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from pxd.cluster.model_names import is_same_source
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import HeldModel, NodeRecord
-from pxd.serving.status_types import StoredCopy, StoredModel
+from pxd.views.status_types import StoredCopy, StoredModel
 
 
 def stored_models(

@@ -25,7 +25,8 @@ from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import resolve
-from pxd.serving.operations.types import (
+from pxd.settings import DataFiles
+from pxd.views.operation_types import (
     Confirmations,
     KeyRotation,
     KickResult,
@@ -33,7 +34,6 @@ from pxd.serving.operations.types import (
     not_stored,
     nothing_changed,
 )
-from pxd.settings import DataFiles
 from pxd.wire import DECODE_ERRORS, MAX_COUNT, Count
 
 log = logging.getLogger("pxd.serving.access")

@@ -18,7 +18,7 @@ from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
-from pxd.serving.operations.types import ApiKeyView, NewApiKey, RevokedApiKey
+from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.wire import Count
 
 ASK_TIMEOUT_S = 2.0

@@ -12,8 +12,8 @@ from pxd.cluster.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
-from pxd.serving.operations.types import DrainResult, DrainSeconds
 from pxd.serving.pipeline.stage_host import StageHost
+from pxd.views.operation_types import DrainResult, DrainSeconds
 
 log = logging.getLogger("pxd.serving.drain")
 

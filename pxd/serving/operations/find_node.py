@@ -2,7 +2,7 @@
 
 import re
 
-from pxd.serving.operations.types import NodeRef
+from pxd.views.operation_types import NodeRef
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
 

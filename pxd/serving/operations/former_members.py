@@ -13,7 +13,7 @@ from pxd.identity import write_private
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.operations.find_node import resolve
-from pxd.serving.operations.types import NodeRef, not_stored
+from pxd.views.operation_types import NodeRef, not_stored
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.serving.former_members")

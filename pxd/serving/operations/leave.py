@@ -1,7 +1,7 @@
 """Lets a node leave without interrupting service: others take over before it stops.
 
 The node's record says that it is leaving. The leader, by then another node, makes a plan without
-it, in which its pipelines retire like those of a drained node; see `pxd.serving.plan.rollout`.
+it, in which its pipelines retire like those of a drained node; see `pxd.control.rollout`.
 """
 
 import logging
@@ -10,11 +10,11 @@ from contextlib import contextmanager
 
 import trio
 
+from pxd.cluster.pipeline_status import Members, is_loaded
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
+from pxd.control.rollout import is_replaced
 from pxd.notify import notify
 from pxd.serving.cluster import ChangeSignal, Cluster
-from pxd.serving.plan.rollout import is_replaced
-from pxd.serving.readiness import Members, is_loaded
 from pxd.serving.requests.generation import NotReady
 
 log = logging.getLogger("pxd.serving.shutdown")

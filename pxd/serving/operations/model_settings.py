@@ -18,7 +18,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
 from pxd.serving.models.name_resolution import aliases_in_force, known_sources, resolve_alias
 from pxd.serving.operations.access_control import AccessControl
-from pxd.serving.operations.types import Confirmations, SettingsChange, SettingsView
+from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 
 FILES_TIMEOUT_S = 10.0
 

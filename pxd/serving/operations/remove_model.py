@@ -22,7 +22,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.models.name_resolution import resolve_alias
 from pxd.serving.operations.served_models import ServedModels
-from pxd.serving.status_types import Removed, RemovedCopy
+from pxd.views.status_types import Removed, RemovedCopy
 from pxd.wire import Count, Name
 
 log = logging.getLogger("pxd.serving.remove")

@@ -12,7 +12,7 @@ from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.process import self_restart
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
-from pxd.serving.operations.types import NodeRef, Restarting
+from pxd.views.operation_types import NodeRef, Restarting
 
 log = logging.getLogger("pxd.node")
 

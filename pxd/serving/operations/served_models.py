@@ -29,8 +29,8 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
 from pxd.serving.models.name_resolution import known_name, known_sources, named, remember_source
 from pxd.serving.operations.access_control import AccessError
-from pxd.serving.operations.types import ModelChoiceResult, not_stored, nothing_changed
 from pxd.settings import DEFAULT_MODEL
+from pxd.views.operation_types import ModelChoiceResult, not_stored, nothing_changed
 from pxd.wire import ModelOptions, Preference
 
 log = logging.getLogger("pxd.serving.choice")

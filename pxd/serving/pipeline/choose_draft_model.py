@@ -8,8 +8,10 @@ import msgspec
 import trio
 
 from pxd.cluster.model_choice import AUTO, OFF
+from pxd.cluster.pipeline_status import head_report, readiness
 from pxd.cluster.plan_memory import all_claims, claims_of, sizes_of, usable_bytes
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
+from pxd.control.inputs import basis_of, inputs_of
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
 from pxd.planning.context import for_tokens
@@ -17,8 +19,6 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.draft_runner import can_draft
 from pxd.serving.pipeline.stage_host import StageHost
-from pxd.serving.plan.inputs import basis_of, inputs_of
-from pxd.serving.readiness import head_report, readiness
 from pxd.wire import ModelVariant
 
 KV_TOKENS = 16384

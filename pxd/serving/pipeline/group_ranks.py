@@ -16,6 +16,7 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import StageReport
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -27,7 +28,6 @@ from pxd.serving.cluster import ChangeSignal
 from pxd.serving.pipeline.group_offload import GroupOffload, OffloadReport
 from pxd.serving.pipeline.link_watch import is_cut, start_probes
 from pxd.serving.pipeline.stage import StageContext, StageRunner
-from pxd.serving.readiness import stage_report
 from pxd.wire import (
     MAX_REASON,
     CopyDone,

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import trio
 
+from pxd.cluster.pipeline_status import Members, Readiness, head_report, readiness
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.cache_sizes import MAX_RUNNING
@@ -31,7 +32,6 @@ from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.step_limits import ActiveTenants, step_limits
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
-from pxd.serving.readiness import Members, Readiness, head_report, readiness
 from pxd.wire import (
     MAX_REASON,
     Buffer,

@@ -4,6 +4,7 @@ from collections import Counter
 
 import trio
 
+from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import DRAFT_PREFIX, Plan
 from pxd.p2p.network import CallFailed, Network
 from pxd.serving.metrics import Metrics
@@ -13,7 +14,6 @@ from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.stage import HeadReport
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.submission import SUBMIT, Submission
-from pxd.serving.readiness import Members
 from pxd.wire import (
     Cancel,
     Sampled,

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import FETCH_SHARE, Device, KvUsage, StageReport
 from pxd.executors.executor_per_model import ExecutorSelector, Selection
@@ -38,7 +39,6 @@ from pxd.serving.pipeline.activation_quant import choose_quant
 from pxd.serving.pipeline.check_schedule import CheckSchedule
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, CrashLoopBackoff
 from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
-from pxd.serving.readiness import readiness
 from pxd.settings import Settings
 from pxd.units import layer_range
 from pxd.wire import (

@@ -3,12 +3,12 @@ speculate."""
 
 from collections import Counter
 
+from pxd.cluster.pipeline_status import Readiness
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler_config import StepLimits
 from pxd.engine.speculation import links_dominate
 from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.timings import PipelineTimings
-from pxd.serving.readiness import Readiness
 from pxd.wire import MAX_DRAFT_TOKENS
 
 PREFILL_S = 0.5

@@ -1,9 +1,9 @@
 """Says what the drain of a node does to the models that need it."""
 
+from pxd.cluster.pipeline_status import Members, readiness
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.planning.groups import devices_of
 from pxd.planning.model import node_and_device
-from pxd.serving.readiness import Members, readiness
 
 
 def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:

@@ -8,6 +8,7 @@ from functools import partial
 import msgspec
 import trio
 
+from pxd.cluster.pipeline_status import is_starting, is_stranded, readiness, resumes
 from pxd.cluster.plan_memory import Claims, all_claims, draft_claims, usable_bytes
 from pxd.cluster.plans import (
     ENCODER_NOT_HERE,
@@ -20,24 +21,10 @@ from pxd.cluster.plans import (
     Plan,
 )
 from pxd.cluster.records import ModelChoice
-from pxd.cluster.residency import Residency, ResidencyDecision
-from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.executors.ready_executors import NO_EXECUTOR
-from pxd.models.errors import ModelError
-from pxd.p2p.network import Network
-from pxd.planning.capacity import max_copies
-from pxd.planning.groups import devices_of
-from pxd.planning.model import Chain
-from pxd.planning.result import PlanInputs
-from pxd.serving.cluster import Cluster
-from pxd.serving.models.replaced_files import are_replaced
-from pxd.serving.models.source import ModelSource
-from pxd.serving.models.stored import lacks_vision_encoder
-from pxd.serving.plan.choose_vision import choose_vision
-from pxd.serving.plan.divide_kv import divide_kv
-from pxd.serving.plan.early_describer import EarlyDescriber
-from pxd.serving.plan.group_trials import GroupTrials
-from pxd.serving.plan.inputs import (
+from pxd.control.choose_vision import choose_vision
+from pxd.control.divide_kv import divide_kv
+from pxd.control.group_trials import GroupTrials
+from pxd.control.inputs import (
     Key,
     able_members,
     basis_of,
@@ -51,12 +38,25 @@ from pxd.serving.plan.inputs import (
     verdicts_of,
     with_fixed_layers,
 )
-from pxd.serving.plan.rollout import Rollout, end_unwanted
-from pxd.serving.plan.several_models import PlanRequest, plan_beside
+from pxd.control.residency import Residency, ResidencyDecision
+from pxd.control.rollout import Rollout, end_unwanted
+from pxd.control.several_models import PlanRequest, plan_beside
+from pxd.control.trial_plans import TrialPlans, resident_of
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.ready_executors import NO_EXECUTOR
+from pxd.models.errors import ModelError
+from pxd.p2p.network import Network
+from pxd.planning.capacity import max_copies
+from pxd.planning.groups import devices_of
+from pxd.planning.model import Chain
+from pxd.planning.result import PlanInputs
+from pxd.serving.cluster import Cluster
+from pxd.serving.models.replaced_files import are_replaced
+from pxd.serving.models.source import ModelSource
+from pxd.serving.models.stored import lacks_vision_encoder
+from pxd.serving.plan.early_describer import EarlyDescriber
 from pxd.serving.plan.sync import PlanSync
-from pxd.serving.plan.trial_plans import TrialPlans, resident_of
 from pxd.serving.plan.verdicts import Examined, Examiner
-from pxd.serving.readiness import is_starting, is_stranded, readiness, resumes
 from pxd.units import layer_range
 from pxd.wire import MAX_REASON, ModelOptions
 

@@ -10,18 +10,17 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.plans import MAX_VERDICTS, TEXT_ONLY, ModelPlan, Verdict
-from pxd.executors.backends import KINDS
-from pxd.executors.executor_per_model import with_larger_sizes
+from pxd.control.inputs import inputs_of, nodes_by_software, refusals
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.ready_executors import DESCRIBE_TIMEOUT_S
 from pxd.models.errors import ModelError
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.planning.capacity import max_copies
-from pxd.planning.model import ModelCost
+from pxd.planning.model import ModelCost, with_larger_sizes
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
-from pxd.serving.plan.inputs import inputs_of, nodes_by_software, refusals
 from pxd.wire import Count, ModelOptions, Name, Reason
 
 GOSSIP_S = 10.0

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 import trio
 
+from pxd.cluster.pipeline_status import Members, stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.serving.pipeline.quota import Quota
-from pxd.serving.readiness import Members, stage_report
 from pxd.serving.requests.notice import WaitNotice
 from pxd.wire import Failure, Output
 

@@ -2,11 +2,11 @@
 
 import math
 
+from pxd.cluster.pipeline_status import Members, Readiness, head_report, is_stalled, readiness
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.planning.grouping.timings import layout_of
 from pxd.planning.groups import has_group
-from pxd.serving.readiness import Members, Readiness, head_report, is_stalled, readiness
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.vision_support import cannot_see, stages_without_images

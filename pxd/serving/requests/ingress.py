@@ -15,6 +15,7 @@ from pxd.chat.grammars import ToolConstraint
 from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_process import EncodedPrompt, TokenizerProcess, TokenizerStopped
+from pxd.cluster.pipeline_status import Members, readiness
 from pxd.cluster.plans import NOT_EXAMINED, VISION_OFF, ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
@@ -23,7 +24,6 @@ from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.stored import stored_models
-from pxd.serving.readiness import Members, readiness
 from pxd.serving.requests.candidates import pipeline_states
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch

@@ -6,8 +6,8 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.stored import rival_sources, stored_models
 from pxd.serving.requests.find_model import not_served
 from pxd.serving.requests.generation import UnknownModel
-from pxd.serving.status_types import StoredModel
 from pxd.settings import DEFAULT_MODEL
+from pxd.views.status_types import StoredModel
 
 
 def loadable_name(

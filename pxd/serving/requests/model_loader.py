@@ -1,6 +1,6 @@
 """Has the models of this node's requests loaded, and keeps them loaded while these run.
 
-The node only says in its record what it needs. The leader decides: see `pxd.cluster.residency`.
+The node only says in its record what it needs. The leader decides: see `pxd.control.residency`.
 """
 
 import math
@@ -12,11 +12,11 @@ import msgspec
 import trio
 
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import MAX_DEMANDS, ModelDemand
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.stored import stored_models
-from pxd.serving.readiness import readiness
 from pxd.serving.requests.candidates import pipeline_states
 from pxd.serving.requests.embedding import check_capability
 from pxd.serving.requests.find_model import find_model

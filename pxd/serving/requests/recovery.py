@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from pxd.chat.detokenizer import Vocabulary
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.p2p.network import CallFailed, NetworkError
@@ -28,7 +29,6 @@ from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.plan.drained_nodes import is_stopped_by_drain
-from pxd.serving.readiness import readiness
 from pxd.serving.requests.attempt import Incarnations, RequestAttempt, size_of
 from pxd.serving.requests.choose_pipeline import RoutingHints
 from pxd.serving.requests.deadline import RequestContext

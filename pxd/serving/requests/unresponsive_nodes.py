@@ -4,7 +4,7 @@ import math
 
 import trio
 
-from pxd.serving.readiness import is_stalled, readiness
+from pxd.cluster.pipeline_status import is_stalled, readiness
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.serving.requests.candidates import candidates_of
 from pxd.serving.requests.dispatch import Dispatch

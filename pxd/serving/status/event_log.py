@@ -17,7 +17,7 @@ from pxd.identity import write_private
 from pxd.serving.cluster import Cluster
 from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
-from pxd.serving.status_types import ClusterStatus, Event
+from pxd.views.status_types import ClusterStatus, Event
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.events")

@@ -4,8 +4,7 @@ A node that has just started, joined or woken up first has to learn the state of
 waits for that, and then reports only what differs from what it remembers.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal
 
 import msgspec
@@ -13,7 +12,8 @@ from msgspec.structs import replace
 
 from pxd.cluster.records import Timestamp
 from pxd.planning.grouping.goal import UNDECIDED
-from pxd.serving.status_types import (
+from pxd.views.events import latest
+from pxd.views.status_types import (
     ClusterStatus,
     Event,
     EventKind,
@@ -32,12 +32,9 @@ BRIEF_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
 MERGE_S = 60.0
 """Answers that are resumed or lost within this time make one event."""
-MAX_NOTABLE, MAX_ROUTINE, MAX_OF_ONE = 300, 100, 100
+MAX_NOTABLE, MAX_ROUTINE = 300, 100
 MAX_MACHINES = 1024
 MAX_REASON = 300
-
-ROUTINE: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moved"})
-"""These are frequent where models load on demand, so they never displace the other kinds."""
 
 
 class SeenMachine(msgspec.Struct, frozen=True):
@@ -133,20 +130,6 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
         planned = after.models_known or status.epoch is not None
         after = replace(after, seeks_cluster=seeks, machines_known=True, models_known=planned)
     return replace(after, history=_with(history, found))
-
-
-def latest(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
-    """The last events, up to so many of each class. A machine or model that keeps coming and going
-    has at most `MAX_OF_ONE`."""
-    left, about, kept = {False: notable, True: routine}, Counter[str](), []
-    for event in reversed(events):
-        is_routine = event.kind in ROUTINE
-        subject = event.model or "".join(event.nodes)
-        about[subject] += not is_routine
-        if left[is_routine] and (is_routine or about[subject] <= MAX_OF_ONE):
-            left[is_routine] -= 1
-            kept.append(event)
-    return tuple(reversed(kept))
 
 
 def _with(history: EventHistory, found: Iterable[Event]) -> EventHistory:

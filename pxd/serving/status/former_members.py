@@ -5,8 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from pxd.cluster.records import FormerMember
-from pxd.serving.status_types import NodeView
 from pxd.units import GIB
+from pxd.views.status_types import NodeView
 
 
 def with_former_members(

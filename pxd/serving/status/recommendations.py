@@ -4,7 +4,9 @@ import math
 
 from msgspec.structs import replace
 
-from pxd.executors.backends import KINDS
+from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.pipeline_status import Members
+from pxd.control.inputs import inputs_of, nodes_by_software
 from pxd.models.catalogue import CatalogueEntry, Repository, catalogue
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import AGENT_CONTEXT
@@ -12,9 +14,7 @@ from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.planner import plan_cluster
 from pxd.planning.service_level import affords_vision
-from pxd.serving.plan.inputs import inputs_of, nodes_by_software
-from pxd.serving.readiness import Members
-from pxd.serving.status_types import Recommendation
+from pxd.views.status_types import Recommendation
 
 READABLE = 8.0
 """Tokens per second. Models slower than reading speed come last, ordered by speed."""

@@ -4,17 +4,17 @@ import re
 from contextlib import suppress
 
 from pxd.cluster.model_names import nearest
+from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import usable_bytes
+from pxd.control.inputs import inputs_of, nodes_by_software
 from pxd.models.errors import ModelError
 from pxd.models.hub_search import HubModel, search_hub
 from pxd.models.read_cost import scaled_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.planner import plan_cluster
-from pxd.serving.plan.inputs import inputs_of, nodes_by_software
-from pxd.serving.readiness import Members
 from pxd.serving.status.recommendations import recommend
-from pxd.serving.status_types import FoundModel, Recommendation, SearchResult
+from pxd.views.status_types import FoundModel, Recommendation, SearchResult
 
 
 def search_models(words: str, limit: int, members: Members) -> SearchResult:

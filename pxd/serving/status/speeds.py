@@ -5,11 +5,11 @@ The planner's estimates are not shown: they rank plans well, but can be off many
 
 from itertools import pairwise
 
+from pxd.cluster.pipeline_status import Members, head_report, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.control.inputs import inputs_of
 from pxd.planning.links import Links
-from pxd.serving.plan.inputs import inputs_of
-from pxd.serving.readiness import Members, head_report, stage_report
-from pxd.serving.status_types import PipelineMetrics, SpeedMetrics
+from pxd.views.status_types import PipelineMetrics, SpeedMetrics
 
 
 def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:

@@ -7,6 +7,7 @@ import msgspec
 
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.member_list import Member
+from pxd.cluster.pipeline_status import Members, head_report, readiness, stage_report
 from pxd.cluster.plans import (
     DRAFT_PREFIX,
     GroupingPlan,
@@ -17,6 +18,15 @@ from pxd.cluster.plans import (
     chain_of,
 )
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
+from pxd.control.inputs import (
+    able_members,
+    inputs_of,
+    nodes_by_software,
+    refusals,
+    timed_all_reduce_s,
+    verdicts_of,
+    with_fixed_layers,
+)
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import explain_left_out
@@ -26,19 +36,11 @@ from pxd.planning.model import Chain, ModelCost, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.plan.drained_nodes import blocking_drain
-from pxd.serving.plan.inputs import (
-    able_members,
-    inputs_of,
-    nodes_by_software,
-    refusals,
-    timed_all_reduce_s,
-    verdicts_of,
-    with_fixed_layers,
-)
-from pxd.serving.readiness import Members, head_report, readiness, stage_report
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
-from pxd.serving.status_types import (
+from pxd.serving.vision_support import why_no_images
+from pxd.units import GIB
+from pxd.views.status_types import (
     DeviceView,
     KvView,
     ModelState,
@@ -49,8 +51,6 @@ from pxd.serving.status_types import (
     SpareView,
     SpeedMetrics,
 )
-from pxd.serving.vision_support import why_no_images
-from pxd.units import GIB
 from pxd.wire import COLLECTIVE_NAMES, ModelOptions
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from pxd.models.describe import describe_checkpoint
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.models.details import read_details
-from pxd.serving.status_types import StoredModel
+from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
 
 CAPABILITIES = ["completion", "tools"]

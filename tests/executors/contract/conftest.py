@@ -3,7 +3,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pxd.executors.backends import KINDS
+from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.executor_choice import installed_kinds
 from tests.executors import toy
 

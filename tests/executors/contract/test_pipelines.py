@@ -10,8 +10,9 @@ import msgspec
 import numpy as np
 import pytest
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.backends import KINDS, Backend
+from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.models.describe import describe_checkpoint

@@ -10,8 +10,9 @@ from typing import Any
 
 import numpy as np
 
+from pxd.cluster.executor_kinds import KINDS
 from pxd.executors import worker
-from pxd.executors.backends import KINDS, Backend
+from pxd.executors.backends import Backend
 from pxd.executors.group.collective import Collective, GroupBroken, Messenger
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import BlockFormat, ForwardBatch

@@ -29,8 +29,8 @@ from pxd.serving.operations.access_control import (
     write_bans,
 )
 from pxd.serving.operations.api_keys import ApiKeys
-from pxd.serving.operations.types import NodeRef
 from pxd.settings import DataFiles
+from pxd.views.operation_types import NodeRef
 from pxd.wire import max_count
 from tests.memory_network import MemoryHub
 from tests.serving.views import view

@@ -7,13 +7,13 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
+from pxd.control.rollout import LEAVE_GRACE_S
 from pxd.serving.operations.leave import (
     CLIENTS_GRACE_S,
     ActiveRequests,
     GracefulShutdown,
     handing_over,
 )
-from pxd.serving.plan.rollout import LEAVE_GRACE_S
 from pxd.serving.requests.generation import NotReady
 from tests.serving.plan.leader import GIB, Leader, Models, description, nodes
 from tests.serving.views import view

@@ -7,10 +7,10 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.pipeline_status import head_report
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import StageReport
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.serving.readiness import head_report
 from pxd.wire import Step
 from tests.serving.harness import (
     LAYERS,

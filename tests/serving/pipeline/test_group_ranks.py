@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.conversation import MessageImage
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plans import PipelinePlan, RankPlan, StagePlan, pipeline_id
 from pxd.cluster.records import StageReport, StageState
 from pxd.executors.protocol import LoadSpec
@@ -24,7 +25,6 @@ from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.process.child_process import worker_environment
 from pxd.serving.context import context_limits
 from pxd.serving.pipeline import group_ranks
-from pxd.serving.readiness import readiness
 from pxd.serving.requests import recovery
 from pxd.serving.requests.generation import Generation, GenerationFailed, Message
 from pxd.serving.requests.recovery import RequestStream

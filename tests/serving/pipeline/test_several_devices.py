@@ -5,8 +5,8 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plan_acceptance import flaw
-from pxd.serving.readiness import readiness
 from pxd.serving.requests.candidates import candidates_of
 from pxd.serving.requests.generation import Generation
 from pxd.wire import CopyDone

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import Device, ModelChoice, NodeRecord, StageReport
 from pxd.executors.protocol import ModelDescription
@@ -14,7 +15,6 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import CostWithVision, merged_cost
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.sync import PlanSync
-from pxd.serving.readiness import stage_report
 from pxd.wire import ModelVariant
 from tests.memory_network import MemoryHub
 from tests.serving.harness import ServingCluster

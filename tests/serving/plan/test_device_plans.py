@@ -14,6 +14,8 @@ from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import Claims, all_claims, usable_bytes
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
+from pxd.control.inputs import inputs_of
+from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.doctor.executor_check import several_devices
 from pxd.models.catalogue import catalogue
 from pxd.page.dashboard import build_dashboard
@@ -21,15 +23,13 @@ from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.result import Basis
-from pxd.serving.plan.inputs import inputs_of
-from pxd.serving.plan.several_models import PlanRequest, plan_beside
 from pxd.serving.plan.verify import mismatch
 from pxd.serving.status.recommendations import READABLE, recommend
 from pxd.serving.status.view import model_views, node_views, planning, with_speeds
-from pxd.serving.status_types import ClusterStatus
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview
+from pxd.views.status_types import ClusterStatus
 from tests.serving.plan.leader import GIB, Leader, Models, description
 
 

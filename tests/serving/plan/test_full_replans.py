@@ -5,9 +5,9 @@ import pytest
 from trio.testing import MockClock
 
 from pxd.cluster.records import Device
+from pxd.control.inputs import basis_of
 from pxd.planning.model import NodeOffer
 from pxd.serving.plan import make_plan
-from pxd.serving.plan.inputs import basis_of
 from pxd.serving.plan.make_plan import AGAIN_S, SELDOM_S
 from pxd.serving.plan.verify import mismatch
 from tests.serving.plan.leader import GIB, Leader, Models, description, nodes

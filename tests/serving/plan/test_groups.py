@@ -13,9 +13,9 @@ from trio.testing import MockClock
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import Device, PeerLink
+from pxd.control.group_trials import RETRY_S
 from pxd.planning.links import GroupPath
 from pxd.planning.model import NodeOffer, Sharding
-from pxd.serving.plan.group_trials import RETRY_S
 from pxd.serving.plan.make_plan import Planner
 from pxd.serving.plan.verify import mismatch, overcommitted
 from pxd.serving.status.view import model_views

@@ -7,10 +7,10 @@ from pxd.cluster.messages import MemberState
 from pxd.cluster.plan_memory import claims_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink
+from pxd.control.inputs import inputs_of
 from pxd.planning.auto.problem import known_speeds
 from pxd.planning.capacity import budget_of
 from pxd.planning.result import Basis
-from pxd.serving.plan.inputs import inputs_of
 from tests.planning.clusters import model_of
 
 

@@ -14,15 +14,15 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster import residency
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plan_memory import all_claims, usable_bytes
 from pxd.cluster.plans import Plan, spare_stages
 from pxd.cluster.records import HeldModel, StageReport
+from pxd.control import residency
 from pxd.models.errors import ModelError
 from pxd.planning.context import AGENT_CONTEXT
 from pxd.serving.context import context_limits
 from pxd.serving.plan.make_plan import Planner
-from pxd.serving.readiness import readiness
 from pxd.serving.requests.generation import CannotLoad, LoadForbidden, RequestError, UnknownModel
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice

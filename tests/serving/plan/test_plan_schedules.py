@@ -7,12 +7,12 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import NodeOffer
 from pxd.serving.plan.verify import mismatch, overcommitted
-from pxd.serving.readiness import readiness
 from tests.serving.conftest import inline_clock
 from tests.serving.plan.leader import GIB, Leader, Models, description
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from pxd.cluster.records import Quarantine, StageReport
-from pxd.serving.plan.inputs import inputs_of, left_out
-from pxd.serving.plan.rollout import DISUSE_S
+from pxd.control.inputs import inputs_of, left_out
+from pxd.control.rollout import DISUSE_S
 from tests.planning.clusters import model_of
 from tests.serving.conftest import inline_clock
 from tests.serving.plan.leader import Leader, Models, description, nodes

@@ -4,7 +4,7 @@ import msgspec
 from trio.testing import MockClock
 
 from pxd.cluster.plans import StagePlan, chain_of, pipeline_id
-from pxd.serving.plan.rollout import (
+from pxd.control.rollout import (
     DISUSE_S,
     GRACE_S,
     LEAVE_GRACE_S,
@@ -13,7 +13,7 @@ from pxd.serving.plan.rollout import (
     Rollout,
 )
 from pxd.serving.plan.verify import overcommitted
-from pxd.serving.status_types import ModelView
+from pxd.views.status_types import ModelView
 from tests.serving.plan.leader import GIB, Leader, Models, description, nodes
 
 

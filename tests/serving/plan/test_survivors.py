@@ -11,11 +11,11 @@ from trio.testing import MockClock
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import Device
+from pxd.control.inputs import inputs_of
 from pxd.planning.model import CLASSIC_RATIOS, Chain, NodeOffer
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, PlanInputs, Spare
 from pxd.serving.models.source import merged_cost
-from pxd.serving.plan.inputs import inputs_of
 from pxd.serving.plan.make_plan import AGAIN_S
 from pxd.serving.plan.verify import mismatch, overcommitted
 from tests.serving.plan.leader import GIB, Leader, Models, description

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.cluster.plans import Plan
+from pxd.control.inputs import basis_of, inputs_of
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.context import ContextWatcher
 from pxd.serving.models.source import merged_cost
-from pxd.serving.plan.inputs import basis_of, inputs_of
 from pxd.serving.requests.generation import ContextExceeded, Generation
 from pxd.serving.requests.recovery import PIPELINE_WAIT_S
 from pxd.serving.status.view import model_views

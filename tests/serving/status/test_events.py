@@ -12,8 +12,8 @@ from pxd.cluster.records import LostAnswers
 from pxd.serving.status import events
 from pxd.serving.status.event_log import EventLog, read_history
 from pxd.serving.status.events import EventHistory
-from pxd.serving.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
-from pxd.views.events import event_sentence
+from pxd.views.events import MAX_OF_ONE, event_sentence
+from pxd.views.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
 from tests.serving.views import view
 
 
@@ -171,7 +171,7 @@ def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:
         anna.sees(CARL, model("anna"))
         anna.sees(node("carl", "dead"))
     kept = anna.state.history.events
-    assert len(kept) == 3 + events.MAX_ROUTINE + events.MAX_OF_ONE
+    assert len(kept) == 3 + events.MAX_ROUTINE + MAX_OF_ONE
     assert event_sentence(kept[2], {}) == "ben went offline"
 
 

@@ -9,8 +9,8 @@ from pxd.cluster.records import Device, NodeRecord
 from pxd.models.catalogue import Repository, catalogue
 from pxd.serving.status import recommendations
 from pxd.serving.status.recommendations import READABLE
-from pxd.serving.status_types import Recommendation
 from pxd.startup import GPU_MARGIN
+from pxd.views.status_types import Recommendation
 from tests.serving.views import Member
 
 GIB = 1 << 30

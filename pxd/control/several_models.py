@@ -20,6 +20,7 @@ from pxd.cluster.plans import (
     pipeline_id,
     spare_stages,
 )
+from pxd.control.inputs import beside
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import longest
@@ -33,7 +34,6 @@ from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import advise_no_vision
-from pxd.serving.plan.inputs import beside
 from pxd.wire import MAX_REASON
 
 

@@ -4,11 +4,11 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from pxd.cluster.executor_kinds import KINDS, executors_for, planned_executor
+from pxd.cluster.pipeline_status import Members, is_loaded, readiness
 from pxd.cluster.plan_memory import Claims
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan, Verdict, spare_stages
 from pxd.cluster.records import Device, NodeRecord, StageReport
-from pxd.executors.backends import KINDS
-from pxd.executors.executor_per_model import executors_for, planned_executor
 from pxd.planning.context import settings_for
 from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
@@ -21,7 +21,6 @@ from pxd.planning.working_memory import (
     working_bytes,
     working_bytes_on,
 )
-from pxd.serving.readiness import Members, is_loaded, readiness
 
 PROBE_S = 0.0013
 """Time that a membership ping takes on top of the network, as both daemons have to wake up."""

@@ -3,7 +3,7 @@
 import pytest
 
 from pxd.serving.operations.find_node import resolve
-from pxd.serving.operations.types import NodeRef
+from pxd.views.operation_types import NodeRef
 
 ANNA, BEN, TWIN = (f"12D3KooW{letter * 44}" for letter in "ABC")
 KNOWN = {ANNA: "anna", BEN: "ben", TWIN: "ben"}

@@ -12,7 +12,9 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from pxd.cluster.pipeline_status import Members, head_report, is_starting, readiness, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.control.inputs import chains_before
 from pxd.planning.grouping.candidates import Candidates
 from pxd.planning.grouping.goal import TESTING, WAITING, GroupingGoal
 from pxd.planning.grouping.latency import KEEP_GAIN, LINK_CHANGE, links_seconds
@@ -26,8 +28,6 @@ from pxd.planning.grouping.timings import (
 from pxd.planning.groups import devices_of, has_group
 from pxd.planning.model import Chain
 from pxd.planning.result import PlanInputs
-from pxd.serving.plan.inputs import chains_before
-from pxd.serving.readiness import Members, head_report, is_starting, readiness, stage_report
 
 REJOIN_S = 15.0
 """How long a device that a group has lost must be back to join one again."""

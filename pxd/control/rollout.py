@@ -14,11 +14,11 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from pxd.cluster.pipeline_status import Members, head_report, is_loaded, readiness
 from pxd.cluster.plan_memory import Claims, as_claimed, claims_of, usable_bytes
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelChoice
-from pxd.serving.plan.inputs import quarantined_for
-from pxd.serving.readiness import Members, head_report, is_loaded, readiness
+from pxd.control.inputs import quarantined_for
 
 GRACE_S = 30.0
 """How long requests may go on where they are before they are moved to another pipeline."""

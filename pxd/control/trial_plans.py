@@ -8,12 +8,12 @@ loaded give up some of theirs for it: they keep enough for coding agents or, wit
 from collections.abc import Collection, Mapping, Sequence
 
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.pipeline_status import Members, readiness
 from pxd.cluster.plan_memory import all_claims
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.residency import Resident
+from pxd.control.residency import Resident
+from pxd.control.several_models import PlanRequest, plan_beside
 from pxd.planning.context import AGENT_CONTEXT
-from pxd.serving.plan.several_models import PlanRequest, plan_beside
-from pxd.serving.readiness import Members, readiness
 
 SMALL_SHARE = 0.15
 """A pinned model gives all the context that it can to encoders, and to models of this share of its
@@ -23,7 +23,7 @@ MAX_LOADED = 16
 
 
 class TrialPlans:
-    """Implements `pxd.cluster.residency.FitCheck`. Its methods plan, so call them in a thread."""
+    """Implements `pxd.control.residency.FitCheck`. Its methods plan, so call them in a thread."""
 
     def __init__(
         self,

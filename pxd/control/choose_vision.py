@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import Claims
 from pxd.cluster.plans import NO_MEMORY_FOR_VISION, ModelPlan
+from pxd.control.several_models import PlanRequest, kept_pipelines, plan_beside
 from pxd.planning.service_level import service_level
-from pxd.serving.plan.several_models import PlanRequest, kept_pipelines, plan_beside
 
 
 def choose_vision(
