@@ -177,6 +177,8 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """What `--model` named, until that is part of the choice or people choose something else."""
     local_sources: Mapping[str, str] = msgspec.field(default_factory=dict, name="places")
     """The directory or hub id that people gave on this node for a model, by its name."""
+    last_used: tuple[Count, str] = (0, "")
+    """The stamp and the name of the chat model that was used last."""
     drained: bool = False
     drain_forced: bool = False
     drained_until: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
@@ -202,6 +204,7 @@ class StateChanges(TypedDict, total=False):
     drafts: tuple[tuple[str, str], ...]
     asked: str | None
     local_sources: Mapping[str, str]
+    last_used: tuple[int, str]
     drained: bool
     drain_forced: bool
     drained_until: float

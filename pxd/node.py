@@ -17,7 +17,7 @@ from pxd.api.server import serve as serve_http
 from pxd.api.sharing import Sharing
 from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.plans import Plan
-from pxd.cluster.records import Device, NodeRecord
+from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.devices import store_speeds
@@ -39,6 +39,7 @@ from pxd.serving.context import ContextWatcher
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.device_speeds import correct_devices
 from pxd.serving.keep_awake import keep_awake
+from pxd.serving.leader import Leader
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.download_progress import download_views
 from pxd.serving.models.manager import ModelManager
@@ -54,9 +55,8 @@ from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.served_models import ServedModels, from_state
 from pxd.serving.pipeline.choose_draft_model import DraftModelChooser
-from pxd.serving.plan.make_plan import Planner
-from pxd.serving.plan.sync import PlanSync
-from pxd.serving.plan.verify import audit
+from pxd.serving.plan_sync import PlanSync
+from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.self_test import SelfTest
@@ -72,9 +72,10 @@ from pxd.serving.status.view import (
     model_views,
     node_views,
     planning,
+    unplanned_views,
     with_speeds,
 )
-from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEFAULT_MODEL, Settings, StartupError
+from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
 from pxd.startup import StoredIdentity, with_offers
 from pxd.units import parse_layers
 from pxd.views.events import WARNING_EVENTS, event_sentence, latest
@@ -174,7 +175,7 @@ class Node:
         self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self._contexts = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
-        self.planner = Planner(self.network, cluster, self.models, self.plans)
+        self._leader = Leader(self.network, cluster, self.models, self.plans)
         self.access = AccessControl(
             self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
         )
@@ -219,7 +220,8 @@ class Node:
             priority=settings.priority,
             term=state.term,
             choice=from_state(state),
-            replaces_demo=bool(settings.model or state.asked),
+            prepares_model=bool(settings.model or state.asked),
+            last_used=LastUsed(*state.last_used),
             drained=state.drained,
             drain_forced=state.drain_forced,
             drained_until=state.drained_until,
@@ -258,17 +260,16 @@ class Node:
         nursery.start_soon(self.cluster.keep_state_saved)
         nursery.start_soon(self.drains.run)
         nursery.start_soon(self.former_members.run)
-        nursery.start_soon(self.planner.run)
+        nursery.start_soon(self._leader.run)
         nursery.start_soon(self._selftest.run)
         nursery.start_soon(self._speed_test.run)
         nursery.start_soon(self._drafts.run)
         nursery.start_soon(self._contexts.run)
-        nursery.start_soon(audit, self.cluster)
         nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
         nursery.start_soon(self._link_prober.run)
         nursery.start_soon(self._link_prober.all_reduces.run)
         nursery.start_soon(self.served_models.run)
-        nursery.start_soon(self._model_manager.run)
+        await nursery.start(self._model_manager.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
         nursery.start_soon(self.remover.run)
         nursery.start_soon(self._end_as_copy)
@@ -341,7 +342,7 @@ class Node:
 
     @property
     def loader(self) -> ModelLoader:
-        return self.data_plane.loader
+        return self.data_plane.ingress.loader
 
     def ticket(self) -> str:
         ring, network = self.access.ring, self.network
@@ -350,10 +351,12 @@ class Node:
 
     async def started(self) -> Started:
         choice, better = self.cluster.choice, ""
-        serves = () if self._expects_peers and not choice.by else choice.names
+        serves = choice.names
+        if not serves and not self._expects_peers:
+            serves = (default_model(self.cluster),)
         if asked := self.settings.model or self.cluster.state.asked:
             serves = (asked,)
-        if serves == (DEFAULT_MODEL,):
+        if serves == (DEMO_MODEL,):
             # Planning all models for many GPUs would delay the start by seconds.
             own = self.cluster.members[self.cluster.me]
             record = msgspec.structs.replace(own.record, devices=own.record.devices[:1])
@@ -419,7 +422,8 @@ class Node:
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
             added=self.downloads.views(),
-            refused=dict(plan.refusals) if plan else {},
+            pending=unplanned_views(self.cluster),
+            default_model=default_model(self.cluster),
             events=list(latest(self.events.history.events, notable=40, routine=10)),
             inspecting=self.models.inspecting,
             waits_for=self._shutdown.waits_for,
@@ -456,6 +460,7 @@ class Node:
         self.network.use_relays(frozenset(relays))
         self.plans.on_change()
         self.access.on_change()
+        self.api_keys.on_change()
         self.data_plane.on_change()
         self.cluster.changed.notify()
 

@@ -21,7 +21,9 @@ from pxd.wire import MAX_DEVICES, MAX_TIMEOUT_S
 
 DEFAULT_HTTP = "127.0.0.1:8470"
 DEFAULT_LISTEN = "*:8471"
-DEFAULT_MODEL = "demo"
+DEMO_MODEL = "demo"
+DEFAULT_ALIAS = "default"
+"""The model with this alias is the default model."""
 GGUF = ".gguf"
 """The suffix of llama.cpp's model files."""
 DEFAULT_LEAVE_TIMEOUT_S = 20.0

@@ -82,7 +82,7 @@ def stages(node: Node, name: str) -> list[dict[str, Any]]:
     reports = [each for node in status["nodes"] for each in node["stages"] if each["model"] == name]
     models = msgspec.convert(status["models"], list[ModelView])
     for model in (model for model in models if model.name == name):
-        if model.is_blocked(models):
+        if model.is_blocked:
             raise BenchError(model.reason)
         if len(reports) >= sum(map(len, model.pipelines)):
             return reports

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from pxd import identity
+from pxd.cluster.model_choice import latest_choice
 from pxd.cluster.records import ModelChoice
-from pxd.serving.default_model import latest_choice
 from pxd.serving.operations.served_models import from_state
 from pxd.settings import Settings, StartupError
 from pxd.startup import identify, tls_context

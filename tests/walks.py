@@ -19,13 +19,13 @@ import trio
 import pxd
 from pxd.api.app import create_app
 from tests.api.fakes import FakeDaemon
+from tests.control.test_on_demand import Household
 from tests.memory_network import MemoryHub
 from tests.models.files import write_random
 from tests.p2p.test_gossip import settle, start
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import ServingCluster
 from tests.serving.models.peers.members import Members
-from tests.serving.plan.test_on_demand import Household
 
 PACKAGE = Path(pxd.__file__).parent
 

@@ -52,7 +52,7 @@ class ChoiceRunner:
         self._daemon, self._caller, self._parsed, self._client = daemon, caller, parsed, client
         self._slots = caller.sequences()
         self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
-        self._lease = ModelLease(parsed.model)
+        self._lease = ModelLease(parsed.model or "")
         self._accepted = trio.Event()
         self._failure: RequestError | None = None
 
@@ -64,7 +64,6 @@ class ChoiceRunner:
         """
         parsed, loader = self._parsed, self._daemon.loader
         tasks = (task_asked(each, parsed.generation) or "completion" for each in parsed.prompts)
-        # One lease for all choices: some hold their place in a pipeline until the others have one.
         using = loader.use(
             parsed.model,
             self.notice,
@@ -74,10 +73,9 @@ class ChoiceRunner:
             deadline=self._deadline,
         )
         async with AsyncExitStack() as stack:
+            stack.enter_context(self._daemon.api_keys.until_revoked(self._caller.key))
             async with self._acquired(self._caller.load_waiters(parsed.model)):
                 self._lease = await stack.enter_async_context(using)
-            if not self.choices:
-                loader.require_ready(self._lease)
             await self._run_all(take)
 
     async def _run_all(self, take: Callable[[Choice, Delta], Awaitable[None]]) -> None:
@@ -157,8 +155,6 @@ class ChoiceRunner:
         choice.model, choice.prompt_tokens = source.model, source.prompt_tokens
         choice.may_reason = source.may_reason
         choice.load_s = self._lease.waited
-        max_tokens = self._parsed.generation.max_tokens
-        self._daemon.loader.reserve(self._lease, source.prompt_tokens, max_tokens)
         if self.formatter.echoes:
             choice.prompt = source.prompt
             self._caller.hold(len(choice.prompt))

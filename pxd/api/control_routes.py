@@ -223,11 +223,15 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
 
     async def stop_model(body: ModelBody) -> object:
         asked = resolve(body.model)
-        if (name := daemon.loader.on_demand_name(asked)) is None:
-            return await daemon.served_models.stop(asked)
-        changed = await daemon.loader.unload(name)
-        pinned = [model.name for model in daemon.status().models if not model.on_demand]
-        return ModelChoiceResult(name, pinned, [], changed, on_demand=True)
+        name = await daemon.loader.find(asked)
+        status = daemon.status()
+        pinned = [model.name for model in status.models if not model.on_demand]
+        was_loaded = any(model.name == name for model in status.models)
+        result = ModelChoiceResult(name, pinned, [], was_loaded, on_demand=True)
+        if daemon.served_models.is_pinned(name):
+            result = await daemon.served_models.stop(name)
+        daemon.loader.stop(name)
+        return result
 
     async def configure(body: SettingsBody) -> object:
         return await daemon.model_settings.change(

@@ -19,6 +19,7 @@ from pxd.serving.requests.generation import (
     DeadlineExceeded,
     GenerationFailed,
     InvalidRequest,
+    KeyRevoked,
     LoadForbidden,
     NotReady,
     Overloaded,
@@ -93,6 +94,8 @@ def from_request_error(error: RequestError) -> ApiError:
         case LoadForbidden():
             code = "load_not_allowed"
             return ApiError(403, message, type="permission_error", param="model", code=code)
+        case KeyRevoked():
+            return ApiError(401, message, type="authentication_error", code="invalid_api_key")
         case CannotLoad():
             headers = {"x-should-retry": "false"}
             return ApiError(503, message, type=SERVER, code="cannot_load", headers=headers)

@@ -30,6 +30,8 @@ from pxd.serving.requests.omitted_images import Chat, images_of, new_images, omi
 
 CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""
+MAX_KEY_KEEP_ALIVE_S = 3600.0
+"""The longest `keep_alive` of a request with an API key, unless `--keep-alive` is longer."""
 _SESSIONS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
 
@@ -89,12 +91,19 @@ class InferenceEndpoint:
             parsed,
             model=model,
             session=session,
-            keep_alive=None if caller.is_restricted else parsed.keep_alive,
+            keep_alive=self._keep_alive(caller, parsed.keep_alive),
         )
         runner = ChoiceRunner(
             self._daemon, caller, parsed, formatter, self._client(request, parsed.user)
         )
         return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
+
+    def _keep_alive(self, caller: Caller, seconds: float | None) -> float | None:
+        """Only the owner keeps a model loaded for as long as it likes."""
+        if caller.is_restricted or seconds is None:
+            return None
+        limit = max(MAX_KEY_KEEP_ALIVE_S, self._daemon.settings.keep_alive_s)
+        return seconds if caller.is_owner or caller.key is None else min(seconds, limit)
 
     async def _with_images(self, request: Request, model: str | None, chat: Chat) -> Chat:
         """Replace attachments by images or notes, once for all choices, and before a model that

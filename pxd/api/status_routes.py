@@ -8,6 +8,7 @@ from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, SERVER, ApiError, json_response
 from pxd.api.request_body import read_json_body
 from pxd.old_names import with_old_fields
+from pxd.views.status_text import model_sentence
 
 RETRY_AFTER_S = 5
 
@@ -23,16 +24,16 @@ class StatusRoutes:
         """200 while a model is served or a request would load one, and this node is not leaving;
         else 503 with the reason."""
         status = self._daemon.status()
-        models = status.models
+        models = [*status.models, *status.pending]
         if any(node.leaving for node in status.nodes if node.id == status.self_id):
             return _not_ready("this node is leaving the cluster")
         if any(model.state == "serving" for model in models):
             return json_response({"status": "ready"})
-        is_coming = status.inspecting or any(not model.on_demand for model in models)
+        is_coming = not status.default_model or any(not model.on_demand for model in models)
         if status.epoch and not is_coming and any(model.complete for model in status.stored):
             return json_response({"status": "ready"})
         reasons = [
-            f"{model.name} is {model.state}" + (f": {model.reason}" if model.reason else "")
+            model_sentence(model) + (f": {model.reason}" if model.reason else "")
             for model in models
         ]
         # A model that has to be fetched or converted first is not in the plan yet.

@@ -89,7 +89,7 @@ def resume(
 
 def _outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
     free = f"{name} holds nothing of any model now"
-    stopped = [clean(model.name) for model in status.models if model.is_blocked(status.models)]
+    stopped = [clean(model.name) for model in status.models if model.is_blocked]
     if force and stopped:
         return f"{free}. Without it, {listed(stopped)} cannot be loaded; `pxd status` says why."
     if loading := [clean(model.name) for model in status.models if model.state == "loading"]:

@@ -68,7 +68,7 @@ def launch(
     ] = None,
     model: Annotated[
         str | None,
-        typer.Option("--model", "-m", metavar="NAME", help="By default the one that is loaded."),
+        typer.Option("--model", "-m", metavar="NAME", help="Instead of the default model."),
     ] = None,
     only_print: Annotated[
         bool, typer.Option("--print", help="Print the command for a shell instead.")
@@ -156,18 +156,15 @@ def _choose_model(client: Client, asked: str | None) -> str:
             raise UsageError(f"{entry.id} cannot chat; choose another model with --model")
         return entry.id
     entries = client.get("/v1/models", _ModelList).data
-    names = [each.id for each in entries if each.can_chat and not each.alias_of]
-    if loaded := loaded_for_agents(client.status().models, names):
-        return loaded[0].name
-    if len(names) == 1:
-        return names[0]
-    if names:
-        raise UsageError(f"no model is loaded; choose one with --model: {listed(names, 8)}")
+    # The default model comes first, if the key may use it.
+    for entry in entries:
+        if entry.can_chat:
+            return entry.id
     raise CommandError("there is no model for a chat; `pxd models` recommends some")
 
 
 def _loaded(client: Client, name: str) -> ModelView | None:
-    return next(iter(loaded_for_agents(client.status().models, [name])), None)
+    return next(iter(loaded_for_agents(client.status(), [name])), None)
 
 
 def _load(client: Client, name: str) -> ModelView:

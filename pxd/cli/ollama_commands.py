@@ -44,7 +44,9 @@ EQUIVALENTS = {
 
 
 def run(
-    name: Model,
+    name: Annotated[
+        str | None, typer.Argument(metavar="[MODEL]", help="Without one, the default model.")
+    ] = None,
     prompt: Annotated[
         list[str] | None, typer.Argument(metavar="[PROMPT]", help="What to ask.")
     ] = None,
@@ -54,15 +56,17 @@ def run(
 ) -> None:
     client = Client(node, data_dir)
     # A mistyped path starts no node.
-    source, first = resolved_model(name), first_message(prompt, images, read_piped())
+    source, first = name and resolved_model(name), first_message(prompt, images, read_piped())
     _start_if_needed(node, data_dir)
+    if not name:
+        return talk(Conversation(client, {}), first, data_dir)
     try:
         model = client.model(known_model(name)).id
     except DaemonError as error:
         if error.code != "model_not_found":
             raise
         model = add_remove.fetch(client, {"model": source}, wait=True, quiet=False).name
-    talk(Conversation(client, {"model": model}), first, data_dir)
+    return talk(Conversation(client, {"model": model}), first, data_dir)
 
 
 def _start_if_needed(node: str | None, data_dir: Path | None) -> None:

@@ -9,14 +9,14 @@ import msgspec
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import called
-from pxd.cluster.plans import ENCODER_NOT_HERE, TEXT_ONLY
 from pxd.models.errors import ModelError
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, decode_json, parse_cluster
 from pxd.planning.context import settings_for
+from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost, offer_id
 from pxd.planning.result import PlanInputs
-from pxd.planning.service_level import affords_vision
 from pxd.serving.status.view import Planning
+from pxd.views.causes import NO_ENCODER, explain
 from pxd.views.formats import gib, unique_names
 from pxd.views.plan_report import PlanQuery
 from pxd.wire import MAX_DEVICES
@@ -45,14 +45,16 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     if model is None and not live.model:
         raise UsageError("no model is loaded: name one to plan for, as in `--model qwen3:8b`")
     if model is None:
+        spec, why = live.spec, live.why_no_images
+        other = spec.cost if live.inputs.model.vision else spec.cost_with_vision
         return PlanQuery(
             live.model,
             live.inputs,
             names,
             labels=live.labels,
             measured=dict(live.measured),
-            other_cost=live.other_cost,
-            why_no_images=live.why_no_images,
+            other_cost=None if why and why.code == "vision-not-fetched" else other,
+            why_no_images=explain(why, live.model, {}) if spec.has_vision_encoder else "",
             vision=live.options.vision,
             prefer=live.options.prefer,
             timings=live.timings,
@@ -80,15 +82,14 @@ def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
     replace, own, other = msgspec.structs.replace, query.inputs.model, query.other_cost
     if other is None:
         if wanted:
-            raise UsageError(f"--vision is not possible: {query.why_no_images or TEXT_ONLY}")
+            raise UsageError(f"--vision is not possible: {query.why_no_images or NO_ENCODER}")
         return query
     text, seeing = (other, own) if own.vision else (own, other)
-    if wanted is None and query.why_no_images == ENCODER_NOT_HERE:
-        return query
     if wanted is None and query.vision != "auto":
         wanted = query.vision == "on"
     inputs = replace(query.inputs, model=text)
-    if wanted or (wanted is None and affords_vision(inputs, seeing)):
+    fits = [holds_model(with_fallbacks(replace(inputs, model=cost))) for cost in (seeing, text)]
+    if wanted or (wanted is None and fits != [False, True]):
         return replace(
             query, inputs=replace(inputs, model=seeing), other_cost=text, why_no_images=""
         )

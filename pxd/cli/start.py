@@ -24,7 +24,7 @@ from pxd.process import self_restart
 from pxd.settings import (
     DEFAULT_HTTP,
     DEFAULT_LISTEN,
-    DEFAULT_MODEL,
+    DEMO_MODEL,
     GGUF,
     DataFiles,
     Option,
@@ -196,7 +196,7 @@ def resolve_model(value: str) -> str:
 
     Raises ValueError if the value clearly means a path and there is no model.
     """
-    if value == DEFAULT_MODEL:
+    if value == DEMO_MODEL:
         return value
     if value and (path := expand_home(Path(value))).is_dir():
         files = sorted(path.glob(f"*{GGUF}"))

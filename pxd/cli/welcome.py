@@ -4,7 +4,7 @@ import sys
 import textwrap
 
 import pxd
-from pxd.settings import DEFAULT_MODEL, Settings, data_dir_option
+from pxd.settings import DEMO_MODEL, Settings, data_dir_option
 from pxd.views.formats import clean
 from pxd.views.status_types import Started
 
@@ -15,8 +15,8 @@ def welcome(settings: Settings, started: Started, end: str) -> None:
     lines = [f"pxd {pxd.__version__}: node {settings.name} is up", ""]
     if settings.is_endpoint:
         lines.append("  offers  nothing: it answers clients with the models of other machines")
-    elif started.serves == (DEFAULT_MODEL,):
-        lines.append(f"  model   {DEFAULT_MODEL}, a toy that can do little more than sums")
+    elif started.serves == (DEMO_MODEL,):
+        lines.append(f"  model   {DEMO_MODEL}, a toy that can do little more than sums")
         if started.better:
             command = f"pxd run {started.better}{which}"
             lines.append(f"  better  {command}  fits here; `pxd models` has more")

@@ -18,14 +18,16 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
     """The requests for a model at all nodes together. The default is a model that never had any."""
 
     waiting_since: float | None = None
-    """Since when requests wait for it to be loaded; None if none do."""
+    """Since when requests wait for it to be loaded, or for more context; None if none do."""
     running: bool = False
     tokens: int = 0
-    """The context that its running requests need."""
+    """The context that its requests need, or that the last ones needed."""
     used_at: float = -math.inf
     """When a node last began or ended to have requests for it."""
     keep_alive: float = 0.0
     """What that node said; infinite for no limit."""
+    stops: frozenset[tuple[str, int]] = frozenset()
+    """The commands that have just stopped it, each by its node and number."""
 
     @property
     def waiting(self) -> bool:
@@ -54,11 +56,13 @@ class DemandTracker:
             changed = [each for key, each in demands.items() if each != self._seen.get(key)]
             before = uses.get(name, ModelUse())
             since = now if before.waiting_since is None else before.waiting_since
+            busy = [each for each in demands.values() if each.running or each.waiting]
             use = msgspec.structs.replace(
                 before,
                 waiting_since=since if any(each.waiting for each in demands.values()) else None,
                 running=any(each.running for each in demands.values()),
-                tokens=max((each.tokens for each in demands.values()), default=0),
+                tokens=max((each.tokens for each in busy or demands.values()), default=0),
+                stops=frozenset((node, e.stop) for (node, _), e in demands.items() if e.stop),
             )
             # Requests also end when their node dies.
             if changed or use.busy != before.busy:

@@ -1,5 +1,7 @@
 """Changes which models the cluster serves. Records carry the choice, and the latest counts."""
 
+from collections.abc import Iterable
+
 import msgspec
 
 from pxd.cluster.model_names import called, name_for, others
@@ -17,14 +19,20 @@ class ChoiceError(Exception):
         self.code = code
 
 
+def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> ModelChoice:
+    """The latest whose stamp is at most `max_stamp`; see `max_count`. At first, nothing is
+    pinned."""
+    credible = (choice for choice in choices if choice and choice.stamp <= max_stamp)
+    return max(credible, default=ModelChoice(0, "", ()))
+
+
 def use(
     current: ModelChoice, by: str, name: str, source: str = "", *, only: bool = False
 ) -> ModelChoice:
     """Return a choice that supersedes `current`, or `current` itself if it already says the same.
     A model keeps the `source` with which it was first chosen.
 
-    With `only`, the models chosen before end once `name` is served; the default, which nobody
-    chose, ends at once. Raises `ChoiceError`.
+    With `only`, the models chosen before end once `name` is served. Raises `ChoiceError`.
     """
     before = tuple(dict.fromkeys(current.names))
     names = (name,) if only else (*(other for other in before if other != name), name)
@@ -35,7 +43,7 @@ def use(
     if len(names) > MAX_CHOSEN:
         message = f"the cluster serves {MAX_CHOSEN} models at most; `pxd models stop` one of them"
         raise ChoiceError("full", message)
-    ending = dict.fromkeys((*(before if only and current.by else ()), *current.outgoing))
+    ending = dict.fromkeys((*(before if only else ()), *current.outgoing))
     outgoing = tuple(other for other in ending if other not in names)[:MAX_CHOSEN]
     return _with_source(_with_models(current, by, names, outgoing), name, source)
 

@@ -1,22 +1,24 @@
 """Determines whether a pipeline can take requests, from the records of its nodes."""
 
+from functools import partial
+from typing import get_args
+
 import msgspec
 
+from pxd.cluster.causes import MAX_NAMED, StageCondition, StageStatus
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
-from pxd.units import layer_range
 from pxd.wire import MAX_SAMPLES
 
 _LOST = ("dead", "left", "drained")
-_STATES = (*_LOST, "failed", "restarting", "relinking", "planned", "loading", "testing", "ready")
-"""The worst first. A group has the worst state of its ranks."""
+_STATES = get_args(StageCondition)
 
 
-class Readiness(msgspec.Struct, frozen=True, kw_only=True):
-    """`states` has one word per stage. `lost` means that a node is gone or drained by force, so
-    that waiting is useless until there is another plan.
+class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """`states` has the worst state of each stage's ranks, and `unready` the details. `lost` means
+    that a node is gone or drained by force, so that only another plan helps.
 
     Once `ready`, `kv_tokens` is the capacity of the smallest stage or rank, and `offload_slots` the
     smallest offloading capacity in blocks. `prefix_cache` says whether all stages can reuse the KV
@@ -26,8 +28,8 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
 
     ready: bool
     lost: bool
-    states: tuple[str, ...]
-    reason: str
+    states: tuple[StageCondition, ...]
+    unready: tuple[StageStatus, ...]
     kv_tokens: int
     prefix_cache: bool
     offload_slots: int
@@ -48,6 +50,25 @@ class Readiness(msgspec.Struct, frozen=True, kw_only=True):
     decode_s: float
     warning: str
 
+    @property
+    def has_failed(self) -> bool:
+        return "failed" in self.states
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether it will not become ready as it is."""
+        return self.lost or self.has_failed
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether all stages are loaded and none is lost; executors may be restarting."""
+        return {"ready", "relinking", "restarting"} >= {*self.states}
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether a stage still has to be loaded or tested."""
+        return not {"planned", "loading", "testing"}.isdisjoint(self.states)
+
 
 def stage_report(record: NodeRecord, pipeline: str, device: int) -> StageReport | None:
     reports = (each for each in record.stages if (each.pipeline, each.device) == (pipeline, device))
@@ -62,47 +83,45 @@ def head_report(pipeline: PipelinePlan, members: Members, prefix: str = "") -> S
 
 def _stage_state(
     stage: StagePlan, pipeline: str, members: Members, *, tested: bool
-) -> tuple[str, str, list[StageReport]]:
-    """Return (state, reason if it is not ready, the reports of all ranks if it is)."""
+) -> tuple[StageCondition, list[StageStatus], list[StageReport]]:
+    """Return (state, the ranks to blame if it is not ready, the reports of all ranks if it is)."""
     ranks = [_rank_state(stage, rank, pipeline, members, tested=tested) for rank in stage.ranks]
-    unready = [each for each in ranks[1:] if each[0] != "ready"]
-    if not unready or ranks[0][0] in (*_LOST, "failed"):
-        unready.append(ranks[0])  # Otherwise it may only be waiting for the others.
-    state, reason, _ = min(unready, key=lambda each: _STATES.index(each[0]))
-    if (ranks[0][0], state) == ("restarting", "loading"):
-        reason = f"{ranks[0][1]}; {reason}"  # Its failure may be why the others load again.
-    return state, reason, [report for *_, report in ranks if report and state == "ready"]
+    first, *others = (status for status, _ in ranks)
+    unready = [each for each in others if each.state != "ready"]
+    if not unready or first.state in (*_LOST, "failed"):
+        unready.append(first)  # Otherwise it may only be waiting for the others.
+    worst = min(unready, key=lambda each: _STATES.index(each.state))
+    if worst.state == "ready":
+        return "ready", [], [report for _, report in ranks if report]
+    # The first one's failure may be why the others load again.
+    is_cause = (first.state, worst.state) == ("restarting", "loading")
+    return worst.state, [first, worst] if is_cause else [worst], []
 
 
 def _rank_state(
     stage: StagePlan, rank: RankPlan, pipeline: str, members: Members, *, tested: bool
-) -> tuple[str, str, StageReport | None]:
+) -> tuple[StageStatus, StageReport | None]:
     member = members.get(rank.node)
-    if member is None:
-        return "dead", "one of its machines is offline", None
-    name = member.record.name
-    if member.state in ("dead", "left"):
-        gone = "is offline" if member.state == "dead" else "was stopped"
-        return member.state, f"{name} {gone}", None
+    name = member.record.name if member else ""
+    status = partial(StageStatus, machine=name, start=stage.start, end=stage.end)
+    if member is None or not member.live:
+        return status("left" if member and member.state == "left" else "dead"), None
     if member.record.drain_forced:
-        return "drained", f"{name} was drained with `--force`", None
+        return status("drained"), None
     report = stage_report(member.record, pipeline, rank.device)
-    layers = f"layer{'s' * (stage.end - stage.start > 1)} {layer_range(stage.start, stage.end)}"
     if report is None:
-        return "planned", f"{name} has not begun to load {layers} yet", None
-    if report.state == "loading":
-        doing = f"loading {layers}" + (f" ({report.reason})" if report.reason else "")
-        return "loading", f"{name} is {doing}, {report.progress:.0%} done", None
+        return status("planned"), None
     if report.state != "ready":
-        return report.state, f"{name}, {layers}: {report.reason}", None
+        return status(report.state, progress=report.progress, detail=report.reason), None
     if tested and report.untested:
-        if report.warning:
-            return "failed", f"the pipeline that begins at {name} {report.warning}", None
-        return "testing", f"the pipeline that begins at {name} is being tested", None
-    return "ready", "", report
+        failed = status("failed", detail=report.warning, self_test=True)
+        return failed if report.warning else status("testing"), None
+    return status("ready"), report
 
 
-def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) -> Readiness:
+def pipeline_status(
+    pipeline: PipelinePlan, members: Members, *, tested: bool = True
+) -> PipelineStatus:
     """Whether a pipeline takes requests or, without `tested`, the requests of its self-test."""
     stages = [_stage_state(stage, pipeline.id, members, tested=tested) for stage in pipeline.stages]
     states = tuple(state for state, *_ in stages)
@@ -113,11 +132,11 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
     nodes = (members[node].record for node in pipeline.nodes if node in members)
     request_limits = [each.max_requests for each in reports] + [n.max_requests for n in nodes]
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
-    return Readiness(
+    return PipelineStatus(
         ready=ready,
         lost=any(state in _LOST for state in states),
         states=states,
-        reason="; ".join(reason for _, reason, _ in stages if reason),
+        unready=tuple(each for _, unready, _ in stages for each in unready)[:MAX_NAMED],
         kv_tokens=min(report.kv_tokens for report in reports) if ready else 0,
         prefix_cache=ready and all(report.prefix_cache for report in reports),
         offload_slots=min(report.offload_slots for report in reports) if ready else 0,
@@ -134,21 +153,11 @@ def readiness(pipeline: PipelinePlan, members: Members, *, tested: bool = True) 
     )
 
 
-def is_loaded(pipeline: PipelinePlan, members: Members) -> bool:
-    """Whether all stages are loaded and none is lost; executors may be restarting."""
-    return {"ready", "relinking", "restarting"} >= set(readiness(pipeline, members).states)
-
-
-def is_starting(pipeline: PipelinePlan, members: Members) -> bool:
-    """Whether a stage still has to be loaded or tested."""
-    return not {"planned", "loading", "testing"}.isdisjoint(readiness(pipeline, members).states)
-
-
 def resumes(model: ModelPlan, before: ModelPlan | None, members: Members) -> bool:
     """Whether no pipeline of the model serves now, though one did under the plan `before`."""
     if before is None or before.variant_id != model.variant_id:
         return False
-    if any(readiness(pipeline, members).ready for pipeline in model.all_pipelines):
+    if any(pipeline_status(pipeline, members).ready for pipeline in model.all_pipelines):
         return False
     reports = [head_report(pipeline, members) for pipeline in before.all_pipelines]
     return before.resumes or any(
@@ -161,9 +170,3 @@ def is_stalled(pipeline: PipelinePlan, members: Members) -> bool:
     """Whether the pipeline's head reports a step that takes far longer than earlier ones."""
     report = head_report(pipeline, members)
     return report is not None and report.stalled
-
-
-def is_stranded(model: ModelPlan, members: Members) -> bool:
-    """Whether no pipeline of the model serves, and nodes that the plan needs are gone."""
-    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
-    return any(state.lost for state in states) and not any(state.ready for state in states)

@@ -58,10 +58,11 @@ def flaw(plan: Plan) -> str:
     names = [model.name for model in plan.models]
     if len(set(names)) < len(names):
         return "it plans a model twice"
-    return next((f"{m.name}: {found}" for m in plan.models if (found := _model_flaw(m))), "")
+    return next((f"{m.name}: {found}" for m in plan.models if (found := model_flaw(m))), "")
 
 
-def _model_flaw(model: ModelPlan) -> str:
+def model_flaw(model: ModelPlan) -> str:
+    """The same for one model."""
     if (model.state == "planned") != bool(model.pipelines):
         return f"its state is {model.state} with {len(model.pipelines)} pipelines"
     devices = [device for pipeline in model.pipelines for device in _devices(pipeline)]
@@ -83,9 +84,9 @@ def _model_flaw(model: ModelPlan) -> str:
             return "a spare is a group"
         if not spare.start < spare.end <= model.layers:
             return f"a spare holds layers [{spare.start}, {spare.end}) of {model.layers}"
-    basis = model.basis
-    if basis is not None and model.all_pipelines:
-        cost = basis.inputs.model
+    planned = model.basis.inputs.model if model.basis else None
+    costs = model.spec.cost, model.spec.cost_with_vision, planned
+    for cost in filter(None, costs if model.all_pipelines else ()):
         if cost.layers != model.layers:
             return f"it has {model.layers} layers and costs {cost.layers}"
         if not cost.is_consistent:

@@ -6,12 +6,17 @@ back when another stage needs it.
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
-from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan, spare_stages
+from msgspec.structs import replace
+
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import NodeRecord
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.cache_sizes import CacheSizes
 from pxd.planning.capacity import StageSizes
-from pxd.planning.model import NodeOffer, offer_id
+from pxd.planning.model import ModelCost, NodeOffer, offer_id
+from pxd.wire import MAX_CONTEXT
 
 Claims = Counter[str]
 """Bytes per device, by `StagePlan.offer`."""
@@ -44,6 +49,52 @@ def as_claimed(model: ModelPlan, stage: StagePlan) -> StagePlan:
     """A stage with only the KV that it claims."""
     ranks = rank_sizes(model, sizes_of(model), stage)
     return stage.with_kv([claimed_kv(sizes, rank) for rank, sizes in ranks])
+
+
+def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
+    """A model whose pipelines have KV for at least so many tokens."""
+    whole = sizes_of(model)
+
+    def raised(stage: StagePlan) -> StagePlan:
+        return stage.with_kv(
+            [
+                max(rank.kv_bytes, sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
+                for rank, sizes in rank_sizes(model, whole, stage)
+            ]
+        )
+
+    lines = (replace(line, stages=tuple(map(raised, line.stages))) for line in model.pipelines)
+    return replace(model, pipelines=tuple(lines))
+
+
+def planned_context(model: ModelPlan) -> int:
+    """The most tokens for which the plan gives a pipeline of the model KV; 0 without any."""
+    tokens = (min(n for _, n in planned_tokens(model, line)) for line in model.all_pipelines)
+    return min(model.max_context, max(tokens, default=0))
+
+
+def planned_tokens(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
+    """Each stage or rank of a pipeline, with the tokens that its `kv_bytes` hold."""
+    for stage in pipeline.stages:
+        whole = sizes_of(model) if stage.other_ranks else None
+        for rank, sizes in rank_sizes(model, whole, stage):
+            yield rank, _tokens(sizes.model if sizes else model.cost, rank)
+
+
+def _tokens(cost: ModelCost | None, stage: StagePlan) -> int:
+    if cost is None or not stage.kv_bytes or cost.encoder:
+        return MAX_CONTEXT
+    layers = slice(stage.start, stage.end)
+    sizes = CacheSizes(
+        sum(cost.kv_bytes_per_token[layers]), sum(cost.state_bytes[layers]), cost.hidden_size
+    )
+    return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS if sizes.block_bytes else MAX_CONTEXT
+
+
+def overcommitted(plan: Plan, record: NodeRecord) -> bool:
+    """Whether the stages on any device of a node take more memory than it offers."""
+    claims = all_claims(plan.models, whole_cache=True)
+    return any(claims[offer] > usable for offer, usable in usable_bytes([record]).items())
 
 
 def claimed_kv(sizes: StageSizes | None, stage: StagePlan) -> int:

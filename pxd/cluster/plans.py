@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.cluster.causes import Cause, Support
+from pxd.cluster.model_spec import ModelSpec
 from pxd.planning.grouping.timings import Timings
 from pxd.planning.groups import group_id
 from pxd.planning.model import Chain, EncoderTask, ModelCost, node_and_device, offer_id
@@ -31,28 +33,7 @@ SPARE_PREFIX = "spare-"
 DRAFT_PREFIX = "draft-"
 """Prefix of the id of a draft model's pipeline; the target pipeline's id follows."""
 
-MAX_VERDICTS = 64
-MAX_REFUSALS = 32
-
-NOT_EXAMINED = "pxd has not examined it yet"
-TEXT_ONLY = "it has no vision encoder"
-FROM_GGUF = (
-    "pxd loads no vision encoder (mmproj) for a GGUF file or a model of Ollama; if its original on "
-    "Hugging Face can see, use that or an MLX copy of it"
-)
-VISION_OFF = "its vision encoder is switched off; `pxd models unset NAME vision` undoes that"
-NO_MEMORY_FOR_VISION = (
-    "its vision encoder is left out to make room for its layers and context; add a machine, or put "
-    "images first with `pxd models set NAME --vision`"
-)
-ENCODER_NOT_HERE = (
-    "no online machine has the weights of its vision encoder; `pxd models add NAME` fetches them"
-)
-"""Common values of `ModelPlan.why_no_images`."""
-
-WaitsFor = Literal["", "memory", "unload", "node"]
-"""Why a model gets no pipeline: it does not fit into the `memory` there is; it fits after the
-`unload` of another model, which has begun; or a missing `node` is not yet known to be gone."""
+MAX_PENDING = 32
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -171,16 +152,6 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return chain_of(self.stages)
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Whether the nodes whose records name `software` run a model."""
-
-    software: Annotated[str, msgspec.Meta(max_length=64)]
-    refusal: Reason = ""
-    """Why they do not, for people; empty if they do."""
-    why_no_images: Reason = ""
-    """Why they run only its text, if they have a reason that other nodes may lack."""
-
-
 class GroupingPlan(msgspec.Struct, frozen=True):
     """What was found out about groups. The other fields are those of `GroupingChoice`."""
 
@@ -198,17 +169,8 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     name: Name
     source: Name = ""
     """The directory or hub id that it was chosen by; empty if that was its name."""
-    fingerprint: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """A digest of the weights."""
-    revision: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """The hub's commit of the files; empty if they do not come from there."""
-    files_digest: Annotated[str, msgspec.Meta(max_length=128)] = msgspec.field(
-        default="", name="mark"
-    )
-    """A digest of the weights and the tokenizer. Saved plans know it by its old name."""
-    layers: Count = 0
-    context: Count = 0
-    """The model's own context, in tokens."""
+    spec: ModelSpec = ModelSpec()
+    """It defines the model for all nodes, whatever files they have by that name."""
     options: ModelOptions = ModelOptions()
     """The options for which this plan was made."""
     variant: ModelVariant = DEFAULT_VARIANT
@@ -219,52 +181,54 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["planned", "waiting", "failed", "outgoing", "stopped"] = "planned"
     """`outgoing`: it is served until other models have replaced it. `stopped`: it takes no new
     requests. Both have only retiring pipelines."""
-    reason: Reason = ""
-    """Why the model has no pipelines, for people."""
-    waits_for: WaitsFor = ""
-    """The same for programs, while it is `waiting`."""
+    cause: Cause | None = None
+    """Why it has no pipelines, unless it is stopped."""
     basis: Basis | None = None
-    """The planner's inputs, so that every node can check the plan."""
+    """The planner's inputs, from which the memory of its stages follows."""
+    full_context: Count = 0
+    """The tokens that a request can have. Other models may have to give back memory for that."""
     retiring: Annotated[tuple[PipelinePlan, ...], msgspec.Meta(max_length=1024)] = ()
     """Pipelines of earlier plans, which serve until their replacements are ready."""
     resumes: bool = False
     """The model was served before, but has no running pipeline now. New pipelines take requests at
     once and are tested meanwhile."""
-    verdicts: Annotated[tuple[Verdict, ...], msgspec.Meta(max_length=MAX_VERDICTS)] = ()
-    """Which nodes run it. Without any, as in plans of earlier releases, all do."""
     on_demand: bool = False
-    """Requests have had it loaded, and nobody has pinned it. Once it is stopped, its running
-    requests have all the time that they need."""
-    why_no_images: Reason = NOT_EXAMINED
-    """Why it takes no images, as a clause about "it"; empty if it sees. Plans of the last release,
-    and those of models that failed or wait to be examined, have the default."""
-    other_cost: ModelCost | None = None
-    """If it can be loaded with and without a vision encoder, the cost that `basis` lacks."""
+    """Requests have had it loaded, and nobody has pinned it."""
+    why_no_images: Cause | None = None
+    """None if it supports images, or if `spec` is not known."""
     grouping: GroupingPlan | None = None
     """None unless it prefers latency, or a node has `--tp`."""
 
     @property
+    def layers(self) -> int:
+        return self.spec.cost.layers
+
+    @property
     def variant_id(self) -> str:
         """Stages, pipelines and caches carry over between plans only if this is the same."""
-        return self.variant.identify(self.fingerprint)
+        return self.variant.identify(self.spec.fingerprint)
 
     @property
     def cost(self) -> ModelCost | None:
-        """That of `variant`. The `basis` has the other one while `options` cannot be met."""
-        own = self.basis.inputs.model if self.basis else None
-        if own and self.other_cost and bool(own.vision) != self.variant.vision:
-            return self.other_cost
-        return own
+        """That of `variant`; None if it is not known."""
+        if self.variant.vision and self.spec.cost_with_vision:
+            return self.spec.cost_with_vision
+        return self.spec.cost if self.spec.is_known else None
 
     @property
     def encoder(self) -> EncoderTask:
         """What it is for, if it is known to be an encoder."""
-        return self.basis.inputs.model.encoder if self.basis else ""
+        return self.spec.cost.encoder
+
+    @property
+    def support(self) -> tuple[Support, ...]:
+        """Which nodes run it as it is planned."""
+        return self.spec.support_for(images=self.why_no_images is None)
 
     @property
     def max_context(self) -> int:
         """The max tokens of a request, however much memory there is."""
-        limit = self.variant.scaled_context or self.context
+        limit = self.variant.scaled_context or self.spec.context
         return min(self.options.context or limit, limit, MAX_CONTEXT)
 
     @property
@@ -276,8 +240,12 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
 class Plan(msgspec.Struct, frozen=True):
     epoch: Epoch
     models: Annotated[tuple[ModelPlan, ...], msgspec.Meta(max_length=64)]
-    refusals: Annotated[tuple[tuple[Name, Reason], ...], msgspec.Meta(max_length=MAX_REFUSALS)] = ()
-    """Models that requests have asked for, and why they are not loaded."""
+    pending: Annotated[dict[Name, Cause], msgspec.Meta(max_length=MAX_PENDING)] = {}
+    """Why models that requests wait for are not loaded."""
+
+    def model(self, name: str) -> ModelPlan | None:
+        """The model with exactly that name."""
+        return next((model for model in self.models if model.name == name), None)
 
     def pipeline(self, pipeline_id: str) -> tuple[ModelPlan, PipelinePlan] | None:
         for model in self.models:

@@ -286,12 +286,22 @@ class ModelDemand(msgspec.Struct, frozen=True, array_like=True):
     serial: Count
     """Changes with each request that would not change another field."""
     waiting: bool = False
-    """Whether any wait for it to be loaded."""
+    """Whether any wait for it to be loaded, or for more context."""
     running: bool = False
+    """Whether any have begun, and are not computed to their end."""
     tokens: Count = 0
-    """The context that the running ones need."""
+    """The context that these need, or that the last ones needed."""
     keep_alive: Measure | None = 0.0
     """For how many seconds it is to stay loaded once it is idle; None for no limit."""
+    stop: Count = 0
+    """For a few seconds after somebody has stopped the model here, a number for that command."""
+
+
+class LastUsed(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The chat model that was used last. Every node carries the greatest that it has seen."""
+
+    stamp: Count = 0
+    name: Name = ""
 
 
 class HubDownload(msgspec.Struct, frozen=True, array_like=True):
@@ -440,8 +450,9 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The epoch of the plan that it holds."""
     choice: ModelChoice | None = None
     """The latest choice of models that it has seen."""
-    replaces_demo: bool = False
-    """It was asked for a model that it cannot choose yet, so `demo` is not served by default."""
+    prepares_model: bool = False
+    """It is about to pin a model, which has to be fetched or made first."""
+    last_used: LastUsed = LastUsed()
     stages: Annotated[tuple[StageReport, ...], msgspec.Meta(max_length=512)] = ()
     running: Count = 0
     """Running requests of the pipelines whose head is this node."""
@@ -526,7 +537,8 @@ class RecordChanges(TypedDict, total=False):
     devices: tuple[Device, ...]
     plan: Epoch | None
     choice: ModelChoice
-    replaces_demo: bool
+    prepares_model: bool
+    last_used: LastUsed
     stages: tuple[StageReport, ...]
     running: int
     waiting: int

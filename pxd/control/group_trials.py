@@ -12,7 +12,12 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from pxd.cluster.pipeline_status import Members, head_report, is_starting, readiness, stage_report
+from pxd.cluster.pipeline_status import (
+    Members,
+    head_report,
+    pipeline_status,
+    stage_report,
+)
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.control.inputs import chains_before
 from pxd.planning.grouping.candidates import Candidates
@@ -73,10 +78,10 @@ class GroupTrials:
         untimed = (line for line in lines if layout_of(line.chain) not in timed)
         waits = ""
         if any(not there >= devices_of(chain) for chain in chains) or any(
-            is_starting(line, members) for line in lines
+            pipeline_status(line, members).is_starting for line in lines
         ):
             waits = WAITING
-        elif any(readiness(line, members).ready for line in untimed):
+        elif any(pipeline_status(line, members).ready for line in untimed):
             waits = TESTING
         unsteady = self._unsteady(chains, there)
         self._since = self._lasting
@@ -124,7 +129,7 @@ class GroupTrials:
         failures = {layout_of(each.chain): each for each in valid if each.failure}
         for line in current.pipelines:
             layout, blank = layout_of(line.chain), _blank_timing(line, inputs)
-            is_whole = bool(blank.setup) and not readiness(line, members).lost
+            is_whole = bool(blank.setup) and not pipeline_status(line, members).lost
             if is_whole and has_group(line.chain) and (why := self._failure(line, members)):
                 failures[layout] = replace(blank, failure=why[:MAX_FAILURE])
             if is_whole and (head := head_report(line, members)) and head.tested_token_s:
@@ -152,9 +157,9 @@ class GroupTrials:
         # Whatever is wrong may come from a node that is about to be declared dead.
         if any(member.state == "suspect" for member in members.values()):
             return ""
-        state = readiness(line, members)
+        state = pipeline_status(line, members)
         if "failed" in state.states and self._has_lasted(("failed", line.id), FAILED_S):
-            return state.reason
+            return next(each.detail for each in state.unready if each.state == "failed")
         for stage in (stage for stage in line.stages if stage.collective != "tls"):
             first = stage_report(members[stage.node].record, line.id, stage.device)
             if first is not None and first.breaks >= MAX_BREAKS:

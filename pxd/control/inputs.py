@@ -4,16 +4,18 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from pxd.cluster.causes import Support
 from pxd.cluster.executor_kinds import KINDS, executors_for, planned_executor
-from pxd.cluster.pipeline_status import Members, is_loaded, readiness
+from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import Claims
-from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan, Verdict, spare_stages
+from pxd.cluster.plans import ModelPlan, StagePlan, spare_stages
 from pxd.cluster.records import Device, NodeRecord, StageReport
 from pxd.planning.context import settings_for
 from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
 from pxd.planning.model import Chain, MeasuredSpeed, ModelCost, NodeOffer, offer_id
-from pxd.planning.result import Basis, PlanInputs, Spare
+from pxd.planning.replan import disjoint
+from pxd.planning.result import PlanInputs, Spare
 from pxd.planning.working_memory import (
     CPU_KERNEL_BYTES,
     MIN_KERNEL_HIDDEN_SIZE,
@@ -32,7 +34,7 @@ Key = frozenset[tuple[str, int, int | None, tuple[float, float] | None]]
 def inputs_of(name: str, cost: ModelCost, members: Members, context: int = 0) -> PlanInputs:
     """Build a plan's inputs from the current records, with the speeds that nodes measured.
     `context` is what people asked for, if anything."""
-    present = [record for record in _present(members) if name not in quarantined_for(record)]
+    present = [record for record in present_nodes(members) if name not in quarantined_for(record)]
     there = {record.id for record in present}
     links = (link for record in present for link in _links(record) if link.b in there)
     return PlanInputs(
@@ -62,19 +64,6 @@ def with_fixed_layers(inputs: PlanInputs, members: Members) -> PlanInputs:
     return msgspec.structs.replace(inputs, offers=tuple(map(fixed, inputs.offers)))
 
 
-def basis_of(
-    inputs: PlanInputs, current: ModelPlan | None, *, rebalance: bool, second: bool = False
-) -> Basis:
-    """`current` is the same model in the plan in force, if there is one."""
-    if current is None:
-        return Basis(inputs=inputs, rebalance=rebalance)
-    spares = tuple(Spare(stage.offer, stage.start, stage.end) for stage in current.spares)
-    previous = chains_before(current)
-    return Basis(
-        inputs=inputs, previous=previous, spares=spares, rebalance=rebalance, second=second
-    )
-
-
 def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -> tuple[Spare, ...]:
     """The stages of the model that are ready, from the loss of a node until it is served again.
 
@@ -83,9 +72,11 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     there = {offer.id for offer in inputs.offers}
     broken = any(not there >= devices_of(chain) for chain in chains_before(current))
     lines = current.all_pipelines
-    lost = any(readiness(pipeline, members).lost for pipeline in lines)
+    lost = any(pipeline_status(pipeline, members).lost for pipeline in lines)
     recovering = lost or (current.basis is not None and bool(current.basis.loaded))
-    if not broken and (not recovering or any(is_loaded(line, members) for line in lines)):
+    if not broken and (
+        not recovering or any(pipeline_status(line, members).is_loaded for line in lines)
+    ):
         return ()
     # Nodes drop the stages that are not in the plan, which their records may not show yet.
     planned = {link for line in (*lines, *spare_stages(current)) for link in line.chain}
@@ -101,23 +92,10 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
 def chains_before(current: ModelPlan) -> tuple[Chain, ...]:
     """The pipelines that a new plan should keep as far as possible."""
     # Retiring pipelines count if the model is wanted again, or a drained node resumes.
-    pipelines = current.pipelines or _apart(current.retiring)
-    if pipelines:
-        return tuple(pipeline.chain for pipeline in pipelines)
+    if current.all_pipelines:
+        return tuple(disjoint(line.chain for line in current.pipelines or current.retiring))
     # A missing node without which nothing could be served may also come back.
     return current.basis.previous if current.basis is not None else ()
-
-
-def _apart(pipelines: tuple[PipelinePlan, ...]) -> tuple[PipelinePlan, ...]:
-    """Take pipelines in order, skipping those that share a device with an earlier one."""
-    used: set[str] = set()
-    kept = []
-    for pipeline in pipelines:
-        devices = devices_of(pipeline.chain)
-        if not devices & used:
-            used |= devices
-            kept.append(pipeline)
-    return tuple(kept)
 
 
 def beside(inputs: PlanInputs, claims: Claims) -> PlanInputs:
@@ -147,7 +125,7 @@ def taking_part(members: Members) -> frozenset[tuple[object, ...]]:
             record.slow > 0,
             tuple(each.model for each in record.quarantined),
         )
-        for record in _present(members)
+        for record in present_nodes(members)
     )
 
 
@@ -159,53 +137,21 @@ def quarantined_for(record: NodeRecord) -> dict[str, str]:
 def nodes_by_software(members: Members) -> dict[str, list[NodeRecord]]:
     """The nodes that take part in plans. Those with the same software run the same models."""
     found: dict[str, list[NodeRecord]] = {}
-    for record in _present(members):
+    for record in present_nodes(members):
         found.setdefault(record.software, []).append(record)
     return found
 
 
-def verdicts_of(model: ModelPlan) -> tuple[Verdict, ...]:
-    """Which nodes run a model as it is planned. If it sees, all of its stages must take images."""
-    if model.why_no_images:
-        return model.verdicts
-    return tuple(Verdict(v.software, v.refusal or v.why_no_images) for v in model.verdicts)
-
-
-def able_members(verdicts: Sequence[Verdict], members: Members) -> Members:
+def able_members(support: Sequence[Support], members: Members) -> Members:
     """The members that are known to run a model."""
-    if not verdicts:
+    if not support:
         return members
-    able = {each.software for each in verdicts if not each.refusal}
+    able = {each.software for each in support if each.runs}
     return {node: member for node, member in members.items() if member.record.software in able}
 
 
-def refusals(verdicts: Sequence[Verdict], members: Members) -> list[str]:
-    """Say which present nodes cannot run a model, and why."""
-    present = nodes_by_software(members)
-    return [
-        f"{', '.join(record.name for record in present[each.software])} cannot run it: "
-        f"{each.refusal}"
-        for each in verdicts
-        if each.refusal and each.software in present
-    ]
-
-
-def left_out(name: str, members: Members) -> str:
-    """Say which present nodes take no part in a model's plan, and why."""
-    found = [
-        f"{record.name} is left out: {quarantined_for(record)[name]}"
-        for record in _present(members)
-        if name in quarantined_for(record)
-    ]
-    found += [
-        f"{member.record.name} is drained, which `pxd resume {member.record.name}` undoes"
-        for _, member in sorted(members.items())
-        if member.record.drained and member.live
-    ]
-    return "; ".join(found)
-
-
-def _present(members: Members) -> Iterator[NodeRecord]:
+def present_nodes(members: Members) -> Iterator[NodeRecord]:
+    """The nodes that take part in plans, in the order of their ids."""
     for _, member in sorted(members.items()):
         record = member.record
         there = member.live

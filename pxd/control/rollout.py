@@ -14,91 +14,93 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from pxd.cluster.pipeline_status import Members, head_report, is_loaded, readiness
+from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.model_status import model_status
+from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plan_memory import Claims, as_claimed, claims_of, usable_bytes
-from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
-from pxd.cluster.records import ModelChoice
+from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.control.inputs import quarantined_for
+from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
 
 GRACE_S = 30.0
 """How long requests may go on where they are before they are moved to another pipeline."""
 LEAVE_GRACE_S = 10.0
 """The same if a node is waiting to leave."""
 PROPAGATION_S = 2.0
-"""Time until all nodes know that a model was stopped, and its heads have reported their requests
-since then. Its requests have no other pipeline to move to."""
-STOP_GRACE_S = 60.0
-"""How long requests to a model that was stopped may go on before they end with an error."""
+"""Time until all nodes know that a model was stopped, and have reported their requests since."""
+REPLACED_GRACE_S = 60.0
+"""How long requests may go on with a model that is no longer pinned."""
+OWNER_GRACE_S = 5.0
+"""The same with a model on demand while a pinned one waits for its memory. Otherwise they have all
+the time that they need."""
 DISUSE_S = 600.0
 """How long an unneeded stage stays loaded while nothing else needs its memory."""
 
-_Held = tuple[str, str, int, int]
-"""A model, a device, and a range of layers."""
 
-
-class Rollout:
-    """Remembers how long pipelines and stages have not been needed."""
-
-    def __init__(self) -> None:
-        self._done: dict[str, float] = {}
-        self._idle: dict[_Held, float] = {}
-
-    def arrange(
-        self, models: Sequence[ModelPlan], before: Plan | None, members: Members, now: float
-    ) -> tuple[list[ModelPlan], float]:
-        """Add retiring pipelines and spares to `models`; also return when to check again.
-
-        Outgoing and stopped models are left out once none of their pipelines remain.
-        """
-        old = {model.name: model for model in (before.models if before else ())}
-        models = [_with_loaded_variant(model, old.get(model.name)) for model in models]
-        claims = sum((claims_of(model, model.pipelines) for model in models), Claims())
-        usable = usable_bytes(member.record for member in members.values())
-        retiring: dict[str, list[PipelinePlan]] = {}
-        done: dict[str, float] = {}
-        rest = math.inf
-        for model in models:
-            kept = retiring.setdefault(model.name, [])
-            candidates = list(_candidates(model, old.get(model.name), members))
-            # A node that leaves need not wait for a still newer pipeline, such as one with groups.
-            has_stand_in = model.state not in ("outgoing", "stopped") and any(
-                readiness(each, members).ready and not _is_leaving(each, members)
-                for each in candidates
-            )
-            for pipeline in candidates:
-                own = claims_of(old[model.name], [pipeline])
-                if not _fits(own, claims, usable):
-                    continue
-                if is_replaced(model, members) or (has_stand_in and _is_leaving(pipeline, members)):
-                    began = done[pipeline.id] = self._done.get(pipeline.id, now)
-                    left = began + _grace(model, pipeline, members) - now
-                    is_spreading = model.state == "stopped" and not _is_known(
-                        model, before, members
-                    )
-                    propagation = began + PROPAGATION_S - now if is_spreading else 0.0
-                    if left <= 0 or (propagation <= 0 and _has_ended(model, pipeline, members)):
-                        continue
-                    rest = min(rest, propagation if propagation > 0 else left)
-                kept.append(_as_claimed(old[model.name], pipeline))
+def roll_out(
+    models: Sequence[ModelPlan], snapshot: Snapshot, timers: Timers, *, owner_waits: bool
+) -> list[ModelPlan]:
+    """Add retiring pipelines and spares to `models`. Outgoing and stopped models are left out once
+    none of their pipelines remain."""
+    members = snapshot.members
+    models = [_with_loaded_variant(model, snapshot.model(model.name)) for model in models]
+    claims = sum((claims_of(model, model.pipelines) for model in models), Claims())
+    usable = usable_bytes(member.record for member in members.values())
+    retiring: dict[str, list[PipelinePlan]] = {model.name: [] for model in models}
+    for model in models:
+        if (old := snapshot.model(model.name)) is None:
+            continue
+        for pipeline in _still_needed(model, old, snapshot, timers, owner_waits=owner_waits):
+            if _fits(own := claims_of(old, [pipeline]), claims, usable):
+                retiring[model.name].append(_as_claimed(old, pipeline))
                 claims += own
-        self._done = done
-        arranged = []
-        idle: dict[_Held, float] = {}
-        for model in models:
-            lines = tuple(retiring[model.name])
-            model = msgspec.structs.replace(model, retiring=lines)
-            unused = []
-            for stage in _unused(model, old.get(model.name), members):
-                held = model.name, stage.offer, stage.start, stage.end
-                began = idle[held] = self._idle.get(held, now)
-                if now < began + DISUSE_S:
-                    unused.append(stage)
-                    rest = min(rest, began + DISUSE_S - now)
-            spares, claims = _spares(model, unused, claims, usable, members)
-            if lines or model.state not in ("outgoing", "stopped"):
-                arranged.append(msgspec.structs.replace(model, spares=spares))
-        self._idle = idle
-        return arranged, rest
+    arranged = []
+    for model in models:
+        model = msgspec.structs.replace(model, retiring=tuple(retiring[model.name]))
+        unused = [
+            stage
+            for stage in _unused(model, snapshot.model(model.name), members)
+            if not timers.has_lasted((model.name, stage.offer, stage.start, stage.end), DISUSE_S)
+        ]
+        spares, claims = _spares(model, unused, claims, usable, members)
+        if model.retiring or model.state not in ("outgoing", "stopped"):
+            arranged.append(msgspec.structs.replace(model, spares=spares))
+    return arranged
+
+
+def _still_needed(
+    model: ModelPlan, old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool
+) -> Iterator[PipelinePlan]:
+    """The pipelines of the plan in force that are to retire."""
+    members = snapshot.members
+    candidates = list(_candidates(model, old, members))
+    if model.state == "stopped":
+        if candidates and not _has_stopped(old, snapshot, timers, owner_waits=owner_waits):
+            yield from candidates
+        return
+    # A node that leaves need not wait for a still newer pipeline, such as one with groups.
+    has_stand_in = model.state != "outgoing" and any(
+        pipeline_status(each, members).ready and not _is_leaving(each, members)
+        for each in candidates
+    )
+    for pipeline in candidates:
+        is_leaving = _is_leaving(pipeline, members)
+        if is_replaced(model, members) or (has_stand_in and is_leaving):
+            report, grace = head_report(pipeline, members), LEAVE_GRACE_S if is_leaving else GRACE_S
+            if (report and report.requests == 0) or timers.has_lasted(pipeline.id, grace):
+                continue
+        yield pipeline
+
+
+def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool) -> bool:
+    """Rule 4: only requests that are running hold a model that takes no new ones."""
+    grace = (OWNER_GRACE_S if owner_waits else math.inf) if old.on_demand else REPLACED_GRACE_S
+    stopped, plan = ("stopped", old.name), snapshot.plan
+    live = (member for member in snapshot.members.values() if member.live)
+    is_known = old.state == "stopped" and all(plan and m.record.plan == plan.epoch for m in live)
+    is_known |= timers.has_lasted(stopped, PROPAGATION_S)
+    return timers.has_lasted(stopped, grace) or (is_known and not snapshot.use(old.name).running)
 
 
 def _as_claimed(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
@@ -134,7 +136,7 @@ def _spares(
 
 def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
     """Options for which memory is missing must not stop a model that serves."""
-    if model.state != "waiting" or old is None or old.fingerprint != model.fingerprint:
+    if model.state != "waiting" or old is None or old.spec.fingerprint != model.spec.fingerprint:
         return model
     if old.variant.vision == model.variant.vision:
         return msgspec.structs.replace(model, variant=old.variant)
@@ -177,55 +179,28 @@ def is_replaced(model: ModelPlan, members: Members) -> bool:
     """Whether the model no longer needs its retiring pipelines."""
     if model.state in ("outgoing", "stopped"):
         return model.state == "stopped"
-    states = [readiness(pipeline, members) for pipeline in model.pipelines]
+    states = [pipeline_status(pipeline, members) for pipeline in model.pipelines]
     return any(state.ready for state in states) and all(
-        state.ready or "failed" in state.states for state in states
+        state.ready or state.has_failed for state in states
     )
-
-
-def _grace(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> float:
-    if model.state == "stopped":
-        return math.inf if model.on_demand else STOP_GRACE_S
-    return LEAVE_GRACE_S if _is_leaving(pipeline, members) else GRACE_S
 
 
 def _is_leaving(pipeline: PipelinePlan, members: Members) -> bool:
     return any(node and node.record.leaving for node in map(members.get, pipeline.nodes))
 
 
-def _is_known(model: ModelPlan, before: Plan | None, members: Members) -> bool:
-    """Whether all nodes have heard that a model on demand is stopped. Their records then show all
-    requests that it will ever have."""
-    if before is None or not model.on_demand:
-        return False
-    stopped = any(old.name == model.name and old.state == "stopped" for old in before.models)
-    return stopped and all(m.record.plan == before.epoch for m in members.values() if m.live)
-
-
-def _has_ended(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> bool:
-    if model.on_demand and model.state == "stopped":
-        demands = (each for m in members.values() if m.live for each in m.record.demands)
-        return not any(each.name == model.name and each.running for each in demands)
-    report = head_report(pipeline, members)
-    return report is not None and report.requests == 0
-
-
-def _candidates(
-    model: ModelPlan, old: ModelPlan | None, members: Members
-) -> Iterable[PipelinePlan]:
+def _candidates(model: ModelPlan, old: ModelPlan, members: Members) -> Iterable[PipelinePlan]:
     """Pipelines of the previous plan that still serve and are not in the new one."""
-    if old is None or old.variant_id != model.variant_id:
+    if old.variant_id != model.variant_id or old.spec.files_digest != model.spec.files_digest:
         return
     current = {pipeline.id for pipeline in model.pipelines}
     at_once = _needed_to_start(model, old)
     for pipeline in old.pipelines:
         goes = pipeline.id not in current and not at_once & set(pipeline.chain)
-        if goes and is_loaded(pipeline, members):
+        if goes and pipeline_status(pipeline, members).is_loaded:
             yield pipeline
     for pipeline in old.retiring:
-        state = readiness(pipeline, members)
-        gone = state.lost or "failed" in state.states
-        if pipeline.id not in current and not gone:
+        if pipeline.id not in current and not pipeline_status(pipeline, members).is_broken:
             yield pipeline
 
 
@@ -241,55 +216,34 @@ def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, in
 
 
 def end_unwanted(
-    unwanted: Sequence[ModelPlan],
-    choice: ModelChoice,
-    made: Sequence[ModelPlan],
-    alone: Sequence[ModelPlan],
-    members: Members,
+    wanted: Sequence[ModelPlan], pending: Iterable[Cause], snapshot: Snapshot
 ) -> list[ModelPlan]:
-    """Return the models in `made`, and those no longer chosen that still have to end.
+    """Return the models that still have to end, and those that are `wanted`.
 
-    A model that is being replaced continues until the others serve. `alone` has the same models as
-    `made`, planned as if the unwanted ones were gone. If a model fits only there, all unwanted
-    ones must end first.
+    A pinned model that is being replaced goes on until the others serve, unless they need its
+    memory. If they fail, it goes on until a `pending` model needs that.
     """
-    crowded = [
-        free.pipelines != () and not model.pipelines
-        for model, free in zip(made, alone, strict=True)
-    ]
-    chosen = [model for model in made if model.name in choice.names]
-    settled = any(_serves(model, members) for model in chosen) and not any(
-        _is_loading(model, members) for model in chosen
-    )
-    models = []
-    for model, must_wait in zip(made, crowded, strict=True):
-        if must_wait:
-            others = ", ".join(old.name for old in unwanted)
-            reason = f"it waits for the memory of {others}, which has to end first"
-            model = msgspec.structs.replace(model, waits_for="unload", reason=reason[:2000])
-        models.append(model)
-    for old in unwanted:
+    choice, names = snapshot.choice, {model.name for model in wanted}
+    pinned = (model for model in wanted if not model.on_demand)
+    states = {model_status(model, snapshot.members).state for model in pinned}
+    is_settled = "serving" in states and "loading" not in states
+    is_crowded = any(model.cause and model.cause.code == "unload" for model in wanted)
+    in_the_way = {name for cause in pending for name in cause.models if "loading" not in states}
+    ending = []
+    for old in snapshot.models:
+        if old.name in names or not old.all_pipelines:
+            continue
         stays = old.name in choice.outgoing and old.state != "stopped" and not old.on_demand
-        stop = not stays or settled or any(crowded)
-        models.append(
+        stays = stays and not (is_settled or is_crowded or old.name in in_the_way)
+        ending.append(
             msgspec.structs.replace(
                 old,
                 pipelines=(),
                 spares=(),
                 retiring=(),
-                state="stopped" if stop else "outgoing",
-                waits_for="",
-                reason="" if stop else f"it is unloaded once {', '.join(choice.names)} is loaded",
+                full_context=0,
+                state="outgoing" if stays else "stopped",
+                cause=Cause("replaced", choice.names[:MAX_NAMED]) if stays else None,
             )
         )
-    return models
-
-
-def _serves(model: ModelPlan, members: Members) -> bool:
-    return any(readiness(pipeline, members).ready for pipeline in model.pipelines)
-
-
-def _is_loading(model: ModelPlan, members: Members) -> bool:
-    states = [readiness(pipeline, members) for pipeline in model.pipelines]
-    failed = all("failed" in state.states for state in states)
-    return bool(states) and not failed and not any(state.ready for state in states)
+    return [*ending, *wanted]

@@ -2,15 +2,16 @@
 
 Each model is planned in turn with the memory that the others leave. Every model gets its first
 pipeline before any gets a second one or a spare. Existing first pipelines stay. If memory is short,
-all aim at the same context, unless people asked for one.
+all aim at the same context, unless people or requests asked for more.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
-from pxd.cluster.plan_memory import Claims, all_claims
+from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.plan_memory import Claims, all_claims, with_min_kv
 from pxd.cluster.plans import (
     GroupingPlan,
     ModelPlan,
@@ -21,11 +22,11 @@ from pxd.cluster.plans import (
     spare_stages,
 )
 from pxd.control.inputs import beside
+from pxd.engine.blocks import whole_blocks
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import longest
+from pxd.planning.context import context_of_chain, longest, with_context
 from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
-from pxd.planning.fixed_layers import explain_left_out
 from pxd.planning.grouping.choose import choose_groups
 from pxd.planning.grouping.goal import WAITING, GroupingGoal
 from pxd.planning.grouping.prompts import long_prompt_slowdown
@@ -40,18 +41,12 @@ from pxd.wire import MAX_REASON
 class PlanRequest(msgspec.Struct, frozen=True):
     """A model to plan. `basis` holds the planner's inputs as if it had all nodes to itself.
 
-    `before` is the model in the plan in force. `hint` tells people more about a shortage: why its
-    layers cannot be split freely, or which nodes are left out.
+    `before` is the same variant in the plan in force.
     """
 
     model: ModelPlan
     basis: Basis
     before: ModelPlan | None = None
-    hint: str = ""
-    names: Mapping[str, str] = {}
-    """Of the nodes, by id."""
-    without_vision: "PlanRequest | None" = None
-    """The same without the vision encoder, while `choose_vision.py` has yet to decide."""
     grouping: GroupingGoal | None = None
     """None unless it prefers latency, or a node has `--tp`."""
 
@@ -73,15 +68,45 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[Model
     made: list[ModelPlan] = []
     for index, request in enumerate(requests):
         taken = reserved + all_claims(made) + all_claims(filter(None, secured[index + 1 :]))
-        if request.basis.previous and secured[index] is not None:
-            taken += waiting
-        plan = _planned(request, taken, secured[index])
-        if plan.state == "waiting" and taken and _fits_alone(request):
-            plan = _crowded_out(
-                plan, [other.model.name for other in requests if other is not request]
-            )
+        plan = None
+        if waiting and request.basis.previous and secured[index] is not None:
+            plan = _planned(request, taken + waiting, secured[index])
+        if plan is None or not plan.pipelines:
+            plan = _planned(request, taken, secured[index])
+        others = tuple(other.model.name for other in requests if other is not request)
+        if plan.cause and taken and others and _fits_alone(request):
+            cause = msgspec.structs.replace(plan.cause, code="crowded", models=others[:MAX_NAMED])
+            plan = msgspec.structs.replace(plan, cause=cause)
         made.append(plan)
     return made
+
+
+def plan_shortest(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
+    """One pipeline for each model that fits, with the shortest context that it may have."""
+    shortest = [_aiming_at(request, 0) for request in requests]
+    return [*filter(None, _reserve(shortest, Claims(), first_only=True))]
+
+
+def longest_context(request: PlanRequest, taken: Claims) -> int:
+    """The tokens that a model can have beside `taken`, in its present pipelines or in a new one; 0
+    if it does not fit."""
+    contexts, high = [0], request.basis.inputs.settings.max_kv_tokens
+    if (kept := kept_pipelines(request, taken)) and kept.basis:
+        inputs = kept.basis.inputs
+        # With experts on the host, a longer context would push more of them there.
+        high = inputs.settings.min_kv_tokens if any(o.host_memory for o in inputs.offers) else high
+        contexts += [context_of_chain(inputs, line.chain, high) for line in kept.pipelines]
+    if not (kept and request.grouping):
+        inputs = with_context(beside(request.basis.inputs, taken))
+        contexts.append(inputs.settings.min_kv_tokens * holds_model(inputs))
+    return max(contexts)
+
+
+def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
+    """The same model, which does not fit with less than so many tokens of context."""
+    settings = request.basis.inputs.settings
+    low = max(settings.min_kv_tokens, min(whole_blocks(tokens), settings.max_kv_tokens))
+    return _with_settings(request, min_kv_tokens=low)
 
 
 def _fits_alone(request: PlanRequest) -> bool:
@@ -114,10 +139,14 @@ def _min_bytes(request: PlanRequest, tokens: int) -> int:
 
 
 def _aiming_at(request: PlanRequest, tokens: int) -> PlanRequest:
-    replace, basis = msgspec.structs.replace, request.basis
-    settings = basis.inputs.settings
+    settings = request.basis.inputs.settings
     high = max(settings.min_kv_tokens, min(settings.max_kv_tokens, tokens))
-    inputs = replace(basis.inputs, settings=replace(settings, max_kv_tokens=high))
+    return _with_settings(request, max_kv_tokens=high)
+
+
+def _with_settings(request: PlanRequest, **changes: int) -> PlanRequest:
+    replace, basis = msgspec.structs.replace, request.basis
+    inputs = replace(basis.inputs, settings=replace(basis.inputs.settings, **changes))
     return replace(request, basis=replace(basis, inputs=inputs))
 
 
@@ -143,9 +172,13 @@ def _secured(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPla
 def _reserve(
     requests: Sequence[PlanRequest], reserved: Claims, *, first_only: bool
 ) -> list[ModelPlan | None]:
-    found = [kept_pipelines(request, reserved) for request in requests]
-    if first_only:
-        found = [plan and _with_first(plan) for plan in found]
+    found: list[ModelPlan | None] = [None] * len(requests)
+    # All get the context that they must have, before any keeps more.
+    for aims in ([_aiming_at(request, 0) for request in requests], requests):
+        for index, request in enumerate(aims):
+            others = all_claims(filter(None, (*found[:index], *found[index + 1 :])))
+            kept = kept_pipelines(request, reserved + others)
+            found[index] = _with_first(kept) if kept and first_only else kept
     for index, request in enumerate(requests):
         if found[index] is None:
             plan = _planned(request, reserved + all_claims(filter(None, found)))
@@ -176,14 +209,14 @@ def kept_pipelines(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
     problem = Problem(basis.inputs)
     stay = tuple(line for line in there if is_served(problem, line.chain))
     plan = msgspec.structs.replace(request.model, basis=basis, pipelines=stay)
-    return plan if stay else None
+    return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if stay else None
 
 
 def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = None) -> ModelPlan:
     """Plan a model beside the claims of others. `secured` holds the pipelines reserved for it."""
     previous = request.basis.previous
     if secured is not None:
-        previous += tuple(p.chain for p in secured.pipelines if p.chain not in previous)
+        previous = tuple(dict.fromkeys((*(line.chain for line in secured.pipelines), *previous)))
     inputs = beside(request.basis.inputs, taken)
     basis, grouping = _settled(
         msgspec.structs.replace(request.basis, inputs=inputs, previous=previous), request.grouping
@@ -194,13 +227,10 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
         grouping = msgspec.structs.replace(grouping, prompt_slowdown=slowdown)
     plan = msgspec.structs.replace(request.model, basis=basis, grouping=grouping)
     if made.shortage is not None:
-        left_out = explain_left_out(basis.inputs, plan.name).items()
-        unplaced = (f"{request.names.get(node, node)} {why}" for node, why in left_out)
-        advice = (_fits_as_text(plan), *unplaced, request.hint)
-        reason = "; ".join(filter(None, (made.shortage.reason, *advice)))
-        return msgspec.structs.replace(
-            plan, state="waiting", waits_for="memory", reason=reason[:2000]
-        )
+        advice = (advise_no_vision(basis.inputs, plan.spec.cost), plan.spec.why_unsplit)
+        detail = "; ".join(filter(None, advice))[:MAX_REASON]
+        cause = Cause("no-memory", shortage=made.shortage, detail=detail)
+        return msgspec.structs.replace(plan, state="waiting", cause=cause)
     return _with_pipelines(plan, made, request.before)
 
 
@@ -211,12 +241,6 @@ def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPl
     choice = choose_groups(basis, goal)
     gain, why = round(min(choice.gain, 1e6), 2), choice.why_no_group[:MAX_REASON]
     return choice.basis, GroupingPlan(goal.timings, gain, choice.is_measured, why)
-
-
-def _fits_as_text(plan: ModelPlan) -> str:
-    """What `--no-vision` would do for a model that does not fit."""
-    assert plan.basis is not None, "plans are made from a basis"
-    return advise_no_vision(plan.basis.inputs, plan.other_cost) if plan.other_cost else ""
 
 
 def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:
@@ -254,13 +278,3 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
         pipelines.append(PipelinePlan(pipeline_id(plan.name, plan.variant_id, stages), stages))
     spares = tuple(staged(s.node, s.start, s.end) for s in made.spares if s.start < s.end)
     return msgspec.structs.replace(plan, pipelines=tuple(pipelines), spares=spares)
-
-
-def _crowded_out(plan: ModelPlan, others: Sequence[str]) -> ModelPlan:
-    """Explain that the model would fit if the other models were not there."""
-    named = ", ".join(others) or "models that are about to go"
-    reason = (
-        f"there is no room for it beside {named}: {plan.reason}. Start more nodes, or make room "
-        f"with `pxd models stop NAME` or `pxd models use --only {plan.name}`"
-    )
-    return msgspec.structs.replace(plan, reason=reason[:2000])

@@ -5,7 +5,7 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.units import layer_range
 from pxd.views import formats
-from pxd.views.status_text import condition, model_sentence, node_state
+from pxd.views.status_text import model_sentence, node_state
 from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
@@ -75,18 +75,18 @@ def models(facts: Facts) -> list[Finding]:
 def _model(view: ModelView) -> Finding:
     text = model_sentence(view) + (f": {view.reason}" if view.reason else "")
     more_memory = "add a machine, or choose a smaller model with `pxd models use --only M`"
-    match condition(view):
-        case "loaded" if view.warning:
+    match view.state:
+        case "serving" if view.warning:
             remedy = "compare its files with those of the model that it was made from"
             return findings.warning("model", f"{view.name} is loaded, but {view.warning}", remedy)
-        case "loaded" if view.waits_for == "memory":
+        case "serving" if view.is_blocked:
             text = f"{view.name} is loaded as before, since the change does not fit: {view.reason}"
             return findings.warning("model", text, more_memory)
-        case "loaded":
+        case "serving":
             return findings.ok("model", model_sentence(view))
-        case "loading" | "unloading" | "waiting" | "interrupted":
+        case "loading" | "stopping" | "waiting" | "interrupted":
             return findings.note("model", text, "wait a little")
-        case "does not fit":
+        case "no_memory":
             return findings.warning("model", text, more_memory)
         case "failed":
             remedy = "the reason says what is wrong; choose another with `pxd models use --only M`"

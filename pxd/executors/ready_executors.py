@@ -17,6 +17,7 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.containment import model_paths
 from pxd.models.files_digest import digest_files
+from pxd.views.causes import NO_EXECUTOR
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 log = logging.getLogger("pxd.executors")
@@ -24,11 +25,6 @@ log = logging.getLogger("pxd.executors")
 READY_S = 60.0
 """How long to keep a process that nobody uses."""
 DESCRIBE_TIMEOUT_S = 180.0
-NO_EXECUTOR = (
-    "no machine offers memory to models now; bring back one that is offline, add one with "
-    "`pxd invite`, or start this one without `--memory 0`"
-)
-
 Inodes = list[tuple[int, int]]
 
 

@@ -3,7 +3,7 @@
 import msgspec
 
 from pxd.cluster.records import StageReport
-from pxd.settings import DEFAULT_MODEL
+from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import clean
 from pxd.views.status_text import context_words
@@ -67,7 +67,7 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         "does not fit": "failed",
         stored.ON_DISK: "idle",
     }
-    removable = not is_pinned and model.name != DEFAULT_MODEL
+    removable = not is_pinned and model.name != DEMO_MODEL
     return ModelListItem(
         name=model.name,
         state=", ".join(filter(None, (model.state, model.until))),

@@ -185,7 +185,7 @@ class Page:
     async def agents(self, request: Request) -> Response:
         asked = decode_body(await read_json_body(request), AgentsQuery)
         status, needs_key = self._daemon.status(), caller_of(request).needs_key
-        models = loaded_for_agents(status.models, usable_models(request, status))
+        models = loaded_for_agents(status, usable_models(request, status))
         model = max(models, key=lambda each: each.name == asked.model, default=None)
         is_here = asked.url.replace("//localhost:", "//127.0.0.1:") == status.http
         cards = agent_cards(model, asked.url, needs_key=needs_key, is_here=is_here) if model else []

@@ -7,7 +7,7 @@ node would make one of them so much faster that reloading it pays.
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_near, is_redundant, preferred, value_of
 from pxd.planning.context import context_of_chain, for_tokens, with_context
 from pxd.planning.fixed_layers import fixed_pipelines
+from pxd.planning.groups import devices_of
 from pxd.planning.loaded_stages import join_loaded
 from pxd.planning.model import Chain, covers
 from pxd.planning.planner import describe_plan, divide, divide_in_several
@@ -26,8 +27,6 @@ from pxd.planning.result import Basis, ClusterPlan, PlanInputs
 
 INSERT_GAIN = 0.15
 REBALANCE_GAIN = 0.25
-INTERRUPT_GAIN = 1.0
-"""What a better cut must gain after the loss of a node, if it cannot be loaded beside the old."""
 CONTEXT_GAIN = 0.1
 """How much longer a context must get for weights to be moved, unless it gets as long as it may."""
 _TIE = 1e-6
@@ -62,56 +61,51 @@ def decide(basis: Basis) -> ClusterPlan:
     for spare in basis.spares:
         held[spare.node].add((spare.start, spare.end))
     previous = _with_joined(problem, basis)
-    can_stay = [chain for chain in previous if is_served(problem, chain)]
-    min_gain = REBALANCE_GAIN if basis.rebalance and not basis.after_loss else math.inf
+    can_stay = disjoint(chain for chain in previous if is_served(problem, chain))
+    min_gain = REBALANCE_GAIN if basis.rebalance else math.inf
     fixed, everything = fixed_pipelines(problem, can_stay, min_gain)
     taken = {*problem.nodes} - {problem.nodes[node] for node in everything}
     previous = [chain for chain in previous if taken.isdisjoint(node for node, _, _ in chain)]
     served = [chain for chain in can_stay if chain in previous]
     kept = [as_cut(problem, chain) for chain in served]
-    if problem.model.encoder:
-        return describe_plan(problem, kept[:1] or _divide(problem, held, everything), held, served)
     used = {node for cut in kept for node in cut.order}
     free = [node for node in everything if node not in used]
     broken = len(kept) < len(previous)
+    limit = 1 if problem.model.encoder else basis.max_pipelines
+    # A second pipeline that is not allowed must not weaken the first.
+    redundant = not kept and limit != 1
     fresh = kept
     if basis.rebalance or broken or not previous:
-        fresh = _divide(problem, held, everything)
+        fresh = _divide(problem, held, everything, redundant=limit != 1)[:limit]
     choices = [
-        kept + _divide(problem, held, free, redundant=not kept),
-        kept + _mended(problem, previous, held, free, redundant=not kept),
+        (kept + _divide(problem, held, free, redundant=redundant))[:limit],
+        (kept + _mended(problem, previous, held, free, redundant=redundant))[:limit],
     ]
     there = {(cut.order, cut.ends) for cut in fresh}
     if all((cut.order, cut.ends) in there for cut in kept):
         choices.insert(0, fresh)
-    cuts = unchanged = _cheapest_of_best(problem, held, choices, broken=broken)
-    if basis.rebalance and not broken:
+    cuts = _cheapest_of_best(problem, held, choices, broken=broken)
+    if basis.rebalance and not broken and limit is None:
         cuts = _with_one_more(problem, everything, kept, cuts)
     if basis.rebalance and _pays(fresh, cuts):
         cuts = fresh
-    elif basis.second and len(cuts) == 1:
+    elif basis.second and len(cuts) == 1 and limit is None:
         # Compare with the current plan: a faster single pipeline is not on offer here.
         several = divide_in_several(problem, everything)
         cuts = several if several and is_near(several, cuts) else cuts
-    modest = value_of(cuts) <= value_of(unchanged) * (1 + INTERRUPT_GAIN)
-    if basis.after_loss and modest and not any(_fits_beside(problem, c, cuts) for c in served):
-        cuts = unchanged
-    return describe_plan(problem, fixed + cuts, held, served)
+    plan = describe_plan(problem, fixed + cuts, held, served)
+    return plan if limit is None else replace(plan, spares=())
 
 
-def _fits_beside(problem: Problem, chain: Chain, cuts: Sequence[Cut]) -> bool:
-    """Whether the pipeline can serve while `cuts` load. Each stage has an executor of its own."""
-    working = problem.inputs.settings.working_bytes
-    left = {
-        node: budget.total - max(1, len(budget.ranks)) * (problem.offers[node].overhead + working)
-        for node, budget in problem.budgets.items()
-    }
-    new = [stage for cut in cuts for stage in as_chain(problem, cut)]
-    for node, start, end in (*chain, *new):
-        weights = problem.sizes.resident(start, end, problem.budgets[node].expansion)
-        left[node] -= weights + problem.sizes.min_kv(start, end)
-    shared = {node for node, _, _ in chain} & {node for node, _, _ in new}
-    return as_cut(problem, chain) in cuts or all(left[node] >= 0 for node in shared)
+def disjoint(chains: Iterable[Chain]) -> list[Chain]:
+    """Take pipelines in order, skipping those that share a device with an earlier one."""
+    used: set[str] = set()
+    kept = []
+    for chain in chains:
+        if used.isdisjoint(devices := devices_of(chain)):
+            used |= devices
+            kept.append(chain)
+    return kept
 
 
 def _with_joined(problem: Problem, basis: Basis) -> list[Chain]:

@@ -106,8 +106,8 @@ class Basis(msgspec.Struct, frozen=True, kw_only=True):
     `previous` are the pipelines before and `spares` the ranges that other nodes hold ready; with
     `rebalance` a plan from scratch is taken if it gains enough, and with `second` one that has a
     second pipeline if that costs little. `loaded` is given after the loss of a node: the stages
-    that are ready. Those that cover the model become pipelines as they are. `after_loss` says that
-    `rebalance` has no other reason than lost nodes, and so should not interrupt the service.
+    that are ready. Those that cover the model become pipelines as they are. With `max_pipelines`,
+    the nodes that so many pipelines do not need stay empty.
     """
 
     inputs: PlanInputs
@@ -116,4 +116,4 @@ class Basis(msgspec.Struct, frozen=True, kw_only=True):
     loaded: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=4096)] = ()
     rebalance: bool = False
     second: bool = False
-    after_loss: bool = False
+    max_pipelines: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None

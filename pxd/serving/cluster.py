@@ -2,8 +2,9 @@
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
+from operator import is_not
 from typing import Unpack
 
 import msgspec
@@ -12,12 +13,13 @@ import trio
 from pxd import identity
 from pxd.cluster.demand import DemandTracker, ModelUse
 from pxd.cluster.member_list import Member
+from pxd.cluster.model_choice import latest_choice
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.cluster.records import ModelChoice, NodeRecord, RecordChanges
+from pxd.cluster.records import LastUsed, ModelChoice, NodeRecord, RecordChanges
 from pxd.identity import NodeState, StateChanges
 from pxd.p2p.gossip import Gossip
-from pxd.serving.default_model import choice_or_default
 from pxd.serving.fault_log import FaultLog
 from pxd.settings import DataFiles
 from pxd.wire import ModelOptions, max_count
@@ -92,6 +94,8 @@ class Cluster:
         self._saved = saved
         self._clock = clock
         self._demands = DemandTracker()
+        self._statuses: dict[str, ModelStatus] = {}
+        self._status_inputs: Sequence[object] = []
         self._problems: dict[str, str] = {}
         self._frame_at = float("-inf")
 
@@ -117,9 +121,40 @@ class Cluster:
 
     @property
     def choice(self) -> ModelChoice:
-        """The models that people want served."""
-        records = [member.record for member in self.members.values()]
-        return choice_or_default(records, self.greatest_stamp, self.plan)
+        """The models that people have pinned."""
+        choices = (member.record.choice for member in self.members.values())
+        return latest_choice(choices, self.greatest_stamp)
+
+    @property
+    def last_used(self) -> LastUsed:
+        """The chat model that was used last, at any node."""
+        known = (member.record.last_used for member in self.members.values())
+        return max((e for e in known if e.stamp <= self.greatest_stamp), default=LastUsed())
+
+    def note_used(self, name: str) -> None:
+        if (last := self.last_used).name != name:
+            stamp = max(last.stamp + 1, int(self.now() * 1000))
+            self.update(last_used=LastUsed(stamp, name))
+
+    def status(self, name: str) -> ModelStatus:
+        """Whether the model with exactly that name serves, and why not."""
+        return self._planned_statuses().get(name) or unplanned_status(name, self.plan)
+
+    def statuses(self) -> dict[str, ModelStatus]:
+        """The same for all models of the plan, and for those that it has yet to get."""
+        waiting = (name for name, use in self.model_uses().items() if use.waiting)
+        names = (*self._planned_statuses(), *self.choice.names, *waiting)
+        return {name: self.status(name) for name in names}
+
+    def _planned_statuses(self) -> dict[str, ModelStatus]:
+        """Computed once for each change of the plan or a member."""
+        members = self.members
+        inputs = [self.plan, *(part for m in members.values() for part in (m.record, m.state))]
+        if len(inputs) != len(self._status_inputs) or any(map(is_not, inputs, self._status_inputs)):
+            models = self.plan.models if self.plan else ()
+            self._statuses = {model.name: model_status(model, members) for model in models}
+            self._status_inputs = inputs
+        return self._statuses
 
     def live_records(self) -> list[NodeRecord]:
         """Those of the members that are online, this node included."""
@@ -162,8 +197,7 @@ class Cluster:
 
     def planned(self, name: str) -> ModelPlan | None:
         """The model with exactly that name in the plan in force."""
-        models = self.plan.models if self.plan else ()
-        return next((model for model in models if model.name == name), None)
+        return self.plan.model(name) if self.plan else None
 
     def sources_of(self, name: str) -> tuple[str, ...]:
         """Where to look for a model's files: what people said on this node, and on others."""

@@ -1,78 +1,54 @@
 """Says how long a model's requests may be, and why not longer."""
 
 import logging
-from collections.abc import Iterator
 
 import msgspec
 
-from pxd.cluster.pipeline_status import Members, is_loaded, readiness, stage_report
-from pxd.cluster.plan_memory import rank_sizes, sizes_of
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
+from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
+from pxd.cluster.plan_memory import planned_tokens
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.cache_sizes import CacheSizes
 from pxd.planning.context import AGENT_CONTEXT
-from pxd.planning.model import ModelCost
 from pxd.planning.shortage import in_gib
 from pxd.serving.cluster import Cluster
-from pxd.wire import MAX_CONTEXT
 
 log = logging.getLogger("pxd.serving.context")
 
 
 class ContextLimits(msgspec.Struct, frozen=True):
-    """Max tokens of prompt and output together; all 0 while a model has no pipeline."""
+    """Max tokens of prompt and output together; both 0 while a model has no pipeline."""
 
     advertised: int
-    """For new requests. Some pipeline holds that many now, and after the rollout, too."""
-    planned: int
-    """What will be advertised once the plan is carried out."""
-    resumable: int
-    """For running requests, which wait for a pipeline or end on a retiring one."""
+    """What a request can have, though it may have to wait for that."""
+    available: int
+    """What a ready pipeline holds from now on."""
 
 
 def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
-    states = {pipeline: readiness(pipeline, members) for pipeline in model.all_pipelines}
-    usable = [line for line, state in states.items() if "failed" not in state.states]
-    sizes = {line: _capacity(model, line, members) for line in usable}
-    resumable = max((then for _, then in sizes.values()), default=0)
-    present = [line for line in usable if not states[line].lost] or usable
+    states = {line: pipeline_status(line, members) for line in model.all_pipelines}
+    sizes = {
+        line: _capacity(model, line, members) for line in states if not states[line].has_failed
+    }
+    present = [line for line in sizes if not states[line].lost] or [*sizes]
     staying = [line for line in present if line in model.pipelines] or present
     planned = max((sizes[line][1] for line in staying), default=0)
-    now = max((sizes[line][0] for line in present if is_loaded(line, members)), default=planned)
-    return ContextLimits(min(now, planned), planned, resumable)
+    if planned and not _clipped_nodes(model, members, planned):
+        planned = max(planned, min(model.full_context, model.max_context))
+    available = max((sizes[line][0] for line in sizes if states[line].ready), default=0)
+    return ContextLimits(planned, available)
 
 
 def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> tuple[int, int]:
     """How many tokens a pipeline holds at least from now on, and once it follows the plan."""
     now = then = model.max_context
-    for stage, cost in _ranks(model, pipeline):
+    for stage, planned in planned_tokens(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
         held = report.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
         follows = held and report and report.kv_bytes == stage.kv_bytes
-        then = min(then, held if follows else _planned_tokens(cost, stage))
+        then = min(then, held if follows else planned)
         now = min(now, then, held or then)
     return now, then
-
-
-def _ranks(
-    model: ModelPlan, pipeline: PipelinePlan
-) -> Iterator[tuple[StagePlan, ModelCost | None]]:
-    """Each stage or rank, with the sizes of what it holds."""
-    for stage in pipeline.stages:
-        whole = sizes_of(model) if stage.other_ranks else None
-        for rank, sizes in rank_sizes(model, whole, stage):
-            yield rank, sizes.model if sizes else model.cost
-
-
-def _planned_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
-    if cost is None or not stage.kv_bytes or cost.encoder:
-        return MAX_CONTEXT
-    own = slice(stage.start, stage.end)
-    sizes = CacheSizes(
-        sum(cost.kv_bytes_per_token[own]), sum(cost.state_bytes[own]), cost.hidden_size
-    )
-    return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS if sizes.block_bytes else MAX_CONTEXT
 
 
 def is_short(model: ModelPlan, context: int) -> bool:
@@ -83,12 +59,10 @@ def is_short(model: ModelPlan, context: int) -> bool:
 def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earlier: int = 0) -> str:
     """Sentences on why the context is not the model's own, and what to do; empty if it is.
     `earlier` is a context that the model has had."""
-    limits, use = context_limits(model, members), f"pxd models use {model.name} --context"
-    tokens, own = limits.advertised, model.context
+    tokens, own = context_limits(model, members).advertised, model.spec.context
+    use = f"pxd models use {model.name} --context"
     if not tokens or model.state == "stopped":
         return ""
-    if tokens < limits.planned:
-        return f"The context grows to {limits.planned:,} tokens once the new plan is loaded."
     if tokens >= model.max_context:
         if model.variant.scaled_context:
             return f"Rope scaling extends the model's context of {own:,} tokens."
@@ -101,7 +75,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
         why = f"Too little memory is free on {clipped}, so the context is {tokens:,} tokens{was}."
         return f"{why}{agents} End other programs there, or offer less with `--memory`."
     models = plan.models if plan else ()
-    others = [other.name for other in models if other.name != model.name and other.all_pipelines]
+    others = [m.name for m in models if m.name != model.name and m.pipelines and not m.on_demand]
     away = [
         member.record.name
         for member in members.values()
@@ -132,10 +106,10 @@ def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
     names = {
         member.record.name
         for pipeline in model.pipelines
-        for stage, cost in _ranks(model, pipeline)
+        for stage, planned in planned_tokens(model, pipeline)
         if model.basis is not None and (member := members.get(stage.node))
         if (report := stage_report(member.record, pipeline.id, stage.device))
-        if report.kv_tokens == tokens < _planned_tokens(cost, stage)
+        if report.kv_tokens == tokens < planned
     }
     return ", ".join(sorted(names))
 
@@ -161,10 +135,12 @@ class ContextWatcher:
         for name in self._latest.keys() - {model.name for model in models}:
             del self._latest[name], self.longest[name]
         for model in models:
-            if not any(is_loaded(pipeline, members) for pipeline in model.all_pipelines):
+            if not any(
+                pipeline_status(pipeline, members).is_loaded for pipeline in model.all_pipelines
+            ):
                 continue
             tokens = context_limits(model, members).advertised
-            key = model.fingerprint, model.options
+            key = model.spec.fingerprint, model.options
             old_key, before = self._latest.get(model.name, (None, 0))
             self._latest[model.name] = key, tokens
             earlier = self.longest[model.name] if key == old_key else 0

@@ -2,6 +2,7 @@
 
 import trio
 
+from pxd.cluster.plan_memory import overcommitted
 from pxd.cluster.plans import Plan
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
@@ -11,7 +12,6 @@ from pxd.serving.pipeline.head_host import HeadHost
 from pxd.serving.pipeline.stage import OpenExecutor
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.requests.ingress import ChatIngress
-from pxd.serving.requests.model_loader import ModelLoader
 from pxd.settings import Settings
 from pxd.wire import Buffer, Cancel, CopyDone, Frame, Nack, OffloadedBlocks, Output, Sampled, Step
 
@@ -38,10 +38,7 @@ class DataPlane:
         self.stages = StageHost(network, cluster, models, open_executor, settings)
         self._metrics = Metrics(log_requests=settings.log_requests)
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
-        self.ingress = ChatIngress(
-            network, cluster, models, nursery, self._metrics, settings.request_timeout
-        )
-        self.loader = ModelLoader(cluster, settings)
+        self.ingress = ChatIngress(network, cluster, models, nursery, self._metrics, settings)
         network.on_peer(self._on_peer)
         network.on_frames_lost(lambda peer: nursery.start_soon(self.stages.frames_lost, peer))
 
@@ -49,7 +46,6 @@ class DataPlane:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.heads.run)
             nursery.start_soon(self.ingress.run)
-            nursery.start_soon(self.loader.run)
             nursery.start_soon(self.stages.run)
             while True:
                 await trio.sleep(REPORT_EVERY_S)
@@ -80,6 +76,10 @@ class DataPlane:
         self.stages.apply(plan)
         self.heads.apply(plan)
         self.ingress.apply(plan)
+        is_too_much = overcommitted(plan, self._cluster.record)
+        problem = "the leader's plan puts more on this node than the memory that it offers"
+        if is_too_much or self._cluster.problem_of("plan"):
+            self._cluster.report_problem("plan", problem * is_too_much)
 
     def on_change(self) -> None:
         """React to changes of members. Call it whenever a record or a state has changed."""
@@ -93,8 +93,7 @@ class DataPlane:
                 self.ingress.dispatch.head_lost(peer, f"{self._cluster.name_of(peer)} has gone")
         self._incarnations = incarnations
         self.heads.on_change(members)
-        self.ingress.on_change()
-        self.loader.on_change()
+        self.ingress.loader.on_change()
 
     def _on_peer(self, peer: str, up: bool) -> None:
         if not up:

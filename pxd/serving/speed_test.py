@@ -14,7 +14,7 @@ from statistics import median_low
 
 import trio
 
-from pxd.cluster.pipeline_status import head_report, is_starting, readiness
+from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.control.inputs import timed_all_reduce_s
 from pxd.p2p.network import NetworkError
@@ -134,7 +134,7 @@ class SpeedTest:
         """Whether the pipeline is ready and has its turn, and the model's nodes neither load
         anything nor run more than `own` requests."""
         members, plan = self._cluster.members, self._cluster.plan
-        if plan is None or not readiness(pipeline, members).ready:
+        if plan is None or not pipeline_status(pipeline, members).ready:
             return False
         if sum(each.running + each.waiting for each in self._heads.reports().values()) > own:
             return False
@@ -142,9 +142,9 @@ class SpeedTest:
         near = [line for each in plan.models for line in each.all_pipelines if line.nodes & nodes]
         earlier = {*takewhile(lambda key: key != pipeline.id, self._wanted())}
         for line in near:
-            if is_starting(line, members):
+            if pipeline_status(line, members).is_starting:
                 return False
-            if (head := head_report(line, members)) and readiness(line, members).ready:
+            if (head := head_report(line, members)) and pipeline_status(line, members).ready:
                 is_busy = line.head != self._cluster.me and members[line.head].record.running
                 if is_busy or (line.id in earlier and not head.tested_token_s):
                     return False

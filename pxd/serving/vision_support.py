@@ -3,19 +3,22 @@
 The plan may have left out its vision encoder, or a stage may have failed to load it.
 """
 
-from pxd.cluster.pipeline_status import Members, readiness, stage_report
+from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import VISION_ENCODER, StageReport
+from pxd.views.causes import explain
 
 
 def why_no_images(model: ModelPlan, members: Members) -> str:
     """A clause about "it"; empty if the model sees, or may once it is loaded."""
-    return _named(model.name, model.why_no_images) or stages_without_images(model, members)
+    return explain(model.why_no_images, model.name, members) or stages_without_images(
+        model, members
+    )
 
 
 def stages_without_images(model: ModelPlan, members: Members) -> str:
     """Say which loaded stages keep a model from seeing; empty while a pipeline may take images."""
-    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
+    states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if not states or any(state.takes_images or not state.ready for state in states):
         return ""
     reasons = {
@@ -30,14 +33,10 @@ def stages_without_images(model: ModelPlan, members: Members) -> str:
 
 
 def cannot_see(model: str, why: str) -> str:
-    return f"{model} cannot see images: {_named(model, why)}"
+    return f"{model} cannot see images: {why}"
 
 
 def _reason(node: str, report: StageReport) -> str:
     if failure := {path.name: path.reason for path in report.fast_paths}.get(VISION_ENCODER):
         return f"{node} cannot load its vision encoder ({failure})"
     return f"the executor on {node} takes none; start that machine with another `--executor`"
-
-
-def _named(model: str, why: str) -> str:
-    return why.replace(" NAME ", f" {model} ").replace(" NAME`", f" {model}`")

@@ -5,13 +5,12 @@
 
 import json
 import shlex
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.settings import DEFAULT_MODEL
-from pxd.views.status_types import ModelView
+from pxd.views.status_types import ClusterStatus, ModelView
 
 NO_KEY = "none"
 """For a node that asks for none: agents insist on one."""
@@ -191,14 +190,14 @@ AGENTS = {
 """By the name of their command."""
 
 
-def loaded_for_agents(models: Iterable[ModelView], usable: Collection[str]) -> list[ModelView]:
-    """The `usable` models that can chat and have a pipeline, the likeliest choice first."""
+def loaded_for_agents(status: ClusterStatus, usable: Collection[str]) -> list[ModelView]:
+    """The `usable` models that can chat and have a pipeline, the default one first."""
     able = [
         model
-        for model in models
+        for model in status.models
         if model.name in usable and model.context and "completion" in model.capabilities
     ]
-    return sorted(able, key=lambda model: (model.name == DEFAULT_MODEL, model.on_demand))
+    return sorted(able, key=lambda model: (model.name != status.default_model, model.on_demand))
 
 
 def context_warning(agent: Agent, model: ModelView) -> str:
@@ -208,9 +207,7 @@ def context_warning(agent: Agent, model: ModelView) -> str:
     # `use` would pin it.
     verb, name = "set" if model.on_demand else "use", shlex.quote(model.name)
     more = f"`pxd models {verb} {name} --context {agent.min_context >> 10}k`"
-    if model.planned_context >= agent.min_context:
-        remedy = "It grows once the new plan is loaded: wait for that, see `pxd status`."
-    elif 0 < model.options.context < agent.min_context:
+    if 0 < model.options.context < agent.min_context:
         remedy = f"That is its setting: {more} raises it."
     elif model.max_context < agent.min_context:
         most = f" than {model.max_context:,}" if model.context < model.max_context else ""

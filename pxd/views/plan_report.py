@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from pxd.cluster.plans import TEXT_ONLY
 from pxd.engine.blocks import blocks_for
 from pxd.planning.capacity import budget_of, layer_capacity
 from pxd.planning.fixed_layers import has_fixed
@@ -22,6 +21,7 @@ from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import advise_no_vision
+from pxd.views.causes import NO_ENCODER
 from pxd.views.faster_cable import CableGain, cable_gains
 from pxd.views.formats import GIB
 from pxd.views.one_more_machine import (
@@ -53,7 +53,8 @@ class PlanQuery(msgspec.Struct, frozen=True):
     other_cost: ModelCost | None = None
     why_no_images: str = ""
     vision: str = "auto"
-    """These three are as in `Planning`."""
+    """The cost with the vision encoder, or without if `inputs` have it; why a model that has one
+    is planned without; and the model's setting."""
     prefer: str = "throughput"
     timings: Timings = ()
 
@@ -168,7 +169,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
                 "weight_gib": vision.weight_bytes / GIB,
                 "working_gib": vision.working_bytes / GIB,
             },
-            "why_no_images": "" if vision else report.query.why_no_images or TEXT_ONLY,
+            "why_no_images": "" if vision else report.query.why_no_images or NO_ENCODER,
         },
         "settings": {
             "strategy": report.strategy,

@@ -9,29 +9,36 @@ from typing import Literal
 
 import msgspec
 
+from pxd.cluster.model_status import ModelState
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
 from pxd.units import layer_range
 from pxd.views.drain import node_argument
 from pxd.views.formats import clean, listed, plural, seconds, unique_names
-from pxd.views.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView
+from pxd.views.status_types import ClusterStatus, ModelView, NodeView
 
 Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""
-Condition = Literal[
-    "loaded", "loading", "waiting", "unloading", "interrupted", "does not fit", "failed"
-]
 
 MAX_CLAUSES = 3
 NODE_STATES = {"alive": "online", "suspect": "no answer", "dead": "offline", "left": "stopped"}
 _USES = {"embedding": "embeddings", "rerank": "reranking"}
-_PREDICATES: dict[Condition, tuple[str, str]] = {
-    "loaded": ("is loaded", "are loaded"),
+MODEL_STATES: dict[ModelState, str] = {
+    "serving": "loaded",
+    "loading": "loading",
+    "waiting": "waiting",
+    "stopping": "unloading",
+    "interrupted": "interrupted",
+    "no_memory": "does not fit",
+    "failed": "failed",
+}
+_PREDICATES: dict[ModelState, tuple[str, str]] = {
+    "serving": ("is loaded", "are loaded"),
     "loading": ("is loading", "are loading"),
     "waiting": ("waits to be loaded", "wait to be loaded"),
-    "unloading": ("is being unloaded", "are being unloaded"),
+    "stopping": ("is being unloaded", "are being unloaded"),
     "interrupted": ("is interrupted", "are interrupted"),
-    "does not fit": ("does not fit", "do not fit"),
+    "no_memory": ("does not fit", "do not fit"),
     "failed": ("cannot be loaded", "cannot be loaded"),
 }
 
@@ -61,23 +68,22 @@ class StatusText:
     def headline(self) -> Headline:
         """The worst that is true, in up to `MAX_CLAUSES` clauses. It says "Healthy" only if there
         is nothing else to say."""
-        errors = [*self._models("failed", "does not fit", "interrupted")]
-        others = [*self._machine_clauses(), *self._models("loading", "waiting", "unloading")]
+        errors = [*self._models("failed", "no_memory", "interrupted")]
+        others = [*self._machine_clauses(), *self._models("loading", "waiting", "stopping")]
         if self._status.epoch is None:
             others.append("the cluster is being formed")
         if not errors and not others and (count := len(self._warnings())):
             others.append(f"there {'is' if count == 1 else 'are'} {plural(count, 'warning')}")
-        loaded = [*self._models("loaded")]
+        loaded = [*self._models("serving")]
         if not errors and not others:
             return Headline("ok", f"Healthy: {loaded[0] if loaded else 'no model is loaded'}")
         clauses = [*errors, *others, *loaded][:MAX_CLAUSES]
         return Headline("error" if errors else "busy", "; ".join(clauses))
 
-    def _models(self, *conditions: Condition) -> Iterator[str]:
-        for wanted in conditions:
-            names = [
-                short_name(each.name) for each in self._status.models if condition(each) == wanted
-            ]
+    def _models(self, *states: ModelState) -> Iterator[str]:
+        models = (*self._status.models, *self._status.pending)
+        for wanted in states:
+            names = [short_name(each.name) for each in models if each.state == wanted]
             yield from _clause(names, *_PREDICATES[wanted])
 
     def _machine_clauses(self) -> Iterator[str]:
@@ -149,7 +155,7 @@ class StatusText:
     def _warnings(self) -> list[object]:
         """What rules out "Healthy". A slower way of doing the same, or a past restart, does not."""
         models = self._status.models
-        return [*self._node_warnings(), *(m for m in models if m.warning or m.waits_for)]
+        return [*self._node_warnings(), *(m for m in models if m.warning or m.is_blocked)]
 
     def _node_warnings(self) -> list[tuple[str, str]]:
         found = []
@@ -182,30 +188,14 @@ class StatusText:
             yield clean(node.problem)
 
 
-def condition(model: ModelView) -> Condition:
+def condition(model: ModelView) -> str:
     """A model's state in a word or three."""
-    match model.state:
-        case "serving":
-            return "loaded"
-        case "stopping":
-            return "unloading"
-        case "failed":
-            return "failed"
-        case "waiting" if model.waits_for == "memory":
-            return "does not fit"
-        case "waiting":
-            return "interrupted" if model.retiring else "waiting"
-        case "loading":
-            return "interrupted" if all(map(_is_broken, model.pipelines)) else "loading"
-
-
-def _is_broken(chain: Sequence[PipelineStageView]) -> bool:
-    return any(stage.state in ("dead", "left", "drained", "failed") for stage in chain)
+    return MODEL_STATES[model.state]
 
 
 def model_sentence(model: ModelView) -> str:
     """Such as "demo is loaded"."""
-    return f"{short_name(model.name)} {_PREDICATES[condition(model)][0]}"
+    return f"{short_name(model.name)} {_PREDICATES[model.state][0]}"
 
 
 def node_state(node: NodeView) -> str:

@@ -1,18 +1,17 @@
 """Defines the JSON of `pxd status --json` and `/cluster/status`."""
 
-from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
 
-from pxd.cluster.plans import WaitsFor
+from pxd.cluster.causes import NO_MEMORY, CauseCode
+from pxd.cluster.model_status import ModelState
 from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
 from pxd.planning.model import EncoderTask, encoder_of
 from pxd.wire import CollectiveKind, ModelOptions
 
 NodeState = Literal["alive", "suspect", "dead", "left"]
 Path = Literal["", "direct", "punched", "relayed"]
-ModelState = Literal["waiting", "loading", "serving", "failed", "stopping"]
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
@@ -187,8 +186,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     layers: int
     pipelines: list[list[PipelineStageView]]
-    waits_for: WaitsFor = ""
-    """Why it gets no pipeline. It may be serving on retiring ones meanwhile."""
+    cause: CauseCode | None = None
+    """The code of `reason`. It may be serving on retiring pipelines meanwhile."""
     metrics: list[PipelineMetrics] = []
     kv: list[KvView] = []
     spares: list[SpareView] = []
@@ -199,8 +198,6 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     context: int = 0
     """The context length: max tokens of prompt and completion together. 0 while it has no
     pipeline."""
-    planned_context: int = 0
-    """What `context` becomes once the plan is carried out."""
     max_context: int = 0
     """What it would be with any amount of memory."""
     context_note: str = ""
@@ -245,11 +242,10 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     def has_group(self) -> bool:
         return any(stage.ranks for chain in self.pipelines for stage in chain)
 
-    def is_blocked(self, models: Iterable["ModelView"]) -> bool:
-        """Whether waiting will not help: it failed, or it lacks memory and none of `models` is
-        about to free any."""
-        others_end = any(each.state == "stopping" for each in models)
-        return self.state == "failed" or (self.waits_for == "memory" and not others_end)
+    @property
+    def is_blocked(self) -> bool:
+        """Whether waiting will not get it what was asked for."""
+        return self.state == "failed" or self.cause in NO_MEMORY
 
 
 class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
@@ -395,8 +391,10 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The model of each alias."""
     downloads: list[DownloadView] = []
     added: list[AddedView] = []
-    refused: dict[str, str] = {}
-    """Why models that requests have just asked for cannot be loaded, by name."""
+    pending: list[ModelView] = []
+    """The models that are pinned or waited for, and that the plan does not have."""
+    default_model: str = ""
+    """The chat model for requests that name none; empty while one is being prepared."""
     events: list[Event] = []
     """The latest ones, oldest first; `/cluster/events` has all."""
     inspecting: str = ""

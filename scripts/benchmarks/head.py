@@ -15,6 +15,7 @@ import trio
 
 from pxd import wire
 from pxd.cluster.member_list import Member
+from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
 from pxd.cluster.plan_acceptance import Members
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
@@ -142,7 +143,10 @@ def _submission(number: int, max_new: int) -> Submission:
 
 
 def _plan() -> Plan:
-    model = ModelPlan(name="m", layers=1, context=1 << 16, pipelines=(PIPELINE,))
+    one_layer = msgspec.structs.replace(NO_LAYERS, layer_bytes=(0,), kv_bytes_per_token=(0,))
+    model = ModelPlan(
+        name="m", spec=ModelSpec(context=1 << 16, cost=one_layer), pipelines=(PIPELINE,)
+    )
     return Plan(Epoch(1, SELF, 1), (model,))
 
 

@@ -201,17 +201,17 @@ class FakeLoader:
     @asynccontextmanager
     async def use(self, asked: str | None, _: WaitNotice, **how: Any) -> AsyncIterator[ModelLease]:
         self.calls.append(how)
-        yield ModelLease(asked)
+        if not how.get("capability", "completion") and asked not in (None, "demo"):
+            raise UnknownModel(f"The model {asked!r} is not served by this cluster")
+        yield ModelLease(asked)  # type: ignore[arg-type]
 
-    def reserve(self, *_: object) -> None:
-        pass
+    async def find(self, asked: str) -> str:
+        if asked == "unheard-of":
+            raise UnknownModel(f"there is no model {asked!r} here")
+        return asked
 
-    def require_ready(self, lease: ModelLease) -> None:
-        if lease.model != "demo":
-            raise UnknownModel(f"The model {lease.model!r} is not served by this cluster")
-
-    def on_demand_name(self, asked: str) -> None:
-        return None
+    def stop(self, name: str) -> None:
+        self.calls.append({"stop": name})
 
     async def unload(self, asked: str | None) -> None:
         self.calls.append({"unload": asked})
@@ -266,6 +266,7 @@ def serving_status() -> ClusterStatus:
                 pipelines=[pipeline(("anna", 0, 3), ("ben", 3, 6), ("carl", 6, 8))],
             )
         ],
+        default_model="demo",
         http="http://127.0.0.1:8470",
         version="0.1.0",
         uptime=192.5,
@@ -389,6 +390,9 @@ class FakeChoices:
     async def stop(self, name: str) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
         return self._chosen(name, stop(self.choice, "a", name))
+
+    def is_pinned(self, name: str) -> bool:
+        return name in self.choice.names
 
     def _chosen(self, name: str, choice: ModelChoice) -> ModelChoiceResult:
         changed, self.choice = choice != self.choice, choice

@@ -41,6 +41,7 @@ def test_models(server: LiveServer) -> None:
         "left_out": [],
         "options": {},
         "on_demand": False,
+        "notes": [],
     }
     post(server, "models/use", {"model": "other", "draft": "auto"})
     assert server.daemon.served_models.choice.draft_of("other") == "auto"
@@ -51,7 +52,13 @@ def test_models(server: LiveServer) -> None:
 
 def test_files(server: LiveServer) -> None:
     added = post(server, "models/add", {"model": "other"}).json()
-    assert added == {"name": "other", "state": "fetching", "progress": 0.0, "reason": ""}
+    assert added == {
+        "name": "other",
+        "state": "fetching",
+        "progress": 0.0,
+        "reason": "",
+        "notes": [],
+    }
     post(server, "models/add", {"model": "other", "quantize": 8})
     assert server.daemon.downloads.names == ["other", "other-8bit"]
     removed = post(server, "models/remove", {"model": "other"}).json()
@@ -70,7 +77,7 @@ def test_files(server: LiveServer) -> None:
         ("models/use", {"model": "x" * 513}, 400, "bad_request"),
         ("models/use", {}, 400, "bad_request"),
         ("models/add", {"model": "other", "quantize": 7}, 400, "bad_request"),
-        ("models/stop", {"model": "unheard-of"}, 404, "unknown_model"),
+        ("models/stop", {"model": "unheard-of"}, 404, "model_not_found"),
         ("models/add", {"model": "nonsense"}, 400, "bad_model"),
         ("models/add", {"model": "x" * 513}, 400, "bad_request"),
         ("models/remove", {"model": "needed"}, 409, "in_use"),

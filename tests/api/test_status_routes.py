@@ -61,7 +61,7 @@ def test_ready(server: LiveServer) -> None:
         (
             "1.1@a",
             [ModelView(name="m", state="waiting", reason="2 GiB missing", layers=1, pipelines=[])],
-            "m is waiting: 2 GiB missing",
+            "m waits to be loaded: 2 GiB missing",
         ),
     ],
 )

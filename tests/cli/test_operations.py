@@ -46,7 +46,8 @@ def show(server: LiveServer, *nodes: object, models: list[ModelView] | None = No
 def model(name: str, state: str, reason: str = "", **more: object) -> ModelView:
     fields: dict[str, object] = {"layers": 8, "pipelines": []}
     if "missing" in reason or "no room" in reason:
-        fields["waits_for"] = "memory"
+        fields["cause"] = "no-memory"
+        state = "no_memory" if state == "waiting" else state
     return ModelView(name=name, state=state, reason=reason, **(fields | more))  # type: ignore[arg-type]
 
 

@@ -11,8 +11,9 @@ from pxd.cluster.member_list import Member, MemberEvent
 from pxd.cluster.plan_acceptance import Members, flaw, later_source, may_push
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, PlanStore, StagePlan
 from pxd.cluster.plans import pipeline_id as id_of
-from pxd.serving.plan.make_plan import QUIET_S
-from pxd.serving.plan.sync import PULL_RETRY_S, PULL_TIMEOUT_S
+from pxd.serving.leader import QUIET_S
+from pxd.serving.plan_sync import PULL_RETRY_S, PULL_TIMEOUT_S
+from tests.specs import spec
 
 STAGES = 8
 """Nodes that a toy plan has use for, so that it is of one size in clusters of any size."""
@@ -197,7 +198,7 @@ def toy_model(current: Plan | None, members: Members) -> ModelPlan | None:
         return None
     stages = tuple(StagePlan(node, layer, layer + 1) for layer, node in enumerate(kept))
     pipeline = PipelinePlan(id_of("toy", "", stages), stages)
-    return ModelPlan(name="toy", layers=len(stages), pipelines=(pipeline,))
+    return ModelPlan(name="toy", spec=spec(layers=len(stages)), pipelines=(pipeline,))
 
 
 def _takes_part(member: "Member") -> bool:

@@ -1,6 +1,7 @@
 import msgspec
 import pytest
 
+from pxd.cluster.causes import Cause
 from pxd.cluster.member_list import Member
 from pxd.cluster.messages import MemberState
 from pxd.cluster.plan_acceptance import flaw, is_credible, later_source, may_push
@@ -9,6 +10,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.planning.result import Basis
 from pxd.wire import MAX_COUNT
 from tests.planning.clusters import inputs_of, model_of
+from tests.specs import spec
 
 
 def member(node: str, plan: Epoch | None, state: MemberState = "alive") -> Member:
@@ -79,8 +81,7 @@ def line(*stages: tuple[str, int, int], model: str = "m") -> PipelinePlan:
 
 GOOD = ModelPlan(
     name="m",
-    fingerprint="f",
-    layers=8,
+    spec=spec(fingerprint="f", layers=8),
     pipelines=(line(("a", 0, 3), ("b", 3, 8)), line(("c", 0, 8))),
     spares=(StagePlan("d", 2, 5),),
 )
@@ -93,7 +94,7 @@ def plan(*models: ModelPlan) -> Plan:
 def test_sound_plans() -> None:
     assert flaw(plan(GOOD)) == ""
     assert flaw(plan()) == ""
-    assert flaw(plan(ModelPlan(name="m", state="waiting", reason="too small"))) == ""
+    assert flaw(plan(ModelPlan(name="m", state="waiting", cause=Cause("no-memory")))) == ""
 
 
 @pytest.mark.parametrize(
@@ -126,7 +127,9 @@ def test_every_layer_has_its_cost() -> None:
     assert flaw(plan(costing())) == ""
     assert "its cost" in flaw(plan(costing(layer_flops=(1,) * 7)))
     assert "its cost" in flaw(plan(costing(kv_bytes_per_token=())))
-    short = msgspec.structs.replace(costing(), layers=9, pipelines=(line(("a", 0, 9)),))
+    short = msgspec.structs.replace(
+        costing(), spec=spec(9, fingerprint="f"), pipelines=(line(("a", 0, 9)),)
+    )
     assert "costs 8" in flaw(plan(short))
 
 

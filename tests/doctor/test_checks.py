@@ -73,10 +73,10 @@ def test_the_daemons_own_problem_is_repeated() -> None:
 
 @pytest.mark.parametrize(
     ("state", "level"),
-    [("serving", "ok"), ("loading", "note"), ("waiting", "warning"), ("failed", "problem")],
+    [("serving", "ok"), ("loading", "note"), ("no_memory", "warning"), ("failed", "problem")],
 )
 def test_models(state: str, level: str) -> None:
-    more = {"layers": 8, "pipelines": [], "waits_for": "memory" if state == "waiting" else ""}
+    more = {"layers": 8, "pipelines": []}
     view = ModelView(name="m", state=state, reason="2 GiB missing", **more)  # type: ignore[arg-type]
     found = only(cluster_health.models(facts(status=status(models=[view]))))
     assert found.level == level

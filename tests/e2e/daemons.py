@@ -54,10 +54,12 @@ class Daemon:
         slower: int = 1,
         machine: Machine | None = None,
         environment: Mapping[str, str] | None = None,
+        pins_demo: bool = True,
     ) -> None:
         """`slower` than the first one by that factor, as far as the planner knows.
 
-        On a `machine` of its own it uses the default ports and mDNS, else neither.
+        On a `machine` of its own it uses the default ports and mDNS, else neither. The first of a
+        cluster `pins_demo`, unless it has a `--model`.
         """
         self.name = name
         self.machine = machine
@@ -77,7 +79,8 @@ class Daemon:
             for metric in ("tflops", "bandwidth"):
                 measured["figures"]["devices"][0][metric] /= slower
             (self.data_dir / "hardware.json").write_text(json.dumps(measured))
-        self.start()
+        # Only this once: after a restart, the cluster remembers what is pinned.
+        self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", "demo")))
 
     def _pxd(self, *arguments: str) -> list[str]:
         command = [sys.executable, "-m", "pxd", *arguments, "--data-dir", str(self.data_dir)]
@@ -91,9 +94,12 @@ class Daemon:
     def start(self, *options: str) -> None:
         """`options` override earlier ones, from now on."""
         self._command += options
+        self._spawn()
+
+    def _spawn(self, *options: str) -> None:
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                self._command,
+                [*self._command, *options],
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,

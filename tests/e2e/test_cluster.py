@@ -23,7 +23,6 @@ from .daemons import (
     cluster,
     own_stages,
     pipelines,
-    serving_on,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
@@ -287,15 +286,10 @@ def test_nodes_that_can_hold_the_model_are_replicas(tmp_path: Path) -> None:
         assert [daemon.executors() for daemon in others] == kept
 
 
-def test_requests_wait_for_nothing_while_no_plan_is_ready(tmp_path: Path) -> None:
-    """A node that is starting says 503 and Retry-After, and never hangs or lies."""
-    daemon = Daemon(tmp_path, "anna")
+def test_a_node_that_has_just_started_answers_with_demo_on_demand(tmp_path: Path) -> None:
+    daemon = Daemon(tmp_path, "anna", pins_demo=False)
     try:
-        first = daemon.chat("What is 17 + 25?")
-        assert first.status_code in (200, 503)
-        if first.status_code == 503:
-            assert int(first.headers["retry-after"]) > 0
-        daemon.wait_status(serving_on(1), "serving alone")
         assert daemon.answer("What is 17 + 25?") == "42"
+        assert [(m["name"], m["on_demand"]) for m in daemon.status()["models"]] == [("demo", True)]
     finally:
         daemon.end()

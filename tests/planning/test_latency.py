@@ -17,8 +17,8 @@ from pxd.planning.grouping.latency import choose_fastest
 from pxd.planning.links import GroupPath, Link
 from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
 from pxd.planning.result import Basis, PlanInputs
-from pxd.serving.plan.verify import mismatch
 from pxd.views.faster_cable import cable_gains
+from tests.specs import spec
 
 GB = 10**9
 MODEL = ModelCost(
@@ -88,10 +88,9 @@ def test_who_holds_the_model(inputs: PlanInputs, expected: set[str]) -> None:
 
 
 def planned(inputs: PlanInputs) -> ModelPlan:
-    empty = ModelPlan(name="m", layers=20, context=inputs.model.context)
+    empty = ModelPlan(name="m", spec=spec(layers=20, context=inputs.model.context))
     request = PlanRequest(empty, Basis(inputs=inputs), grouping=GroupingGoal())
     [made] = plan_beside([request], Claims())
-    assert mismatch(made) == ""
     return made
 
 
@@ -131,7 +130,7 @@ def test_a_group_is_not_blamed_for_what_fixed_layers_lose() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_plans_fit_their_devices_and_pass_the_audit(seed: int) -> None:
+def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
     draw = random.Random(seed)
     sharding = Sharding(units=8, replicated_bytes=(GB // 50,) * 20, replicated_kv=seed % 2 == 0)
     model = replace(MODEL, shardings=(("", sharding),), vision=VisionCost(GB, GB), context=1 << 16)
@@ -140,13 +139,13 @@ def test_plans_fit_their_devices_and_pass_the_audit(seed: int) -> None:
         for n in range(draw.randint(3, 5))
     ]
     basis = Basis(inputs=inputs_of(*offers, model=model))
-    empty = ModelPlan(name="m", layers=20, context=model.context)
+    empty = ModelPlan(name="m", spec=spec(layers=20, context=model.context))
     [made] = plan_beside([PlanRequest(empty, basis, grouping=GroupingGoal())], Claims())
     usable = Claims({each.id: each.memory for each in offers})
     [made] = divide_kv([made], usable, Claims())
     assert any(stage.other_ranks for line in made.pipelines for stage in line.stages)
     assert all_claims([made], whole_cache=True) <= usable
-    assert (mismatch(made), flaw(Plan(Epoch(1, "n0", 1), (made,)))) == ("", "")
+    assert flaw(Plan(Epoch(1, "n0", 1), (made,))) == ""
     backwards = replace(basis.inputs, offers=tuple(reversed(offers)))
     request = PlanRequest(empty, Basis(inputs=backwards), grouping=GroupingGoal())
     [again] = plan_beside([request], Claims())

@@ -61,6 +61,7 @@ from pxd.wire import (
     scored_tokens,
 )
 from tests.memory_network import MemoryHub
+from tests.specs import spec
 
 from .views import Described, Member, view
 
@@ -522,7 +523,7 @@ class ServingCluster:
         )
         pipeline = PipelinePlan(pipeline_id("sums", "", stages), stages)
         model = ModelPlan(
-            name="sums", layers=LAYERS, context=CONTEXT, pipelines=(pipeline,), why_no_images=""
+            name="sums", spec=spec(layers=LAYERS, context=CONTEXT), pipelines=(pipeline,)
         )
         self.version += 1
         return Plan(Epoch(1, names[0], self.version), (model,))

@@ -17,6 +17,7 @@ import msgspec
 import pytest
 import trio
 
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, ModelChoice
 from pxd.executors.backends import Backend
@@ -29,15 +30,14 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.worker import run_step
 from pxd.planning.capacity import StageSizes
-from pxd.planning.model import ModelCost
 from pxd.planning.working_memory import working_bytes
-from pxd.serving.models.source import CostWithVision, merged_cost
-from pxd.serving.plan.make_plan import Planner
-from pxd.serving.plan.verdicts import Examiner
+from pxd.serving.describer import Describer
+from pxd.serving.leader import Leader as Planner
+from pxd.serving.models.source import merged_cost
 from pxd.serving.requests.generation import ContextExceeded, Generation
 from pxd.serving.status.view import model_views
 from pxd.views.status_types import ModelView
-from pxd.wire import DEFAULT_VARIANT, Buffer, ModelVariant, Nack, Sampled, Step
+from pxd.wire import DEFAULT_VARIANT, Buffer, ModelOptions, ModelVariant, Nack, Sampled, Step
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.views import configure
@@ -92,19 +92,13 @@ class Models:
             self._described[name, variant] = found
         return self._described[name, variant]
 
-    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
-        return CostWithVision()
-
-    async def cost(self, name: str, variant: ModelVariant = DEFAULT_VARIANT) -> ModelCost:
-        return merged_cost(await self.describe(name, variant), None)
+    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+        own = await self.describe(name)
+        cost = merged_cost(await self.describe(name, options.variant(own.context)), None)
+        return ModelSpec(fingerprint=own.fingerprint, context=own.context, cost=cost)
 
     def holders(self, name: str) -> list[str]:
         return []
-
-    def revision(self, name: str) -> str:
-        return ""
-
-    files_digest = revision
 
 
 def make_model(architecture: str, directory: Path, context: int) -> None:
@@ -139,11 +133,10 @@ class RandomCluster(ServingCluster):
         node = self.nodes["a"]
         views = model_views(node.view.plan, self.members)
         for view in views:
-            assert view.state in ("serving", "waiting"), view
-            if view.state == "waiting":
+            assert view.state in ("serving", "no_memory"), view
+            if view.state == "no_memory":
                 assert view.context == 0, view
                 continue
-            assert view.context == view.planned_context, view
             if view.pipelines and view.options.context:
                 assert view.context == view.options.context, view
             assert await _output_tokens(node, view.name, view.context - 16) == 16, view
@@ -187,11 +180,11 @@ async def check_cluster(
                 sync = SimpleNamespace(publish=cluster.publish_plan)
                 planner = Planner(node.network, node.view, models, sync)  # type: ignore[arg-type]
             else:
-                Examiner(node.network, node.view, models)  # type: ignore[arg-type]
+                Describer(node.network, node.view, models)  # type: ignore[arg-type]
         found: list[list[ModelView]] = []
         for name, context in zip(names, contexts, strict=True):
             # Memory is near what the weights need. The second model takes KV from the first.
-            cost = await sources[0].cost(name)
+            cost = (await sources[0].spec(name, ModelOptions())).cost
             tokens = rng.randrange(0, 400) if found else rng.randrange(300, 900)
             size = cost.total_bytes + StageSizes(cost, tokens).min_kv(0, cost.layers)
             for node, member in cluster.members.items():

@@ -8,8 +8,8 @@ from trio.testing import MockClock
 from pxd.cluster.records import Device, StageReport
 from pxd.planning.model import Experts
 from pxd.serving.device_speeds import correct_devices, corrected
+from tests.control.leader import Leader, Models, description, nodes
 from tests.planning.clusters import model_of
-from tests.serving.plan.leader import Leader, Models, description, nodes
 
 COST = model_of(4, layer_bytes=(10**9,) * 4, layer_flops=(10**9,) * 4)
 STEPS = StageReport(

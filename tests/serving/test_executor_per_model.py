@@ -7,9 +7,10 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan, StagePlan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
-from pxd.control.inputs import basis_of, inputs_of
+from pxd.control.inputs import inputs_of
 from pxd.executors.executor_per_model import MAX_CRASHES, ExecutorSelector, combine
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -19,12 +20,13 @@ from pxd.executors.protocol import (
     ModelRefused,
     StageInfo,
 )
-from pxd.planning.model import ExecutorRefusal, ModelCost
-from pxd.serving.models.source import CostWithVision, merged_cost
+from pxd.planning.model import ExecutorRefusal
+from pxd.planning.result import Basis
+from pxd.serving.models.source import merged_cost
 from pxd.serving.status.view import _problems
-from pxd.wire import ModelVariant
+from pxd.wire import ModelOptions
+from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
-from tests.serving.plan.leader import GIB, Leader, Models, description
 
 GPU = Device(kind="cuda", tflops=1.0, executors=("sglang", "torch"))
 NO = ExecutorError("no such layers")
@@ -61,12 +63,10 @@ def test_what_only_the_other_executor_gets_right(changes: dict[str, Any], words:
 class Float8(Models):
     """6 GiB on SGLang, and 12 GiB on PyTorch."""
 
-    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
-        return CostWithVision()
-
-    async def cost(self, name: str, variant: ModelVariant) -> ModelCost:
-        cost = await super().cost(name, variant)
-        return replace(cost, float8=True, expansion=2.0, packed_expansion=2.0)
+    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+        spec = await super().spec(name, options)
+        cost = replace(spec.cost, float8=True, expansion=2.0, packed_expansion=2.0)
+        return replace(spec, cost=cost)
 
 
 async def test_plans_count_on_the_sizes_of_the_executor_that_will_run(clock: MockClock) -> None:
@@ -116,7 +116,11 @@ def test_what_sglang_lacks() -> None:
     selector.planned(plan)
     assert selector.select(model, whole, GPU) == selection
     assert [each.model for each in selector.downgrades] == ["sums"]
-    selector.planned(replace(plan, models=(replace(model, fingerprint="other weights"),)))
+    selector.planned(
+        replace(
+            plan, models=(replace(model, spec=replace(model.spec, fingerprint="other weights")),)
+        )
+    )
     assert not selector.downgrades
     assert selector.select(model, whole, GPU).executor == "sglang"
 
@@ -190,7 +194,7 @@ async def test_a_refusal_in_the_plan_starts_no_sglang(clock: MockClock) -> None:
         node, plan = node_with(cluster), cluster.make_plan("a")
         refusals = (ExecutorRefusal("sglang", "MLX's format"),)
         cost = merged_cost(replace(description(), refusals=refusals), None)
-        basis = basis_of(inputs_of("sums", cost, {}), None, rebalance=False)
+        basis = Basis(inputs=inputs_of("sums", cost, {}))
         node.take(plan := Plan(plan.epoch, (replace(plan.models[0], basis=basis),)))
         await cluster.ready(plan)
         assert kinds(node) == ["torch"]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.probes import ProbePrompt, ProbePrompts
-from pxd.cluster.pipeline_status import readiness
+from pxd.cluster.pipeline_status import pipeline_status
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.self_test import (
@@ -94,7 +94,7 @@ async def test_requests_come_after_the_test(clock: MockClock) -> None:
         node.gate = trio.Event()
         [model] = cluster.publish("a").models
         await cluster.until(lambda: node.running + node.waiting > 0)
-        assert readiness(model.pipelines[0], cluster.members).states == ("testing",)
+        assert pipeline_status(model.pipelines[0], cluster.members).states == ("testing",)
         assert told(cluster) == ("loading", "the pipeline that begins at a is being tested")
         node.gate.set()
         await cluster.until(lambda: told(cluster) == ("serving", ""))

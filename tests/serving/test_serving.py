@@ -12,6 +12,7 @@ from pxd.p2p.network import CallFailed
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.generation import (
+    DeadlineExceeded,
     Generation,
     GenerationFailed,
     InvalidRequest,
@@ -464,7 +465,7 @@ async def test_a_stopped_model_takes_no_new_requests(clock: MockClock) -> None:
         async with await node.ingress.generate(None, prompt("x"), generation) as answer:
             stopped = replace(model, state="stopped", pipelines=(), retiring=model.pipelines)
             node.take(replace(first, epoch=replace(first.epoch, version=9), models=(stopped,)))
-            with pytest.raises(UnknownModel, match="was stopped"):
-                await ask(node, "y")
+            with pytest.raises(DeadlineExceeded, match="waits for its next turn"):
+                await node.ingress.generate("sums", prompt("y"), Generation(timeout=1))
             assert sum([delta.tokens async for delta in answer]) > 0
             assert answer.recoveries == 0

@@ -21,10 +21,10 @@ from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.requests.lost_answers import LostAnswerLog
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.status.former_members import with_former_members
-from pxd.serving.status.view import model_views, node_views
+from pxd.serving.status.view import model_views, node_views, unplanned_views
 from pxd.views.status_types import ClusterStatus
+from tests.control.leader import GIB, Leader, Models, description
 from tests.serving import views
-from tests.serving.plan.leader import GIB, Leader, Models, description
 
 LAYERS = {"small": 2, "medium": 4, "large": 7, "huge": 40, "broken": 0}
 """Of one GiB each."""
@@ -66,6 +66,9 @@ class History:
 
         kinds = {name: partial(_described, name) for name in LAYERS}
         self.leader = leader = Leader(Models(description, **kinds), a=1)
+        # The other machines have no network here, so the leader describes models for them.
+        describer = leader.planner._describer
+        describer._ask_node = lambda _, query: describer._describe(query)
         self._members: dict[str, Any] = leader.cluster.members
         self._cluster = leader.view
         self._cluster._clock = trio.current_time
@@ -95,6 +98,7 @@ class History:
             epoch=str(plan.epoch) if plan else None,
             nodes=with_former_members(nodes, cluster.record.former_members, now),
             models=model_views(plan, members, uses=cluster.model_uses(), now=now),
+            pending=unplanned_views(cluster),
         )
 
     @property
@@ -200,7 +204,9 @@ class History:
             self.leader.record(name, stages=tuple(reports), plan=plan and plan.epoch)
         # Requests end once they are answered or refused.
         for name, demand in self._demands.items():
-            if self.can_answer(name) or (plan and name in dict(plan.refusals)):
+            if self.can_answer(name) or (
+                plan and name in plan.pending and not self._cluster.status(name).is_coming
+            ):
                 self._demands[name] = msgspec.structs.replace(demand, waiting=False)
         self.leader.record("a", demands=tuple(self._demands.values()))
 

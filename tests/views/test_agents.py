@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from pxd.views.agents import AGENTS, AgentTarget, context_warning, loaded_for_agents
 from pxd.views.status_types import ModelView
 from pxd.wire import ModelOptions
+from tests.api.fakes import serving_status
 
 README = Path(__file__).parents[2] / "pxd/api/README.md"
 EXAMPLE = AgentTarget(url="http://127.0.0.1:8470", key="none", model="NAME", context=65_536)
@@ -66,7 +67,6 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
         ({"max_context": 262_144}, "`pxd models use big --context 64k` makes room"),
         ({"max_context": 8192, "options": ModelOptions(context=8192)}, "That is its setting"),
         ({"max_context": 40_960}, "The model allows no more than 40,960"),
-        ({"max_context": 262_144, "planned_context": 70_000}, "It grows"),
     ],
 )
 def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:
@@ -74,8 +74,9 @@ def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: s
     assert context_warning(AGENTS["aider"], model(**fields)) == ""
 
 
-def test_the_default_is_a_pinned_model_that_can_chat() -> None:
+def test_agents_get_loaded_chat_models_and_the_default_one_first() -> None:
     models = [model("demo"), model("encoder", capabilities=["embedding"]), model("barred")]
     models += [model("waits", context=0), model("idle", on_demand=True), model("pinned")]
     usable = {each.name for each in models} - {"barred"}
-    assert [each.name for each in loaded_for_agents(models, usable)] == ["pinned", "idle", "demo"]
+    status = replace(serving_status(), models=models, default_model="pinned")
+    assert [each.name for each in loaded_for_agents(status, usable)] == ["pinned", "demo", "idle"]

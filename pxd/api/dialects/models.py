@@ -21,6 +21,7 @@ from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
 from pxd.models.catalogue import asked_for
 from pxd.serving.requests.find_model import not_served
+from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import ModelView, NodeView, StoredModel
 from pxd.wire import Name
 
@@ -73,7 +74,7 @@ class ModelRoutes:
         ]
 
     def _models(self, request: Request) -> list[_Listed]:
-        """Those that the caller may use. Clients take the first, so pinned ones come first."""
+        """Those that the caller may use. Clients take the first, so that is the default model."""
         status = self._daemon.status()
         planned = [model for model in status.models if model.state != "stopping"]
         found = {
@@ -86,7 +87,8 @@ class ModelRoutes:
                 listed, files_digest=model.files_digest, details=model.details
             )
         usable = usable_models(request, status)
-        return [model for name, model in found.items() if name in usable]
+        names = sorted(found, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
+        return [found[name] for name in names if name in usable]
 
     def _with_aliases(self, request: Request) -> list[_Listed]:
         models, aliases = self._models(request), self._daemon.model_settings.aliases()

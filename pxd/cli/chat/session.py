@@ -22,7 +22,7 @@ from pxd.cli.chat.image_paths import find_file, find_images
 from pxd.cli.chat.user_message import AS_TEXT, AttachedImage, UserMessage, read_image, with_images
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import CommandError
-from pxd.settings import DEFAULT_MODEL, DataFiles, NoHome
+from pxd.settings import DEMO_MODEL, DataFiles, NoHome
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.formats import clean, plural
 from pxd.views.status_types import ClusterStatus
@@ -123,7 +123,7 @@ class ChatSession:
         name = next((clean(node.name) for node in status.nodes if node.id == status.self_id), "")
         heading = Text.assemble(("pxd ", f"bold {BLUE}"), (served or "no model yet", "bold"))
         Console(highlight=False).print(heading.append(f" at {name}"))
-        if [*models] == [DEFAULT_MODEL]:
+        if asked == DEMO_MODEL:
             _note("demo is a toy that can do sums. `pxd models` recommends real ones.")
         _note("Ctrl-C stops a reply, Alt-Enter starts a new line, /help lists the commands.")
         if status.aliases.get(asked, asked) in vision_models(status):

@@ -36,7 +36,6 @@ from pxd.cli.options import (
 )
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.planning.grouping.goal import UNDECIDED
-from pxd.settings import DEFAULT_MODEL
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
@@ -187,9 +186,7 @@ def stop(
     result = client.control("models/stop", ModelChoiceResult, {"model": known_model(name)})
     model = clean(result.model)
     if as_json or no_wait or not result.on_demand:
-        goes = (
-            f"{model} is unloaded once it is idle." if result.changed else f"{model} is not loaded."
-        )
+        goes = f"{model} is being unloaded." if result.changed else f"{model} is not loaded."
         say(result, goes if result.on_demand else _chosen(result), as_json=as_json)
     if no_wait:
         return
@@ -203,8 +200,7 @@ def stop(
             found.on_demand and found.state != "stopping" and found.keep_alive != 0
         ):
             return ""
-        time = "may finish" if found.on_demand else "have a minute"
-        return f"{model} is being unloaded; running requests {time}"
+        return f"{model} is being unloaded"
 
     status = progress.wait(client, left, quiet=as_json)
     if as_json:
@@ -212,8 +208,7 @@ def stop(
     if view(status):
         print_wrapped(f"A new request has asked for {model}, so it stays loaded until it is idle.")
     else:
-        again = "" if result.model == DEFAULT_MODEL else "; the next request for it loads it again"
-        print_wrapped(f"{model} is unloaded{again}.")
+        print_wrapped(f"{model} is unloaded; the next request for it loads it again.")
 
 
 app.command("list", help=listing.LIST_HELP, short_help="Show models and disks.")(
@@ -291,10 +286,9 @@ def _until_served(
     if model.state == "loading" and (lines := download_lines(status, name)):
         return "; ".join(lines)
     if model.state == "serving" and model.pipelines:
-        if model.context >= model.planned_context:
-            return ""
-        return progress.loading(status, download_rate) or f"the context of {clean(name)} grows"
-    if model.is_blocked(status.models):
+        starting = any(stage.state != "ready" for stage in model.pipelines[0]) and model.retiring
+        return progress.loading(status, download_rate) if starting else ""
+    if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
         still = [f"it stays loaded with {context_words(model)}"] if model.context else []
         reason = "; ".join((model.reason, *model.lacks, *still))

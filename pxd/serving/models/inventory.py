@@ -101,7 +101,7 @@ class Inventory:
     def _others(self) -> list[str]:
         cluster = self._cluster
         names = {*dict(cluster.choice.sources), *cluster.local_sources, *self._stored}
-        return sorted(names - {DEMO, *self._needed()})
+        return sorted({*names, DEMO} - {*self._needed()}, key=lambda name: (name == DEMO, name))
 
     async def _scan(self) -> None:
         async with self._scanning:
@@ -171,7 +171,7 @@ class Inventory:
         if (published := tuple(sorted(models[:fitting]))) != self._cluster.record.models:
             self._cluster.update(models=published)
         problem = ""
-        if omitted := [model.name for model in models[fitting:]]:
+        if omitted := [model.name for model in models[fitting:] if model.name != DEMO]:
             problem = (
                 f"it has more models than it can list, so {len(omitted)} cannot be loaded, such as "
                 f"{omitted[0]}; `pxd rm` those that you do not need"

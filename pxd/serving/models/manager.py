@@ -17,8 +17,12 @@ from pxd.serving.models.inventory import RESCAN_S, Inventory
 from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.serving.models.peers.serve_files import FileServer
 from pxd.serving.models.source import ModelSource
+from pxd.settings import DEMO_MODEL
+from pxd.views.causes import explain
 from pxd.wire import ModelOptions, ModelVariant
 
+FIRST_SCAN_S = 20.0
+"""How long the start of a node waits for a slow disk."""
 REPLACED_WITHIN_S = 30.0
 """How long a command waits for the leader to plan with replaced files."""
 
@@ -55,8 +59,12 @@ class ModelManager:
         """Whether this node is receiving or sending model files now."""
         return self._server.sending or self.receiver.expecting
 
-    async def run(self) -> None:
+    async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
+        """It has started once the node's record lists the models on its disk."""
         async with trio.open_nursery() as nursery:
+            with trio.move_on_after(FIRST_SCAN_S):
+                await self._inventory.refresh(DEMO_MODEL)
+            task_status.started()
             nursery.start_soon(self._inventory.run)
             nursery.start_soon(self.downloads.run)
             nursery.start_soon(self.models.run)
@@ -68,14 +76,12 @@ class ModelManager:
         await self.models.check_context(name, options.context)
         if description is None:
             return
-        variant = options.variant(description.context)
         try:
-            await self.models.cost(name, variant)
-            if options.vision == "on":
-                found = await self.models.cost_with_vision(name, variant)
-                if found.cost is None:
-                    refusal = ModelError if found.text_only else ExecutorError
-                    raise refusal(f"--vision is not possible: {found.why_no_images}")
+            if options.vision != "on":
+                await self.models.cost(name, options.variant(description.context))
+            elif (spec := await self.models.spec(name, options)).why_no_images:
+                refusal = ExecutorError if spec.has_vision_encoder else ModelError
+                raise refusal(f"--vision is not possible: {explain(spec.why_no_images, name, {})}")
         except ExecutorError:
             if not self.models.has_other_executors:
                 raise
@@ -104,6 +110,6 @@ class ModelManager:
             while (
                 (served := cluster.planned(name))
                 and served.all_pipelines
-                and served.files_digest != files_digest
+                and served.spec.files_digest != files_digest
             ):
                 await cluster.changed.event.wait()

@@ -20,7 +20,7 @@ from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.hugging_face import local_directory
 from pxd.serving.cluster import Cluster
-from pxd.settings import DEFAULT_MODEL
+from pxd.settings import DEMO_MODEL
 
 DIGEST_TIMEOUT_S = 10.0
 """How long to wait until the files of a model that was just chosen are known."""
@@ -28,7 +28,7 @@ DIGEST_TIMEOUT_S = 10.0
 
 def known_sources(cluster: Cluster) -> dict[str, str]:
     """All models that have a name in the cluster, with their sources."""
-    known = {name: name for name in (DEFAULT_MODEL, *cluster.state.added)}
+    known = {name: name for name in (DEMO_MODEL, *cluster.state.added)}
     for member in cluster.members.values():
         known |= {model.name: model.source or model.name for model in member.record.models}
     return known | cluster.local_sources | served(cluster.choice) | dict(cluster.choice.sources)
@@ -130,4 +130,4 @@ def _files_digests(cluster: Cluster, name: str) -> set[str]:
     planned = cluster.planned(name)
     records = cluster.live_records()
     held = {model.fingerprint for each in records for model in each.models if model.name == name}
-    return (held | {planned.files_digest if planned else ""}) - {""}
+    return (held | {planned.spec.files_digest if planned else ""}) - {""}

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import trio
@@ -15,9 +15,10 @@ import trio
 from pxd.chat.shared_vocabulary import shares_vocabulary
 from pxd.chat.tokenizer import check_tokenizer, has_code
 from pxd.chat.tokenizer_process import TokenizerProcess
+from pxd.cluster.causes import Cause
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import called, is_gguf_source, may_be_gguf, split_adapter, with_adapter
-from pxd.cluster.plans import FROM_GGUF, TEXT_ONLY
+from pxd.cluster.model_spec import ModelSpec
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
@@ -50,8 +51,8 @@ from pxd.serving.models.converter import START_BYTES, Converter
 from pxd.serving.models.name_resolution import known_sources
 from pxd.serving.models.peers.fetch_chunks import Progress as FetchProgress
 from pxd.serving.models.peers.fetch_model import PeerFetcher
-from pxd.settings import DEFAULT_MODEL
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
+from pxd.settings import DEMO_MODEL
+from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant
 
 log = logging.getLogger("pxd.serving.models")
 
@@ -69,14 +70,6 @@ class PinnedFiles(msgspec.Struct, frozen=True):
     fingerprint: str = ""
     revision: str = ""
     files_digest: str = ""
-
-
-class CostWithVision(NamedTuple):
-    """A model's cost with its vision encoder, or why it has none; see `Examined`."""
-
-    cost: ModelCost | None = None
-    why_no_images: str = TEXT_ONLY
-    text_only: bool = True
 
 
 class ModelSource:
@@ -155,7 +148,7 @@ class ModelSource:
         """The files that the plan in force means by a model's name."""
         model = self._cluster.planned(name)
         return (
-            PinnedFiles(model.fingerprint, model.revision, model.files_digest)
+            PinnedFiles(model.spec.fingerprint, model.spec.revision, model.spec.files_digest)
             if model
             else PinnedFiles()
         )
@@ -327,9 +320,26 @@ class ModelSource:
             return PinnedFiles(files_digest=min(digests))
         return self._pin(name)
 
+    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+        """Describe a model with `options`: sizes as the executor sees them, arithmetic from the
+        files. Raises `ExecutorError` if the executor refuses it, but not for its vision encoder."""
+        description = await self.describe(name)
+        variant = options.variant(description.context)
+        spec = ModelSpec(
+            fingerprint=description.fingerprint,
+            files_digest=self.files_digest(name),
+            revision=self._revisions[name],
+            context=description.context,
+            cost=await self.cost(name, variant),
+            why_unsplit=description.unsupported[:MAX_REASON],
+        )
+        with_vision = await self._cost_with_vision(name, variant)
+        if isinstance(with_vision, Cause):
+            return msgspec.structs.replace(spec, why_no_images=with_vision)
+        return msgspec.structs.replace(spec, cost_with_vision=with_vision, why_no_images=None)
+
     async def cost(self, name: str, variant: ModelVariant = DEFAULT_VARIANT) -> ModelCost:
-        """Return a model's cost without its vision encoder: sizes as the executor sees them,
-        arithmetic from the files. Raises `ExecutorError` if the executor refuses that variant."""
+        """Only the `cost` of `spec`."""
         await self.describe(name)
         path, cost = self._described[name][0], self._costs[name]
         if variant == DEFAULT_VARIANT:
@@ -342,13 +352,11 @@ class ModelSource:
     def _as_text(self, name: str, variant: ModelVariant) -> ModelVariant:
         return msgspec.structs.replace(variant, vision=self._visions[name] is None)
 
-    async def cost_with_vision(self, name: str, variant: ModelVariant) -> CostWithVision:
-        """Like `cost`, but with the encoder. A refusal is no error: its text can be served."""
-        await self.describe(name)
+    async def _cost_with_vision(self, name: str, variant: ModelVariant) -> ModelCost | Cause:
         path, vision = self._described[name][0], self._visions[name]
         if vision is None:
             is_gguf = any(map(is_gguf_source, self._cluster.sources_of(name)))
-            return CostWithVision(why_no_images=FROM_GGUF if is_gguf else TEXT_ONLY)
+            return Cause("gguf" if is_gguf else "text-model")
         try:
             if not (why := vision.refusal):
                 async with self._describing:
@@ -359,10 +367,10 @@ class ModelSource:
             if not why:
                 encoder = await _in_thread(read_vision_cost, path, vision)
                 cost = merged_cost(description, self._costs[name])
-                return CostWithVision(msgspec.structs.replace(cost, vision=encoder), "", False)
+                return msgspec.structs.replace(cost, vision=encoder)
         except (ExecutorError, ModelError) as error:
             why = f"its vision encoder cannot be loaded: {error}"
-        return CostWithVision(None, why[:MAX_REASON], False)
+        return Cause("vision-refused", detail=why[:MAX_REASON])
 
     async def check_context(self, name: str, context: int) -> None:
         """Raises `ModelError` if a described model cannot have that context on any executor."""
@@ -487,7 +495,7 @@ class ModelSource:
         [source, *_] = self._cluster.sources_of(name)
         if name in self._cluster.choice.names or os.path.isabs(source):
             return ""
-        known = known_sources(self._cluster).keys() - {name, DEFAULT_MODEL}
+        known = known_sources(self._cluster).keys() - {name, DEMO_MODEL}
         reason = reason if "/" in source else f"there is no model {name!r}"
         return f"{reason}; {unknown_model_advice(source, sorted(known))}"
 
@@ -571,7 +579,7 @@ class ModelSource:
         """Whether layers from the first on come with the vision encoder: if the plan has it, and
         for whoever asks for the whole model."""
         model = self._cluster.planned(name)
-        return end is None or (model is not None and not model.why_no_images)
+        return end is None or bool(model and model.spec.is_known and not model.why_no_images)
 
     async def verified(
         self,

@@ -1,11 +1,12 @@
 """Joins what the nodes' records say about the models on their disks."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import permutations
 
 from msgspec.structs import replace
 
+from pxd.cluster.held_models import is_complete, lack_vision
 from pxd.cluster.model_names import is_same_source
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import HeldModel, NodeRecord
@@ -24,21 +25,6 @@ def stored_models(
             by_name[held.name][record.id] = held
     names = sorted(by_name, key=lambda name: name.lower())
     return [_joined(by_name[name], vision=own.of(name).vision != "off") for name in names]
-
-
-def lacks_vision_encoder(name: str, files_digest: str, records: Iterable[NodeRecord]) -> bool:
-    """Whether the nodes have all layers of a model, but none has its vision encoder. The last
-    release did not fetch that, and `--no-vision` does not."""
-    held = (each for record in records for each in record.models)
-    return _lacks_vision([e for e in held if (e.name, e.fingerprint) == (name, files_digest)])
-
-
-def _lacks_vision(copies: Sequence[HeldModel]) -> bool:
-    return (
-        bool(copies)
-        and all(each.lacks_vision for each in copies)
-        and _is_complete(copies[0], copies)
-    )
 
 
 def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
@@ -60,12 +46,12 @@ def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
 
 
 def _joined(copies: dict[str, HeldModel], *, vision: bool) -> StoredModel:
-    complete = [held for held in copies.values() if _is_complete(held, copies.values())]
+    complete = [held for held in copies.values() if is_complete(held, copies.values())]
     best = max(complete or copies.values(), key=lambda held: (held.readable, held.whole))
     # Nodes that fetch it later have not modified it.
     same = [held for held in copies.values() if held.fingerprint == best.fingerprint]
     modified = min((each.details.modified for each in same if each.details.modified), default=0)
-    vision = vision and not _lacks_vision(same)
+    vision = vision and not lack_vision(same)
     return StoredModel(
         name=best.name,
         source=next((held.source for held in (best, *copies.values()) if held.source), ""),
@@ -82,13 +68,3 @@ def _joined(copies: dict[str, HeldModel], *, vision: bool) -> StoredModel:
         files_digest=best.fingerprint,
         details=replace(best.details, modified=modified),
     )
-
-
-def _is_complete(model: HeldModel, copies: Iterable[HeldModel]) -> bool:
-    """Whether the copies of the same revision as `model` have all its layers together."""
-    same = (held for held in copies if held.fingerprint == model.fingerprint)
-    reached = 0
-    for start, end in sorted(run for held in same for run in held.runs):
-        if start <= reached:
-            reached = max(reached, end)
-    return reached >= model.layers > 0

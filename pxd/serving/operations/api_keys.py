@@ -6,7 +6,8 @@ Each node counts what it did for a key since it started.
 
 import secrets
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -18,6 +19,7 @@ from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
+from pxd.serving.requests.generation import KeyRevoked
 from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.wire import Count
 
@@ -43,12 +45,33 @@ class ApiKeys:
         self._access = access
         self._requests: Counter[bytes] = Counter()
         self._tokens: Counter[bytes] = Counter()
+        self._scopes: dict[trio.CancelScope, bytes] = {}
         self._launch_lock = trio.Lock()
         network.serve(USED, self._serve_used)
 
     def find(self, secret: str) -> ApiKey | None:
         """The valid key with that text."""
         return self._access.api_keys.find(secret, self._cluster.now())
+
+    @contextmanager
+    def until_revoked(self, key: ApiKey | None) -> Iterator[None]:
+        """End the block as soon as `key` is no longer valid. Raises `KeyRevoked` then."""
+        with trio.CancelScope() as scope:
+            if key is not None:
+                self._scopes[scope] = key.hash
+            try:
+                yield
+            finally:
+                self._scopes.pop(scope, None)
+        if scope.cancelled_caught:
+            raise KeyRevoked("the request's API key is no longer valid")
+
+    def on_change(self) -> None:
+        """Call it whenever the keys may have changed."""
+        if self._scopes:
+            valid = {key.hash for key in self._access.api_keys.valid(self._cluster.now())}
+            for scope in (scope for scope, hash in self._scopes.items() if hash not in valid):
+                scope.cancel()
 
     def count_request(self, key: ApiKey) -> None:
         self._requests[key.hash] += 1

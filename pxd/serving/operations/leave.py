@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import trio
 
-from pxd.cluster.pipeline_status import Members, is_loaded
+from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.rollout import is_replaced
 from pxd.notify import notify
@@ -142,7 +142,11 @@ def _of_model(me: str, model: ModelPlan, members: Members) -> str:
 
 def _serves(me: str, pipelines: tuple[PipelinePlan, ...], members: Members) -> bool:
     """Whether `me` is part of a pipeline that serves."""
-    return any(is_loaded(pipeline, members) for pipeline in pipelines if me in pipeline.nodes)
+    return any(
+        pipeline_status(pipeline, members).is_loaded
+        for pipeline in pipelines
+        if me in pipeline.nodes
+    )
 
 
 def _stays(me: str, members: Members) -> bool:

@@ -29,7 +29,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.models.manager import ModelManager
 from pxd.serving.models.name_resolution import known_name, known_sources, named, remember_source
 from pxd.serving.operations.access_control import AccessError
-from pxd.settings import DEFAULT_MODEL
+from pxd.settings import DEMO_MODEL
 from pxd.views.operation_types import ModelChoiceResult, not_stored, nothing_changed
 from pxd.wire import ModelOptions, Preference
 
@@ -70,16 +70,12 @@ class ServedModels:
         """How many commands are preparing a model that is to be the only one."""
 
     def on_change(self) -> None:
-        """Take over the latest choice from the members' records."""
+        """Take over the latest choice, and the model last used, from the members' records."""
         own, choice, asked = self._cluster.record, self._cluster.choice, self._asked
         if asked is not None and own.seniority > 0 and not self._settled.is_set():
             self._settled.set()
             self._announce()
             name = known_name(self._cluster, asked)
-            if choice.by and DEFAULT_MODEL in choice.names and name not in choice.names:
-                # The demo model must not answer meanwhile, even if it was chosen before this start.
-                choice = stop(choice, own.id, DEFAULT_MODEL)
-                self._cluster.update(choice=choice)
             # Other nodes need the copy first.
             is_plain = not self._asked_settings and not _is_copied(asked)
             if name is not None and is_plain and not may_be_gguf(asked):
@@ -88,6 +84,8 @@ class ServedModels:
                 return
         if choice.by and choice != self._cluster.record.choice:
             self._cluster.update(choice=choice)
+        if (last := self._cluster.last_used) > own.last_used:
+            self._cluster.update(last_used=last)
 
     def _forget_asked(self) -> None:
         if self._asked is not None:
@@ -98,11 +96,11 @@ class ServedModels:
             self._cluster.changed.notify()
 
     def _announce(self) -> None:
-        self._cluster.update(replaces_demo=self._asked is not None or self._replacing > 0)
+        self._cluster.update(prepares_model=self._asked is not None or self._replacing > 0)
 
     @contextmanager
-    def _without_demo(self, *, wanted: bool) -> Iterator[None]:
-        """If `wanted`, keep the cluster from serving `demo` by default during the block."""
+    def _preparing_only(self, *, wanted: bool) -> Iterator[None]:
+        """If `wanted`, requests that name no model get no other one during the block."""
         self._replacing += wanted
         self._announce()
         try:
@@ -143,8 +141,8 @@ class ServedModels:
         await self._settle()
         cluster, manager = self._cluster, self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
-        is_here = bits is None and (asked == DEFAULT_MODEL or os.path.isdir(asked))
-        with self._without_demo(wanted=only and not is_here):
+        is_here = bits is None and (asked == DEMO_MODEL or os.path.isdir(asked))
+        with self._preparing_only(wanted=only and not is_here):
             if bits is not None:
                 asked, wanted = (await manager.downloads.add(asked, bits, wanted)).name, ""
                 await manager.downloads.completed(asked)
@@ -206,6 +204,11 @@ class ServedModels:
         name = asked_for(name, served(current)) or name
         chosen = stop(current, self._cluster.record.id, name)
         return await self._choose(name, chosen)
+
+    def is_pinned(self, name: str) -> bool:
+        """Also while it goes on until its successor is loaded."""
+        choice, model = self._cluster.choice, self._cluster.planned(name)
+        return name in choice.names or bool(model and model.state == "outgoing")
 
     def stop_preparing(self, name: str) -> None:
         """Give up the model that was named at the start, if it is this one."""
@@ -286,7 +289,11 @@ class ServedModels:
                 await self._store_settings(name, self._asked_settings)
 
     async def _save(self) -> None:
-        changes: identity.StateChanges = {"asked": self._asked}
+        last = self._cluster.record.last_used
+        changes: identity.StateChanges = {
+            "asked": self._asked,
+            "last_used": (last.stamp, last.name),
+        }
         if choice := self._cluster.record.choice:
             changes["choice"], changes["models"] = None, to_state(choice)
             changes["sources"], changes["drafts"] = choice.sources, choice.drafts

@@ -8,13 +8,15 @@ import msgspec
 import trio
 
 from pxd.cluster.model_choice import AUTO, OFF
-from pxd.cluster.pipeline_status import head_report, readiness
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plan_memory import all_claims, claims_of, sizes_of, usable_bytes
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
-from pxd.control.inputs import basis_of, inputs_of
+from pxd.control.inputs import inputs_of
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
 from pxd.planning.context import for_tokens
+from pxd.planning.result import Basis
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.draft_runner import can_draft
@@ -71,7 +73,7 @@ class DraftModelChooser:
     async def _choose(self, model: ModelPlan) -> _Choice:
         requested = self._cluster.choice.draft_of(model.name)
         here = tuple(held.name for held in self._cluster.record.models if held.whole)
-        key = model.fingerprint, requested, here if requested == AUTO else ()
+        key = model.spec.fingerprint, requested, here if requested == AUTO else ()
         before = self._found.get(model.name)
         if before and before.key == key and trio.current_time() < before.retry_at:
             return before
@@ -98,7 +100,7 @@ class DraftModelChooser:
                     f"shorter context frees some: `pxd models use {model.name} --context N`"
                 )
                 continue
-            state = readiness(pipeline, self._cluster.members, tested=False)
+            state = pipeline_status(pipeline, self._cluster.members, tested=False)
             own = head_report(pipeline, self._cluster.members, DRAFT_PREFIX)
             unable = [model.name] if state.ready and not state.can_rollback else []
             unable += [draft.name] if own and own.state == "ready" and not can_draft(own) else []
@@ -138,11 +140,11 @@ class DraftModelChooser:
         inputs = for_tokens(inputs_of(name, cost, own), min(KV_TOKENS, description.context))
         return ModelPlan(
             name=name,
-            fingerprint=description.fingerprint,
-            layers=description.layers,
-            context=description.context,
+            spec=ModelSpec(
+                fingerprint=description.fingerprint, context=description.context, cost=cost
+            ),
             variant=ModelVariant(vision=False),
-            basis=basis_of(inputs, None, rebalance=False),
+            basis=Basis(inputs=inputs),
             resumes=True,
         )
 

@@ -52,13 +52,13 @@ class CrashLoopBackoff:
     def refused(self, model: ModelPlan, now: float, why: str) -> None:
         """Note that the executor refuses a model's files, which gets the longest pause at once."""
         history = self._histories[model.name] = _History()
-        history.until, history.refused_files = now + PAUSES_S[-1], model.files_digest
+        history.until, history.refused_files = now + PAUSES_S[-1], model.spec.files_digest
         history.reason = f"its executor refuses it: {why[:200]}"
 
     def planned(self, model: ModelPlan) -> None:
         """Forget a refusal of other files than the model has now."""
         history = self._histories.get(model.name)
-        if history and history.refused_files not in (None, model.files_digest):
+        if history and history.refused_files not in (None, model.spec.files_digest):
             del self._histories[model.name]
 
     def failed_check(self, model: str, now: float, why: str) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import trio
 
-from pxd.cluster.pipeline_status import Members, Readiness, head_report, readiness
+from pxd.cluster.pipeline_status import Members, PipelineStatus, head_report, pipeline_status
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.engine.cache_sizes import MAX_RUNNING
@@ -32,6 +32,7 @@ from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.step_limits import ActiveTenants, step_limits
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
+from pxd.views.causes import explain_stages
 from pxd.wire import (
     MAX_REASON,
     Buffer,
@@ -81,7 +82,7 @@ class _Client:
         self.tokens = max(held, MIN_TOKENS)
 
 
-def _max_running(state: Readiness) -> int:
+def _max_running(state: PipelineStatus) -> int:
     return min(state.max_requests or MAX_RUNNING, MAX_RUNNING)
 
 
@@ -107,7 +108,7 @@ class Head:
         self.cancel_scope = trio.CancelScope()
         self._stages = stages
         self._outbox = outbox
-        self._state: Readiness | None = None
+        self._state: PipelineStatus | None = None
         self._scheduler: Scheduler | None = None
         self._draft_runner = DraftRunner(pipeline, stages)
         self._images, self._encoding = images, trio.CancelScope()
@@ -331,7 +332,11 @@ class Head:
         """
         scheduler = self._scheduler
         if scheduler is None:
-            reason = self._state.reason if self._state else "the pipeline is being set up"
+            reason = (
+                explain_stages(self._state.unready)
+                if self._state
+                else "the pipeline is being set up"
+            )
             raise CallFailed("not-ready", reason)
         if submission.images and not (self._state and self._state.takes_images):
             raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
@@ -394,14 +399,16 @@ class Head:
 
     def on_change(self, members: Members) -> None:
         """Open or close the session as the stages' reports demand."""
-        self._state = state = readiness(self.pipeline, members, tested=False)
+        self._state = state = pipeline_status(self.pipeline, members, tested=False)
         if state.ready and self._scheduler is None:
             self._open_session(state)
         elif not state.ready and self._scheduler is not None:
             if "restarting" in state.states:
-                self.close_session(Failure.of("executor-died", state.reason))
+                self.close_session(Failure.of("executor-died", explain_stages(state.unready)))
             else:
-                self.close_session(Failure("session-closed", state.reason[:MAX_REASON]))
+                self.close_session(
+                    Failure("session-closed", explain_stages(state.unready)[:MAX_REASON])
+                )
         elif self._scheduler is not None:
             self._resize(self._scheduler, state)
         draft = self._draft_runner.draft
@@ -409,7 +416,7 @@ class Head:
         if self._draft_runner.draft is not draft:
             self._wake.set()
 
-    def _resize(self, scheduler: Scheduler, state: Readiness) -> None:
+    def _resize(self, scheduler: Scheduler, state: PipelineStatus) -> None:
         """Follow the capacity of the stages, which changes with the plan."""
         size = state.kv_tokens, _max_running(state)
         if size == (scheduler.config.kv_tokens, scheduler.config.max_running):
@@ -425,7 +432,7 @@ class Head:
         if self._scheduler is not None and any(s.node == peer for s in self.pipeline.stages):
             self.close_session(Failure.of("unreachable", "the connection to a machine broke"))
 
-    def _open_session(self, state: Readiness) -> None:
+    def _open_session(self, state: PipelineStatus) -> None:
         config = SchedulerConfig(
             kv_tokens=state.kv_tokens,
             max_in_flight=len(self.pipeline.stages),

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.cluster.pipeline_status import readiness
+from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import FETCH_SHARE, Device, KvUsage, StageReport
 from pxd.executors.executor_per_model import ExecutorSelector, Selection
@@ -496,7 +496,7 @@ class StageRunner:
     @property
     def _files(self) -> tuple[str, str, int, int]:
         """All variants of a model have the same files."""
-        return self.model.name, self.model.fingerprint, self.stage.start, self.stage.end
+        return self.model.name, self.model.spec.fingerprint, self.stage.start, self.stage.end
 
     async def _load_and_serve(self) -> None:
         def progress(done: float, words: str = "") -> None:
@@ -548,7 +548,7 @@ class StageRunner:
             path=str(fetched),
             start=self.stage.start,
             end=self.stage.end,
-            fingerprint=self.model.fingerprint,
+            fingerprint=self.model.spec.fingerprint,
             variant=self.model.variant,
             kv_bytes=self.stage.kv_bytes,
             host_layers=self.stage.host_layers,
@@ -638,7 +638,7 @@ class StageRunner:
                 with trio.move_on_after(SHRINK_POLL_S if size.shrinking else pause):
                     await self._budget_changed.wait()
             members = self._host.cluster.members
-            if size.shrinking and not readiness(self.pipeline, members, tested=False).ready:
+            if size.shrinking and not pipeline_status(self.pipeline, members, tested=False).ready:
                 # The session is over, so no step will say that the memory is no longer used.
                 self._end_session()
             kv_bytes = self.stage.kv_bytes

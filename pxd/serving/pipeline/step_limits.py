@@ -3,7 +3,7 @@ speculate."""
 
 from collections import Counter
 
-from pxd.cluster.pipeline_status import Readiness
+from pxd.cluster.pipeline_status import PipelineStatus
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler_config import StepLimits
 from pxd.engine.speculation import links_dominate
@@ -42,7 +42,7 @@ class ActiveTenants:
 
 def step_limits(
     timings: PipelineTimings,
-    state: Readiness,
+    state: PipelineStatus,
     draft_runner: DraftRunner,
     *,
     stages: int,

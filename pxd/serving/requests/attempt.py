@@ -3,7 +3,7 @@
 import contextlib
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import trio
 
@@ -57,6 +57,8 @@ class RequestAttempt:
         self.stays = False
         """Whether it stays on its pipeline even if a node there is suspected."""
         self.notice = WaitNotice()
+        self.on_end: Callable[[], None] = lambda: None
+        """Called once the head has nothing left to compute, before the client has read it all."""
         self.files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
         self._silence = self._encoding = self._before_encoding = ""
@@ -73,6 +75,8 @@ class RequestAttempt:
         self._report_encoding(output.awaited_image)
         if output.failure is not None or self._unread.acquire(self._holder, size_of(output)):
             self._send.send_nowait((trio.current_time(), output))
+            if output.finish is not None or output.failure is not None:
+                self.on_end()
         else:
             log.warning("request %s ends: its client reads too slowly", self.name)
             self._forget()
@@ -83,6 +87,7 @@ class RequestAttempt:
         if not self.lost:
             self.lost = True
             self.submitting.cancel()
+            self.on_end()
             output = Output(request=self.name, index=0, failure=failure)
             self._send.send_nowait((trio.current_time(), output))
 

@@ -2,7 +2,13 @@
 
 import math
 
-from pxd.cluster.pipeline_status import Members, Readiness, head_report, is_stalled, readiness
+from pxd.cluster.pipeline_status import (
+    Members,
+    PipelineStatus,
+    head_report,
+    is_stalled,
+    pipeline_status,
+)
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.planning.grouping.timings import layout_of
@@ -10,29 +16,19 @@ from pxd.planning.groups import has_group
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.vision_support import cannot_see, stages_without_images
+from pxd.views.causes import explain_stages
 
 SLOWER = 1.15
 """Speed tests that differ less do not tell pipelines apart."""
 
 
-def pipeline_states(model: ModelPlan, members: Members) -> list[Readiness]:
-    """Return the state of all pipelines, in order. Raises `NotReady` if none is ready."""
-    if not model.all_pipelines:
-        raise NotReady(f"model {model.name} is not loaded: {model.reason}", retry_after=10)
-    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
-    if not any(state.ready for state in states):
-        reasons = " | ".join(state.reason for state in states)
-        raise NotReady(f"model {model.name} is not ready: {reasons}")
-    return states
-
-
-def _check_sees(model: ModelPlan, states: list[Readiness], members: Members) -> None:
+def _check_sees(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
     """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
     there is none."""
     if why := stages_without_images(model, members):
         raise InvalidRequest(cannot_see(model.name, why), param="messages")
     if not any(state.takes_images for state in states):
-        reasons = " | ".join(state.reason for state in states if not state.ready)
+        reasons = " | ".join(explain_stages(each.unready) for each in states if not each.ready)
         raise NotReady(f"model {model.name} is not ready for images: {reasons}")
 
 
@@ -45,12 +41,12 @@ def pick_pipeline(
     tokens: int,
     now: float,
 ) -> PipelinePlan:
-    """Choose a ready pipeline for a request that needs `tokens` positions. Raises `NotReady`, and
-    `InvalidRequest` for images that no pipeline takes.
+    """Choose one of a model's ready pipelines for a request that needs `tokens` positions. Raises
+    `NotReady` or `InvalidRequest` for images that none of them takes.
 
     `router` belongs to this model, and its `ended` must be called when the request ends.
     """
-    states = pipeline_states(model, members)
+    states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if hints.has_images:
         _check_sees(model, states, members)
     candidates = candidates_of(model, states, members, tokens, has_images=hints.has_images)
@@ -60,7 +56,7 @@ def pick_pipeline(
 
 def candidates_of(
     model: ModelPlan,
-    states: list[Readiness],
+    states: list[PipelineStatus],
     members: Members,
     tokens: int,
     *,
@@ -96,7 +92,7 @@ def candidates_of(
     return candidates
 
 
-def _fits(state: Readiness, tokens: int) -> bool:
+def _fits(state: PipelineStatus, tokens: int) -> bool:
     return blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS
 
 

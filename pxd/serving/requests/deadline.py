@@ -1,5 +1,7 @@
 """Tracks the deadline of a request, and who sent it."""
 
+import math
+
 import trio
 
 from pxd.serving.requests.generation import (
@@ -29,8 +31,6 @@ class RequestContext:
         self.notice = notice
         self.has_timeout = generation.timeout is not None
         """Whether the client set its own time limit. Then it waits that long for a pipeline."""
-        self.obstacle = "no pipeline had taken it"
-        """Why the request is still waiting."""
         self._seconds = limit if generation.timeout is None else min(generation.timeout, limit)
         self.began = trio.current_time()
         self.deadline = self.began + self._seconds
@@ -39,6 +39,11 @@ class RequestContext:
     def left(self) -> float:
         """Seconds until the deadline; 0 or less once it has passed."""
         return self.deadline - trio.current_time()
+
+    @property
+    def own_deadline(self) -> float:
+        """The deadline if the client has set it; else infinite."""
+        return self.deadline if self.has_timeout else math.inf
 
     def exceeded(self, reason: str) -> DeadlineExceeded:
         return DeadlineExceeded(f"the request was not done within {self._seconds:g} s: {reason}")

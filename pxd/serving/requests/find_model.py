@@ -1,38 +1,91 @@
-"""Finds the model that a request names, or the default model if it names none."""
+"""Finds the model that a request means, among those that are loaded and those that are on disk."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
-from pxd.cluster.plans import ModelPlan, Plan
+from pxd.cluster.demand import ModelUse
 from pxd.models.catalogue import asked_for, unknown_model_advice
+from pxd.serving.cluster import Cluster
+from pxd.serving.models.stored import rival_sources, stored_models
 from pxd.serving.requests.generation import NotReady, UnknownModel
+from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 
 
 def find_model(
-    plan: Plan | None, name: str | None, known: Sequence[tuple[str, str]] = ()
-) -> ModelPlan:
-    """Find the model that a client names, as `asked_for` says. `known` are names and sources of
-    models that need not be served, so that nobody gets another model instead.
-
-    None means the default model: the first that has pipelines, and an encoder only if there is no
-    other. Raises `UnknownModel`, or `NotReady` if there is none.
-    """
-    if plan is None:
+    cluster: Cluster, asked: str | None, capability: str = "completion", *, may_load: bool = True
+) -> str:
+    """The full name of the model that a client calls `asked`, or of the default one with that
+    `capability`. Raises `UnknownModel`, and `NotReady` while this node cannot know."""
+    if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still being formed")
-    if not plan.models:
-        raise NotReady(
-            "no model is chosen to be served; `pxd models use NAME` chooses one, and `pxd status` "
-            "shows whether one is being prepared"
+    if asked is None:
+        if default := default_model(cluster, capability, may_load=may_load):
+            return default
+        raise _preparing() if _is_preparing(cluster) else _no_default(capability)
+    choice, records = cluster.choice, cluster.live_records()
+    wanted = {name: choice.source_of(name) for name in choice.names}
+    wanted |= {model.name: model.source or model.name for model in cluster.plan.models}
+    if asked in wanted:
+        return asked
+    stored = stored_models(records)
+    partly = {model.name: model.source or model.name for model in stored}
+    on_disk = {model.name: partly[model.name] for model in stored if model.complete}
+    on_disk.setdefault(DEMO_MODEL, DEMO_MODEL)
+    name = asked_for(asked, dict(choice.sources) | partly | on_disk | wanted)
+    if name is not None and name in wanted:
+        return name
+    if name is not None and name in on_disk:
+        if sources := rival_sources(name, records):
+            raise UnknownModel(
+                f"{name} means different models on different machines: {' and '.join(sources)}. "
+                f"`pxd rm {name}` frees the name; then pull those that you want"
+            )
+        return name
+    if not wanted and _is_preparing(cluster):
+        raise _preparing()
+    if name is not None and name in partly:
+        raise UnknownModel(
+            f"the machines that are online have only a part of {name}, and a request downloads "
+            f"nothing; `pxd models add {partly[name]}` fetches the rest"
         )
-    if name is None:
-        going_on = [model for model in plan.models if model.state != "stopped"] or plan.models
-        writers = [model for model in going_on if not model.encoder] or going_on
-        return next((model for model in writers if model.all_pipelines), writers[0])
-    models = {model.name: model for model in plan.models}
-    sources = {model.name: model.source or model.name for model in plan.models}
-    found = asked_for(name, dict(known) | sources)
-    if found is None or found not in models:
-        raise not_served(name, [model.name for model in plan.models if model.state != "stopped"])
-    return models[found]
+    raise not_served(asked, [*(wanted | on_disk)])
+
+
+def default_model(
+    cluster: Cluster, capability: str = "completion", *, may_load: bool = True
+) -> str:
+    """The model for requests that name none; empty if there is none yet.
+
+    For chats, that is the one that the owner has set: the model with the alias `default`, or else
+    the first pinned one. Otherwise it is the one that was used last, and else `demo`.
+    """
+    records, uses = cluster.live_records(), cluster.model_uses()
+    stored = {model.name: model for model in stored_models(records)}
+    planned = cluster.plan.models if cluster.plan else ()
+    capabilities = {name: model.capabilities for name, model in stored.items()}
+    capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
+    # A model that is being replaced answers until its successor can.
+    unpinned = (model for model in planned if not model.on_demand and model.state != "stopped")
+    pinned = [
+        *(model.name for model in sorted(unpinned, key=lambda model: not model.all_pipelines)),
+        *cluster.choice.names,
+    ]
+    usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
+    if may_load:
+        complete = (name for name, model in stored.items() if model.complete)
+        usable |= {DEMO_MODEL, *(name for name in complete if not rival_sources(name, records))}
+    names = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
+    if not _is_preparing(cluster):
+        recent = sorted(usable, key=lambda name: (-uses.get(name, ModelUse()).used_at, name))
+        is_chat = capability == "completion" and may_load
+        names += [cluster.last_used.name, DEMO_MODEL] if is_chat else recent
+    able = (
+        name
+        for name in names
+        if name in usable and capability in (capabilities.get(name) or ["completion"])
+    )
+    # Chat models give embeddings, too.
+    other = default_model(cluster, may_load=may_load) if capability == "embedding" else ""
+    return next(able, other)
 
 
 def not_served(name: str, served: Collection[str]) -> UnknownModel:
@@ -40,8 +93,13 @@ def not_served(name: str, served: Collection[str]) -> UnknownModel:
     return UnknownModel(f"there is no model {name!r} here; {unknown_model_advice(name, served)}")
 
 
-def refuse_stopped(model: ModelPlan) -> None:
-    """Refuse new requests to a stopped model. Raises `UnknownModel`. For a model on demand,
-    `ModelLoader` has decided which requests are new."""
-    if model.state == "stopped" and not model.on_demand:
-        raise UnknownModel(f"model {model.name!r} was stopped and takes no new requests")
+def _is_preparing(cluster: Cluster) -> bool:
+    return any(record.prepares_model for record in cluster.live_records())
+
+
+def _preparing() -> NotReady:
+    return NotReady("the cluster's model is still being prepared; `pxd status` shows how far it is")
+
+
+def _no_default(capability: str) -> UnknownModel:
+    return UnknownModel(f"the request names no model, and there is none for {capability} here")

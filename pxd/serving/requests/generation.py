@@ -61,6 +61,10 @@ class LoadForbidden(RequestError):
     """The request's API key may not have a model loaded or unloaded."""
 
 
+class KeyRevoked(RequestError):
+    """The request's API key was revoked while it ran."""
+
+
 class NotReady(RequestError):
     """No pipeline can take the request now. `retry_after` is in seconds."""
 

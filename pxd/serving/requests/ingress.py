@@ -15,8 +15,8 @@ from pxd.chat.grammars import ToolConstraint
 from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
 from pxd.chat.tokenizer_process import EncodedPrompt, TokenizerProcess, TokenizerStopped
-from pxd.cluster.pipeline_status import Members, readiness
-from pxd.cluster.plans import NOT_EXAMINED, VISION_OFF, ModelPlan, Plan
+from pxd.cluster.causes import Cause
+from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
@@ -24,11 +24,10 @@ from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
 from pxd.serving.models.stored import stored_models
-from pxd.serving.requests.candidates import pipeline_states
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.embedding import check_embedding, check_task, encode_embedded, task_asked
-from pxd.serving.requests.find_model import find_model, refuse_stopped
+from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     NO_KEY,
     ContextExceeded,
@@ -42,18 +41,19 @@ from pxd.serving.requests.generation import (
     TextPair,
     as_chat,
 )
-from pxd.serving.requests.loadable_models import loadable_name
+from pxd.serving.requests.model_loader import ModelHold, ModelLoader
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.omitted_images import images_of, omit, omit_all
 from pxd.serving.requests.output_validation import Validation
-from pxd.serving.requests.recovery import PIPELINE_WAIT_S, RequestStream
+from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults, with_settings
 from pxd.serving.requests.truncated_chat import encode_newest
 from pxd.serving.requests.unresponsive_nodes import Failover
 from pxd.serving.vision_support import cannot_see, why_no_images
+from pxd.settings import Settings
+from pxd.views.causes import explain
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
-    MAX_TIMEOUT_S,
     Generate,
     Score,
     Task,
@@ -80,26 +80,27 @@ class ChatIngress:
         models: ModelSource,
         nursery: trio.Nursery,
         metrics: Metrics,
-        request_timeout: float = MAX_TIMEOUT_S,
+        settings: Settings,
     ) -> None:
         self.models = models
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
-        self._request_timeout = request_timeout
-        self._ready: set[str] = set()
-        self._ready_until: dict[str, float] = {}
+        self.loader = ModelLoader(cluster, settings)
+        self._request_timeout = settings.request_timeout
         self._nursery = nursery
 
     async def run(self) -> None:
         """Move requests away from nodes that do not respond, until cancelled."""
         self._nursery.start_soon(self.dispatch.lost_answers.run)
+        self._nursery.start_soon(self.loader.run)
         await Failover(self.dispatch).run()
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan, and prepare its models' tokenizers before the first request."""
         self.dispatch.apply(plan)
         for model in plan.models:
-            self._nursery.start_soon(self._prepare, model.name)
+            if model.spec.is_known:
+                self._nursery.start_soon(self._prepare, model.name)
 
     async def _prepare(self, name: str) -> None:
         try:
@@ -117,25 +118,41 @@ class ChatIngress:
         tenant: Tenant = NO_KEY,
         notice: WaitNotice | None = None,
     ) -> RequestStream:
-        """Tokenise and route a prompt. Model None means the model being served.
+        """Tokenise and route a prompt. Model None means the default model.
 
         `client` is a name of at most 32 characters, and clients take turns. Requests of one
         `session` go to the same pipeline if that makes sense. `notice` says why the request waits,
         whenever it does. Raises `UnknownModel`, `InvalidRequest`, `NotReady`, `Overloaded`,
-        `DeadlineExceeded`.
+        `CannotLoad`, `DeadlineExceeded`.
         """
         request = RequestContext(
             generation, client, self._request_timeout, session, tenant, notice or WaitNotice()
         )
-        with trio.move_on_at(request.deadline):
-            return await self._begin(model, prompt, generation, request)
-        raise request.exceeded(request.obstacle)
+        hold = self.loader.hold(await self.loader.find(model, deadline=request.own_deadline))
+        try:
+            with trio.move_on_at(request.deadline):
+                planned = await self._planned(hold, request.notice, request.own_deadline)
+                return await self._begin(planned, hold, prompt, generation, request)
+            raise request.exceeded(request.notice.text or "no pipeline had taken it")
+        except BaseException:
+            hold.release()
+            raise
+
+    async def _planned(self, hold: ModelHold, notice: WaitNotice, deadline: float) -> ModelPlan:
+        await self.loader.wait(hold, 0, notice.set, deadline)
+        model = self.cluster.planned(hold.model)
+        assert model is not None, "it serves"
+        return model
 
     async def count(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
     ) -> int:
         """Return how many tokens a prompt has, even if they are too many. Raises the same."""
-        planned = find_model(self.cluster.plan, model, self.cluster.choice.sources)
+        hold = self.loader.hold(await self.loader.find(model))
+        try:
+            planned = await self._planned(hold, WaitNotice(), math.inf)
+        finally:
+            hold.release()
         chat = await self._tokenizer(planned)
         settings = self.cluster.model_settings.of(planned.name)
         prompt, generation = with_settings(prompt, generation, settings)
@@ -150,21 +167,20 @@ class ChatIngress:
     def image_refusal(self, asked: str | None, *, may_load: bool) -> str:
         """Say that a model, loaded or on disk, cannot see images, and why; empty if it can, or if
         that is not known yet. Raises `UnknownModel`."""
-        name = loadable_name(self.cluster, asked, "completion", may_load=may_load)
-        if name is None:
+        try:
+            name = find_model(self.cluster, asked, may_load=may_load)
+        except NotReady:
             return ""
-        if (planned := self.cluster.planned(name)) and planned.why_no_images != NOT_EXAMINED:
+        if (planned := self.cluster.planned(name)) and planned.spec.is_known:
             return self._image_refusal(planned)
         if self.cluster.model_settings.of(name).options.vision == "off":
-            return cannot_see(name, VISION_OFF)
+            return cannot_see(name, explain(Cause("vision-off"), name, self.cluster.members))
         for model in stored_models(self.cluster.live_records()):
             if model.name == name and model.capabilities and "vision" not in model.capabilities:
                 return f"{name} cannot see images"
         return ""
 
     def _image_refusal(self, model: ModelPlan) -> str:
-        if model.why_no_images == NOT_EXAMINED:
-            raise NotReady(f"pxd has yet to find out whether {model.name} can see images")
         why = why_no_images(model, self.cluster.members)
         return why and cannot_see(model.name, why)
 
@@ -175,9 +191,13 @@ class ChatIngress:
         return prompt
 
     async def _begin(
-        self, model: str | None, prompt: Prompt, generation: Generation, request: RequestContext
+        self,
+        planned: ModelPlan,
+        hold: ModelHold,
+        prompt: Prompt,
+        generation: Generation,
+        request: RequestContext,
     ) -> RequestStream:
-        planned = await self._find(model, request)
         chat = await self._tokenizer(planned)
         settings = self.cluster.model_settings.of(planned.name)
         if generation.raw_for_base_model and not chat.vocabulary.has_chat_template:
@@ -197,7 +217,6 @@ class ChatIngress:
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)
         if generation.embeds:
             check_embedding(planned.name, vocabulary.embedding, generation)
-        # Without a pipeline, the request waits for one and is checked again.
         context = context_limits(planned, self.cluster.members).advertised or planned.max_context
         tenant = request.tenant.id
         why = partial(explain_context, planned, self.cluster.plan, self.cluster.members)
@@ -224,6 +243,8 @@ class ChatIngress:
         text = prompt if isinstance(prompt, str) else None
         stream = RequestStream(
             self.dispatch,
+            self.loader,
+            hold,
             planned,
             vocabulary,
             tokens,
@@ -242,9 +263,7 @@ class ChatIngress:
         if grammar:
             stream.check = Validation(chat, generation, tenant).check
         try:
-            await stream.submit(
-                PIPELINE_WAIT_S if self._worth_waiting(planned) else 0.0, first=True
-            )
+            await stream.submit(first=True)
         except BaseException as error:
             # The metrics count refused requests, too.
             await stream.__aexit__(type(error), error, None)
@@ -283,53 +302,6 @@ class ChatIngress:
             return await self.models.tokenizer(model.name)
         except ModelError as error:
             raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
-
-    async def _find(self, name: str | None, request: RequestContext) -> ModelPlan:
-        """Wait until the named model is worth a submission, if the client has set a time limit."""
-        while True:
-            changed, plan = self.cluster.changed.event, self.cluster.plan
-            try:
-                planned = find_model(plan, name, self.cluster.choice.sources)
-                refuse_stopped(planned)
-                if not self._worth_waiting(planned):
-                    pipeline_states(planned, self.cluster.members)
-                return planned
-            except NotReady as error:
-                if not request.has_timeout or _will_not_recover(plan, name, self.cluster.members):
-                    raise
-                request.obstacle = str(error)
-                request.notice.set(request.obstacle)
-            await changed.wait()
-
-    def _worth_waiting(self, model: ModelPlan) -> bool:
-        """Whether a model serves or just did, so that a pause is better than an error."""
-        if model.name in self._ready:
-            return True
-        return trio.current_time() - self._ready_until.get(model.name, -math.inf) < RECENTLY_S
-
-    def on_change(self) -> None:
-        """Note which models serve now."""
-        members = self.cluster.members
-        plan = self.cluster.plan
-        ready = {
-            model.name
-            for model in (plan.models if plan else ())
-            if any(readiness(pipeline, members).ready for pipeline in model.all_pipelines)
-        }
-        now = trio.current_time()
-        self._ready_until.update(dict.fromkeys(self._ready - ready, now))
-        self._ready = ready
-
-
-def _will_not_recover(plan: Plan | None, name: str | None, members: Members) -> bool:
-    """Whether a model that is not ready will not become ready just by waiting."""
-    if plan is None:
-        return False
-    if not plan.models:
-        return True
-    model = find_model(plan, name)
-    states = [readiness(pipeline, members).states for pipeline in model.all_pipelines]
-    return model.state == "failed" or (bool(states) and all("failed" in each for each in states))
 
 
 def _for_infill(model: str, vocabulary: Vocabulary) -> Vocabulary:

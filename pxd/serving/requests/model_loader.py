@@ -4,69 +4,98 @@ The node only says in its record what it needs. The leader decides: see `pxd.con
 """
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import Literal
 
 import msgspec
 import trio
 
 from pxd.cluster.demand import ModelUse
-from pxd.cluster.pipeline_status import readiness
-from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import MAX_DEMANDS, ModelDemand
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.stored import stored_models
-from pxd.serving.requests.candidates import pipeline_states
 from pxd.serving.requests.embedding import check_capability
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
-    CannotLoad,
     DeadlineExceeded,
+    GenerationFailed,
     InvalidRequest,
     LoadForbidden,
     NotReady,
-    UnknownModel,
 )
-from pxd.serving.requests.loadable_models import loadable_name
 from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.wire import MAX_CONTEXT
 
+FIND_TIMEOUT_S = 30.0
+"""How long a request waits until a node that has just started knows the cluster's models."""
 STALL_TIMEOUT_S = 600.0
 """How long a request waits for a load that makes no progress."""
 HOLD_S = 0.5
 """A model counts as running for so long after a request, so that a client that sends one after the
 other does not change the record with each."""
+STOP_GRACE_S = 3.0
+"""How long running requests may go on after their model was stopped."""
 UNLOAD_TIMEOUT_S = 10.0
 IDLE_DEMANDS = 4
 """How many models that are no longer loaded stay in the record, to tell what was used last."""
-OUTPUT_TOKENS, TOKENS_STEP = 4096, 1024
-"""The max output for which a request reserves context while another model waits for memory, and to
-what a reservation is rounded up."""
+TOKENS_STEP = 1024
+"""To what the context of a running prompt is rounded up, so that the record changes rarely."""
 
 
 @dataclass(eq=False)
 class ModelLease:
-    """A request's hold on a model. `model` is its full name, or else what the client wrote."""
+    """A client's request for a `model`, by its full name. It holds nothing; its prompts do."""
 
-    model: str | None
-    on_demand: bool = False
+    model: str
     waited: float = 0.0
     """Seconds until the model was loaded."""
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+@dataclass(eq=False)
+class ModelHold:
+    """One prompt's hold on a model. It is `running` from the moment that the model can take it
+    until a head has computed it, however slowly the client reads."""
+
+    model: str
+    changed: Callable[["ModelHold"], None]
+    state: Literal["waiting", "running", "released"] = "released"
     tokens: int = 0
+    """The context that it needs."""
+
+    def set(self, state: Literal["waiting", "running"], tokens: int) -> None:
+        """Say that it needs so many `tokens` now. A running prompt keeps room for its output."""
+        tokens += TOKENS_STEP // 2 if tokens and state == "running" else 0
+        tokens = min(math.ceil(tokens / TOKENS_STEP) * TOKENS_STEP, MAX_CONTEXT)
+        if (state, tokens) != (self.state, self.tokens):
+            self.state, self.tokens = state, tokens
+            self.changed(self)
+
+    def release(self) -> None:
+        if self.state != "released":
+            self.state = "released"
+            self.changed(self)
 
 
 @dataclass
 class _Requests:
     """This node's requests for one model."""
 
-    waiting: int = 0
     leases: set[ModelLease] = field(default_factory=set)
+    holds: set[ModelHold] = field(default_factory=set)
     held_until: float = -math.inf
     serial: int = 0
     keep_alive: float | None = None
     """What a request has changed it to, until that is published."""
+    stop: int = 0
+    stop_until: float = -math.inf
+    """`ModelDemand.stop`, and until when it is published."""
+    stops: frozenset[tuple[str, int]] = frozenset()
+    """Those of `ModelUse.stops` that have taken effect here."""
 
 
 class ModelLoader:
@@ -78,14 +107,16 @@ class ModelLoader:
         """The least recently used first."""
         self._serial = 0
         self._ended = ChangeSignal()
+        self._obstacles = Obstacles(cluster)
 
     async def run(self) -> None:
         """Publish that models have become idle, until cancelled."""
         while True:
             ended, now = self._ended.event, trio.current_time()
             self.on_change()
-            dates = [each.held_until for each in self._requests.values() if each.held_until > now]
-            await (trio.sleep_until(min(dates)) if dates else ended.wait())
+            dates = (t for e in self._requests.values() for t in (e.held_until, e.stop_until))
+            with trio.move_on_at(min((date for date in dates if date > now), default=math.inf)):
+                await ended.wait()
 
     @asynccontextmanager
     async def use(
@@ -98,116 +129,147 @@ class ModelLoader:
         may_load: bool = True,
         deadline: float = math.inf,
     ) -> AsyncIterator[ModelLease]:
-        """Wait until a model that is not pinned is loaded, and keep it so during the block.
+        """Wait until a model serves. The block ends with an error if somebody stops the model.
 
-        None asks for the default model with that `capability`. The model then stays for
-        `keep_alive` seconds; None leaves that as it is. Raises `UnknownModel`, `LoadForbidden`,
-        `CannotLoad`, `NotReady` and, at `deadline` on trio's clock, `DeadlineExceeded`.
+        None asks for the default model with that `capability`. A model on demand stays for
+        `keep_alive` seconds after its last prompt; None leaves that as it is. Raises
+        `UnknownModel`, `LoadForbidden`, `CannotLoad`, `NotReady`, `GenerationFailed` and, at
+        `deadline` on trio's clock, `DeadlineExceeded`.
         """
-        name = loadable_name(self._cluster, asked, capability, may_load=may_load)
-        if name is None:
-            yield ModelLease(asked)  # The ingress says why there is none, or waits for it.
-            return
-        lease, began = ModelLease(name, not self._is_pinned(name)), trio.current_time()
-        if waits := lease.on_demand and not self._is_ready(name):
-            self._check(name, may_load=may_load)
-            for stored in stored_models(self._cluster.live_records()):
+        cluster, began = self._cluster, trio.current_time()
+        name = await self.find(asked, capability, may_load=may_load, deadline=deadline)
+        is_pinned = name in cluster.choice.names
+        if not is_pinned and not self._is_planned(name):
+            if not may_load:
+                raise LoadForbidden(f"{name} is not loaded, and this API key may not load models")
+            for stored in stored_models(cluster.live_records()):
                 if stored.name == name:
                     check_capability(name, stored.capabilities, capability)
-        requests = self._touch(name, keep_alive if lease.on_demand else None)
+        lease, hold = ModelLease(name), self.hold(name)
+        leases = self._touch(name, None if is_pinned else keep_alive).leases
+        leases.add(lease)
         try:
-            if waits:
-                requests.waiting += 1
+            with lease.scope:
                 try:
-                    self.on_change()
-                    deadline = min(deadline, began + self._settings.request_timeout)
-                    await self._wait(name, notice, deadline, may_load=may_load)
+                    await self.wait(hold, 0, notice.set, deadline)
                 finally:
-                    requests.waiting -= 1
+                    hold.release()
                     notice.set("")
                 lease.waited = trio.current_time() - began
-            requests.leases.add(lease)
-            self.on_change()
-            yield lease
+                if capability == "completion" and not self._is_encoder(name):
+                    cluster.note_used(name)
+                yield lease
         finally:
-            if lease in requests.leases:
-                requests.leases.remove(lease)
-                requests.held_until = trio.current_time() + HOLD_S
-            self.on_change()
-            self._ended.notify()
+            leases.remove(lease)
+        if lease.scope.cancelled_caught:
+            raise GenerationFailed(f"{name} was stopped")
 
-    def reserve(self, lease: ModelLease, prompt_tokens: int, max_tokens: int | None) -> None:
-        """Keep other models from taking the context that a running request may need. A model that
-        waits already has the better claim, or requests that overlap would starve it."""
-        uses = self._cluster.model_uses()
-        contested = any(use.waiting for name, use in uses.items() if name != lease.model)
-        limit = OUTPUT_TOKENS if contested else MAX_CONTEXT
-        tokens = prompt_tokens + min(max_tokens or limit, limit)
-        if tokens > lease.tokens:
-            lease.tokens = min(math.ceil(tokens / TOKENS_STEP) * TOKENS_STEP, MAX_CONTEXT)
-            self.on_change()
+    async def find(
+        self,
+        asked: str | None,
+        capability: str = "completion",
+        *,
+        may_load: bool = True,
+        deadline: float = math.inf,
+    ) -> str:
+        """As `find_model`, but wait for a node that does not know its models yet: a while, or
+        until the client's own `deadline`."""
+        with trio.move_on_at(
+            deadline if deadline < math.inf else trio.current_time() + FIND_TIMEOUT_S
+        ):
+            while True:
+                changed = self._cluster.changed.event
+                try:
+                    return find_model(self._cluster, asked, capability, may_load=may_load)
+                except NotReady as error:
+                    obstacle = error
+                await changed.wait()
+        if deadline < math.inf:
+            raise DeadlineExceeded(f"the request's time was over: {obstacle}")
+        raise obstacle
 
-    def require_ready(self, lease: ModelLease) -> None:
-        """Raises `NotReady` or `UnknownModel` unless the model takes requests: `use` does not wait
-        for one that is pinned."""
-        cluster = self._cluster
-        model = find_model(cluster.plan, lease.model, cluster.choice.sources)
-        pipeline_states(model, cluster.members)
+    def hold(self, name: str) -> ModelHold:
+        """For one prompt. It holds nothing until `wait`, and must be released."""
+        return ModelHold(name, self._hold_changed)
 
-    def on_demand_name(self, asked: str) -> str | None:
-        """The full name of a model that is loaded on demand, or could be; None for any other."""
-        try:
-            name = loadable_name(self._cluster, asked, "", may_load=True)
-        except UnknownModel:
-            return None
-        if name is None or self._is_pinned(name) or name in self._cluster.choice.names:
-            return None
-        return name
+    async def wait(
+        self, hold: ModelHold, tokens: int, say: Callable[[str], None], deadline: float
+    ) -> None:
+        """Wait until a pipeline can take a prompt of so many `tokens`, or none ever will for its
+        length. The hold is then running. `say` is told what it waits for.
 
-    async def unload(self, asked: str | None) -> bool:
-        """Have a model unloaded as soon as it has no requests, and wait a little for that. Returns
-        whether it was loaded. Raises `UnknownModel`, and `InvalidRequest` if it is pinned."""
-        name = loadable_name(self._cluster, asked, "", may_load=True)
-        if name is None:
-            return False
-        if self._is_pinned(name):
+        A `deadline` is the client's own, and also says how long it waits after a failure. Raises
+        `CannotLoad`, `NotReady` and `DeadlineExceeded`.
+        """
+        name, seen, stalled_at = hold.model, "", math.inf
+        is_patient = deadline < math.inf
+        deadline = min(deadline, trio.current_time() + self._settings.request_timeout)
+        while True:
+            changed, now = self._cluster.changed.event, trio.current_time()
+            obstacle = self._obstacles.of(name, tokens, has_begun=hold.state == "running")
+            if obstacle is None:
+                return hold.set("running", tokens)
+            until = math.inf if is_patient and obstacle.may_pass else obstacle.until
+            if now >= until:
+                raise obstacle.error
+            if obstacle.text != seen or obstacle.is_turn:
+                seen, stalled_at = obstacle.text, now + STALL_TIMEOUT_S
+            if now >= deadline:
+                raise DeadlineExceeded(f"the request's time was over: {obstacle.text}")
+            if now >= stalled_at:
+                raise NotReady(f"{obstacle.text}, but makes no progress; see `pxd status`")
+            say(obstacle.text)
+            hold.set("waiting", tokens)
+            with trio.move_on_at(min(until, deadline, stalled_at)):
+                await changed.wait()
+
+    def stop(self, name: str) -> None:
+        """End the requests for a model at all nodes, and have it unloaded unless it is pinned."""
+        requests = self._touch(name, 0.0)
+        requests.stop, requests.stop_until = (
+            self._serial + 1,
+            trio.current_time() + UNLOAD_TIMEOUT_S,
+        )
+        self._serial += 1
+        self.on_change()
+        self._ended.notify()
+
+    async def unload(self, asked: str | None) -> None:
+        """Have a model unloaded as soon as it has no requests, and wait a little for that. Raises
+        as `find`, and `InvalidRequest` if it is pinned."""
+        name = await self.find(asked)
+        if name in self._cluster.choice.names:
             raise InvalidRequest(
                 f"{name} is pinned, so it stays loaded; `pxd models stop {name}` unloads it",
                 param="keep_alive",
                 code="model_pinned",
             )
-        if self._planned(name) is None:
-            return False
-        self._touch(name, 0.0)
-        self.on_change()
+        if self._is_planned(name):
+            self._touch(name, 0.0)
+            self.on_change()
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
-            while self._planned(name) and not self._use(name).keep_alive:
+            while self._is_planned(name) and not self._use(name).keep_alive:
                 await self._cluster.changed.event.wait()
-        return True
 
     def _use(self, name: str) -> ModelUse:
         return self._cluster.model_uses().get(name, ModelUse())
 
-    def _planned(self, name: str) -> ModelPlan | None:
-        """The model in the plan in force, unless it takes no new requests."""
+    def _is_planned(self, name: str) -> bool:
+        """Whether the plan in force has a model, and it takes new requests."""
         model = self._cluster.planned(name)
-        return model if model and model.state != "stopped" else None
+        return model is not None and model.state != "stopped"
 
-    def _is_pinned(self, name: str) -> bool:
-        model = self._planned(name)
-        return not model.on_demand if model else name in self._cluster.choice.names
-
-    def _is_ready(self, name: str) -> bool:
-        model, members = self._planned(name), self._cluster.members
-        lines = model.all_pipelines if model else ()
-        return any(readiness(pipeline, members).ready for pipeline in lines)
+    def _is_encoder(self, name: str) -> bool:
+        model = self._cluster.planned(name)
+        return model is not None and bool(model.encoder)
 
     def _touch(self, name: str, keep_alive: float | None) -> _Requests:
         """Note a use of a model."""
-        requests = self._requests[name] = self._requests.pop(name, _Requests())
         use = self._use(name)
+        requests = self._requests.pop(name, None) or _Requests(stops=use.stops)
+        self._requests[name] = requests
         if keep_alive is None:
-            inherits = use.keep_alive and (use.busy or self._planned(name))
+            inherits = use.keep_alive and (use.busy or self._is_planned(name))
             keep_alive = use.keep_alive if inherits else self._settings.keep_alive_s
         if keep_alive != use.keep_alive:
             requests.keep_alive = keep_alive
@@ -216,89 +278,65 @@ class ModelLoader:
             requests.serial = self._serial = self._serial + 1
         return requests
 
-    def _check(self, name: str, *, may_load: bool) -> None:
-        """Raises a `RequestError` if waiting for a model is of no use."""
-        plan, model = self._cluster.plan, self._planned(name)
-        if model is None and not may_load:
-            raise LoadForbidden(f"{name} is not loaded, and this API key may not load models")
-        if reason := dict(plan.refusals if plan else ()).get(name):
-            raise CannotLoad(f"{name} cannot be loaded: {reason}")
-        # People may have pinned it meanwhile.
-        if model and not model.on_demand and model.state == "failed":
-            raise CannotLoad(f"{name} cannot be loaded: {model.reason}")
-
-    async def _wait(
-        self, name: str, notice: WaitNotice, deadline: float, *, may_load: bool
-    ) -> None:
-        seen, stalled_at = "", math.inf
-        while not self._is_ready(name):
-            changed, now = self._cluster.changed.event, trio.current_time()
-            self._check(name, may_load=may_load)
-            words, answers_run = self._progress(name)
-            notice.set(words)
-            if words != seen or answers_run:
-                seen, stalled_at = words, now + STALL_TIMEOUT_S
-            if now >= deadline:
-                raise DeadlineExceeded(f"the request's time was over while {words}")
-            if now >= stalled_at:
-                raise NotReady(f"{words}, but makes no progress; see `pxd status`")
-            with trio.move_on_at(min(deadline, stalled_at)):
-                await changed.wait()
-
-    def _progress(self, name: str) -> tuple[str, bool]:
-        """What a load is at, for people, and whether it waits for requests that are running."""
-        cluster = self._cluster
-        if model := self._planned(name):
-            states = (readiness(line, cluster.members).reason for line in model.pipelines[:1])
-            return f"{name} is being loaded: {next(states, model.reason)}", False
-        others = (
-            each for each in (cluster.plan.models if cluster.plan else ()) if each.name != name
-        )
-        busy = [each for each in others if self._use(each.name).busy]
-        if before := ", ".join(each.name for each in busy if each.on_demand):
-            return f"{name} waits for its turn after {before}", True
-        if pinned := ", ".join(each.name for each in busy):
-            return f"{name} is loaded as soon as the answers of {pinned} leave memory for it", True
-        return f"{name} is about to be loaded", False
+    def _hold_changed(self, hold: ModelHold) -> None:
+        requests = self._requests.get(hold.model) or self._touch(hold.model, None)
+        if hold.state == "released":
+            requests.holds.remove(hold)
+            requests.held_until = trio.current_time() + HOLD_S
+            self._ended.notify()
+        else:
+            requests.holds.add(hold)
+        if self._demand(hold.model, requests) not in self._cluster.record.demands:
+            self.on_change()
 
     def on_change(self) -> None:
-        """Bring the demands in this node's record up to date."""
-        uses = self._cluster.model_uses()
-        before = {each.name: each for each in self._cluster.record.demands}
+        """Bring the demands in this node's record up to date, and obey commands to stop."""
+        self._obstacles.on_change()
         demands = []
         for name, requests in self._requests.items():
-            old = before.get(name) or ModelDemand(name, serial=0)
-            running = self._is_running(name, requests)
-            # After the loss of a node, a running request may have to have it loaded again.
-            is_planned = self._cluster.planned(name) is not None
-            lost = not is_planned and any(each.on_demand for each in requests.leases)
-            tokens = max([each.tokens or old.tokens for each in requests.leases] or [old.tokens])
-            demand = msgspec.structs.replace(
-                old,
-                serial=requests.serial,
-                waiting=requests.waiting > 0 or lost,
-                running=running,
-                tokens=tokens if running else 0,
-            )
-            if demand != old:
-                # Another node may have had a later request.
-                seconds = uses.get(name, ModelUse()).keep_alive
-                seconds = seconds if requests.keep_alive is None else requests.keep_alive
-                limit = None if seconds == math.inf else seconds
-                demand = msgspec.structs.replace(demand, keep_alive=limit)
+            self._end_stopped(name, requests)
+            demands.append(self._demand(name, requests))
             requests.keep_alive = None
-            demands.append(demand)
-        loaded = {each.name for each in demands if each.running or self._planned(each.name)}
+        loaded = {e.name for e in demands if e.running or e.stop or self._is_planned(e.name)}
         idle = [each.name for each in demands if not each.waiting and each.name not in loaded]
         for name in idle[:-IDLE_DEMANDS]:
-            del self._requests[name]
+            if not self._requests[name].leases:
+                del self._requests[name]
         # Models that are waited for but do not fit into the record get their turn later.
         demands = [each for each in demands if each.name in self._requests]
         demands.sort(key=lambda each: (each.name not in loaded, not each.waiting, each.name))
         if (published := tuple(demands[:MAX_DEMANDS])) != self._cluster.record.demands:
             self._cluster.update(demands=published)
 
+    def _end_stopped(self, name: str, requests: _Requests) -> None:
+        stops = self._use(name).stops
+        if stops - requests.stops:
+            grace = STOP_GRACE_S if any(e.state == "running" for e in requests.holds) else 0.0
+            for lease in requests.leases:
+                lease.scope.deadline = min(lease.scope.deadline, trio.current_time() + grace)
+        requests.stops = stops
+
+    def _demand(self, name: str, requests: _Requests) -> ModelDemand:
+        published = (each for each in self._cluster.record.demands if each.name == name)
+        old = next(published, ModelDemand(name, serial=0))
+        waiting = any(hold.state == "waiting" for hold in requests.holds)
+        tokens = max((hold.tokens for hold in requests.holds), default=0)
+        demand = msgspec.structs.replace(
+            old,
+            serial=requests.serial,
+            waiting=waiting,
+            running=self._is_running(name, requests),
+            tokens=tokens if tokens or (waiting and not self._is_planned(name)) else old.tokens,
+            stop=requests.stop if trio.current_time() < requests.stop_until else 0,
+        )
+        if demand == old:
+            return old
+        # Another node may have had a later request.
+        seconds = self._use(name).keep_alive if requests.keep_alive is None else requests.keep_alive
+        return msgspec.structs.replace(demand, keep_alive=None if seconds == math.inf else seconds)
+
     def _is_running(self, name: str, requests: _Requests) -> bool:
-        if requests.leases or trio.current_time() >= requests.held_until:
-            return bool(requests.leases)
-        return bool(self._planned(name) and self._use(name).keep_alive)
+        if any(hold.state == "running" for hold in requests.holds):
+            return True
+        is_held = trio.current_time() < requests.held_until
+        return is_held and self._is_planned(name) and bool(self._use(name).keep_alive)

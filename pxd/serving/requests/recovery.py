@@ -11,30 +11,26 @@ was decoded before, and prefill and decode round differently.
 
 import contextlib
 import logging
-import math
 import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
-import msgspec
 import trio
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.cluster.pipeline_status import readiness
 from pxd.cluster.plans import ModelPlan
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
-from pxd.serving.plan.drained_nodes import is_stopped_by_drain
 from pxd.serving.requests.attempt import Incarnations, RequestAttempt, size_of
 from pxd.serving.requests.choose_pipeline import RoutingHints
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
-from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
+    CannotLoad,
     ContextExceeded,
     Delta,
     Generation,
@@ -46,6 +42,7 @@ from pxd.serving.requests.generation import (
     ScoredPiece,
     TokenLogprobs,
 )
+from pxd.serving.requests.model_loader import ModelHold, ModelLoader
 from pxd.serving.requests.output_text import OutputText, with_pieces
 from pxd.serving.requests.prefix_affinity import MAX_PREFIX_BLOCKS
 from pxd.wire import (
@@ -66,11 +63,8 @@ log = logging.getLogger("pxd.serving.ingress")
 
 # Four heartbeats of the head.
 STALL_S = 20.0
-PIPELINE_WAIT_S = 120.0
-"""How long a request waits for a pipeline. One that recovers does not count the time of loading."""
-LOST_NODES_WAIT_S = 30.0
-"""How long a request without a token waits if all pipelines have lost nodes. A killed node that
-restarts may be back by then; in a part of the network that is cut off, waiting changes nothing."""
+REFUSED_S = 120.0
+"""How long a request tries again while the heads of ready pipelines do not take it."""
 DEADLINE_GRACE_S = 1.0
 """How long after the deadline the head may still say why it missed it."""
 
@@ -98,6 +92,8 @@ class RequestStream:
     def __init__(
         self,
         dispatch: Dispatch,
+        loader: ModelLoader,
+        hold: ModelHold,
         model: ModelPlan,
         vocabulary: Vocabulary,
         prompt: list[int],
@@ -111,7 +107,8 @@ class RequestStream:
         files: Mapping[bytes, bytes] = {},
     ) -> None:
         """`text` is the prompt as its client wrote it, if it is neither a chat nor token ids.
-        `files` has those of `images`, by digest. Raises `InvalidRequest`."""
+        `files` has those of `images`, by digest. It releases the `hold` on its model. Raises
+        `InvalidRequest`."""
         if images and (scored_tokens(task) or images[-1].end >= len(prompt)):
             raise InvalidRequest("a prompt cannot end in an image, or be scored if it has one")
         self.id = secrets.token_hex(12)
@@ -129,7 +126,7 @@ class RequestStream:
         """How often the request was submitted again after a failure."""
         self.check: Callable[[Delta], Awaitable[None]] | None = None
         """Sees each delta before the client does, and may raise `GenerationFailed`."""
-        self._dispatch = dispatch
+        self._dispatch, self._loader, self._hold = dispatch, loader, hold
         self._router = dispatch.router(model.name)
         # Where the head's output begins. It returns scored prompt tokens as output, too.
         self._begin = len(prompt) - len(scored_tokens(task))
@@ -139,13 +136,9 @@ class RequestStream:
             self.prompt_logprobs.append(TokenLogprobs(first, ()))
         self._holder, self._held = request.tenant.id or self.id, 0
         salt = request.tenant.cache_salt
-        self._hashes = BlockHashes(model.fingerprint.encode(), BLOCK_TOKENS, salt, images)
+        self._hashes = BlockHashes(model.spec.fingerprint.encode(), BLOCK_TOKENS, salt, images)
         self._images, self._files = images, files
-        self._fingerprint = model.fingerprint
-        # What stands for a model on demand until the request's lease has it loaded again.
-        self._unloaded = model.on_demand and msgspec.structs.replace(
-            model, pipelines=(), retiring=(), reason="it waits to be loaded again"
-        )
+        self._fingerprint = model.spec.fingerprint
         self._request = request
         self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), request.began)
         # An encoder's result comes as a token, but takes no position of its context.
@@ -198,6 +191,7 @@ class RequestStream:
     async def __aexit__(self, _: object, error: object, __: object) -> None:
         gave_up = error is not None and self._attempt is None
         self._drop_attempt(cancel=True)
+        self._hold.release()
         failed = isinstance(error, RequestError)
         self._times.end(self.id, self._pipeline, self.recoveries, failed=failed)
         if failed and self._is_interrupted:
@@ -219,83 +213,55 @@ class RequestStream:
                 # The next turn of the conversation will begin with this output too.
                 self._router.remember(self._prefix, attempt.pipeline)
 
-    async def submit(self, max_wait: float, *, first: bool = False) -> None:
-        """Submit prompt and output so far to a ready pipeline; wait `max_wait` seconds for one.
+    async def submit(self, *, first: bool = False) -> None:
+        """Submit prompt and output so far to a ready pipeline; see `ModelLoader.wait`.
 
-        If a pipeline is full, try all others before waiting. A new request is then refused. If
-        no pipeline can serve, it does not wait long. If the client has set a time limit, it waits
-        until then instead. Raises `NotReady`, `InvalidRequest`, `UnknownModel`, `GenerationFailed`,
-        `DeadlineExceeded`.
+        If a pipeline is full, try all others before waiting. A new request is then refused. Raises
+        `NotReady`, `CannotLoad`, `InvalidRequest`, `GenerationFailed`, `DeadlineExceeded`.
         """
-        began = trio.current_time()
-        tries = 0
+        request, cluster = self._request, self._dispatch.cluster
+        began, tries = trio.current_time(), 0
         tried: set[str] = set()
+
+        def say(why: str) -> None:
+            request.notice.set(f"{INTERRUPTED}: {why}" if self._is_interrupted else why)
+
         while True:
-            changed = self._dispatch.cluster.changed.event
-            self._pipeline = ""
+            began -= trio.current_time()
+            await self._loader.wait(self._hold, self._positions, say, request.own_deadline)
+            began += trio.current_time()
+            changed, self._pipeline = cluster.changed.event, ""
             try:
                 await self._submit_once()
-                self._request.notice.set("" if first else REPLAYING)
+                request.notice.set(REPLAYING if self._is_interrupted else "")
                 return
             except NotReady as error:
                 if self._pipeline and self._pipeline not in tried:
                     tried.add(self._pipeline)
-                    if self._ready_pipelines() - tried:
+                    if {*cluster.status(self.model).ready} - tried:
                         continue
                 tries += 1
                 if first and isinstance(error, Overloaded):
                     raise
-                if not first and self._is_loading():
-                    began = trio.current_time()
-                limit = (
-                    math.inf if self._request.has_timeout else min(max_wait, self._useful_wait())
-                )
-                if trio.current_time() >= began + limit:
+                if not request.has_timeout and trio.current_time() >= began + REFUSED_S:
                     raise
                 pause = RETRY_S[min(tries, len(RETRY_S)) - 1]
-                if self._request.left <= pause:
-                    raise self._request.exceeded(str(error)) from error
-                self._request.notice.set(str(error) if first else f"{INTERRUPTED}: {error}")
+                if request.left <= pause:
+                    raise request.exceeded(str(error)) from error
+                say(str(error))
             with trio.move_on_after(pause):
                 await changed.wait()
 
-    def _planned(self) -> ModelPlan:
-        """The model in the plan in force, and no other of a similar name. Raises `UnknownModel`."""
-        if self._unloaded and self._dispatch.cluster.planned(self.model) is None:
-            return self._unloaded
-        return find_model(self._dispatch.cluster.plan, self.model, [(self.model, self.model)])
-
-    def _is_loading(self) -> bool:
-        plan, members = self._dispatch.cluster.plan, self._dispatch.cluster.members
-        if plan and self._planned() is self._unloaded and self.model not in dict(plan.refusals):
-            # Another model has got its memory after a failure, and has to have its turn first.
-            return any(model.on_demand for model in plan.models)
-        states = [set(readiness(each, members).states) for each in self._planned().all_pipelines]
-        return any("loading" in each and not each & {"dead", "left", "failed"} for each in states)
-
-    def _ready_pipelines(self) -> set[str]:
-        members = self._dispatch.cluster.members
-        pipelines = self._planned().all_pipelines
-        return {each.id for each in pipelines if readiness(each, members).ready}
-
-    def _useful_wait(self) -> float:
-        """How many seconds of waiting make sense under the present plan."""
-        model, members = self._dispatch.cluster.planned(self.model), self._dispatch.cluster.members
-        if model and is_stopped_by_drain(model, members):
-            return 0.0
-        if self._generated:
-            return math.inf
-        lines = model.all_pipelines if model else ()
-        return (
-            LOST_NODES_WAIT_S if all(readiness(line, members).lost for line in lines) else math.inf
-        )
+    @property
+    def _positions(self) -> int:
+        """The context that it needs for its next token."""
+        return max(len(self._tokens), self.prompt_tokens) + 1 - self._beyond
 
     def _open_attempt(self) -> RequestAttempt:
-        model = self._planned()
-        if self._fingerprint and not model.fingerprint:
-            # No machine that is online can examine it, so the plan knows neither files nor context.
-            raise NotReady(f"model {model.name} is not loaded: {model.reason}", retry_after=10)
-        if model.fingerprint != self._fingerprint:
+        cluster = self._dispatch.cluster
+        model = cluster.planned(self.model)
+        assert model is not None, "it has a ready pipeline"
+        if model.spec.fingerprint != self._fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
         hints = RoutingHints(
             session=self._request.session,
@@ -304,9 +270,8 @@ class RequestStream:
             failures=self._failures,
         )
         known = max(len(self._tokens), self.prompt_tokens)
-        cluster = self._dispatch.cluster
-        context = context_limits(model, cluster.members).resumable or model.max_context
-        if known >= context + self._beyond:
+        limits = context_limits(model, cluster.members)
+        if self._positions > (context := max(limits.advertised, limits.available)):
             why = explain_context(model, cluster.plan, cluster.members)
             raise ContextExceeded(known, context, why, None)
         # People may have asked for a shorter context since the request began.
@@ -315,6 +280,7 @@ class RequestStream:
         name = f"{self.id}.{self._attempts}"
         self._attempt, pipeline = self._dispatch.choose(name, model, hints, known + 1, self._holder)
         self._attempt.notice, self._attempt.files = self._request.notice, self._files
+        self._attempt.on_end = self._hold.release
         self._attempt.stays = self._moves >= MAX_MOVES
         self._pipeline = pipeline.id
         return self._attempt
@@ -417,7 +383,7 @@ class RequestStream:
                 raise
             return
         except RequestError as error:
-            if isinstance(error, NotReady) and not self._generated:
+            if isinstance(error, NotReady | CannotLoad) and not self._generated:
                 raise
             raise GenerationFailed(f"{reason}; then: {error}") from error
         log.info("request %s is on pipeline %s now", self.id, self._pipeline)
@@ -438,11 +404,11 @@ class RequestStream:
 
     async def _resubmit(self) -> None:
         if not self._deaths:
-            await self.submit(PIPELINE_WAIT_S)
+            await self.submit()
             return
         with trio.move_on_at(self._request.deadline):
             async with self._dispatch.suspects(self.model):
-                await self.submit(PIPELINE_WAIT_S)
+                await self.submit()
                 return
         raise self._request.exceeded("other requests that may have crashed an executor went first")
 
@@ -505,6 +471,8 @@ class RequestStream:
         if fresh:
             self._attempts_without_progress = self._moves = 0
             self._deaths.clear()
+            if self._hold.state == "running":
+                self._hold.set("running", self._positions)
             if self._is_interrupted:
                 cluster = self._dispatch.cluster
                 cluster.update(resumed_answers=cluster.record.resumed_answers + 1)

@@ -4,7 +4,7 @@ import math
 
 import trio
 
-from pxd.cluster.pipeline_status import is_stalled, readiness
+from pxd.cluster.pipeline_status import is_stalled, pipeline_status
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.serving.requests.candidates import candidates_of
 from pxd.serving.requests.dispatch import Dispatch
@@ -80,7 +80,7 @@ class Failover:
         model, members = self._cluster.planned(attempt.model), self._cluster.members
         if model is None:
             return False
-        states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
+        states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
         router = self._dispatch.router(model.name)
         has_images = bool(attempt.files)
         return any(

@@ -220,15 +220,11 @@ def _models(
         return known, []
     seen, found = {}, []
     names = {node.id: node.name for node in status.nodes}
-    refused = {
-        name: ModelView(name=name, state="failed", reason=reason, layers=0, pipelines=[])
-        for name, reason in status.refused.items()
-    }
-    for model in (refused | {each.name: each for each in status.models}).values():
+    for model in (*status.models, *(each for each in status.pending if each.is_blocked)):
         old = known.get(model.name)
         if old and old.state == "loaded" and not watched:
             old = None
-        new = _model_now(old, model, status, now)
+        new = _model_now(old, model, now)
         if new is None:
             continue
         seen[model.name] = new = replace(new, group=_group_now(old, model))
@@ -250,9 +246,7 @@ def _models(
     return seen, [Event(at=now, kind="unloaded", model=name) for name in gone if watched] + found
 
 
-def _model_now(
-    old: SeenModel | None, model: ModelView, status: ClusterStatus, now: float
-) -> SeenModel | None:
+def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:
     """None while it is on its way to being loaded for the first time."""
     if model.state == "serving":
         # While only retiring pipelines serve it, it has not moved yet.
@@ -262,8 +256,7 @@ def _model_now(
     down_at = old.down_at if old else None
     if old and old.state == "loaded" and down_at is None:
         down_at = now
-    # One that is loaded on demand may just be waiting for another to become idle.
-    if model.state == "failed" or (model.is_blocked(status.models) and not model.on_demand):
+    if model.is_blocked:
         return SeenModel("failed", down_at=down_at)
     if old is None or old.state != "loaded":
         return old

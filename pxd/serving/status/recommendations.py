@@ -13,7 +13,6 @@ from pxd.planning.context import AGENT_CONTEXT
 from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.planner import plan_cluster
-from pxd.planning.service_level import affords_vision
 from pxd.views.status_types import Recommendation
 
 READABLE = 8.0
@@ -46,12 +45,12 @@ def _recommendation(
     cost = replace(known.cost(repository), refusals=refusals)
     inputs = inputs_of(repository.id, cost, members)
     seeing = known.cost_with_vision(repository)
-    if seeing and affords_vision(inputs, seeing):
+    if seeing:
         with_it = replace(inputs, model=replace(seeing, refusals=refusals))
-        # A model that does not fit needs only the memory for its text.
-        inputs = with_it if holds_model(with_fallbacks(with_it)) else inputs
-    else:
-        seeing = None
+        if holds_model(with_fallbacks(with_it)):
+            inputs = with_it
+        elif holds_model(with_fallbacks(inputs)):
+            seeing = None
     plan = plan_cluster(inputs)
     # Some executors dequantise weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)

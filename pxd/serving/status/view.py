@@ -5,9 +5,13 @@ from collections.abc import Mapping
 
 import msgspec
 
+from pxd.cluster.causes import Cause
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.drained_nodes import blocking_drain
 from pxd.cluster.member_list import Member
-from pxd.cluster.pipeline_status import Members, head_report, readiness, stage_report
+from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
+from pxd.cluster.model_status import model_status
+from pxd.cluster.pipeline_status import Members, head_report, pipeline_status, stage_report
 from pxd.cluster.plans import (
     DRAFT_PREFIX,
     GroupingPlan,
@@ -22,9 +26,7 @@ from pxd.control.inputs import (
     able_members,
     inputs_of,
     nodes_by_software,
-    refusals,
     timed_all_reduce_s,
-    verdicts_of,
     with_fixed_layers,
 )
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -32,18 +34,18 @@ from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import explain_left_out
 from pxd.planning.grouping.timings import Timings
 from pxd.planning.groups import devices_of
-from pxd.planning.model import Chain, ModelCost, encoder_of, offer_id
+from pxd.planning.model import Chain, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
+from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
-from pxd.serving.plan.drained_nodes import blocking_drain
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
 from pxd.units import GIB
+from pxd.views.causes import explain, unsupported
 from pxd.views.status_types import (
     DeviceView,
     KvView,
-    ModelState,
     ModelView,
     NodeView,
     PipelineStageView,
@@ -162,21 +164,6 @@ def _faults(record: NodeRecord) -> list[str]:
     ]
 
 
-def _model_state(model: ModelPlan, members: Members) -> tuple[ModelState, str]:
-    if model.state == "stopped":
-        return "stopping", model.reason
-    states = [readiness(pipeline, members) for pipeline in model.all_pipelines]
-    if any(state.ready for state in states):
-        return "serving", model.reason
-    if not model.pipelines:
-        state: ModelState = "failed" if model.state == "failed" else "waiting"
-        return state, model.reason
-    reason = " | ".join(state.reason for state in states)
-    if all("failed" in state.states for state in states):
-        return "failed", reason
-    return "loading", reason
-
-
 def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> list[ModelView]:
     """Add the measured and expected speeds of a plan's pipelines to its views. Call it in a thread:
     it runs the planner's model of every pipeline."""
@@ -184,6 +171,23 @@ def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> 
     return [
         msgspec.structs.replace(view, metrics=[] if model.encoder else speeds(model, members))
         for view, model in zip(views, models, strict=True)
+    ]
+
+
+def unplanned_views(cluster: Cluster) -> list[ModelView]:
+    """Show the models that are wanted, and that the plan does not have."""
+    return [
+        ModelView(
+            name=name,
+            state=status.state,
+            cause=status.cause.code if status.cause else None,
+            reason=explain(status.cause, name, cluster.members),
+            layers=0,
+            pipelines=[],
+            on_demand=name not in cluster.choice.names,
+        )
+        for name, status in cluster.statuses().items()
+        if cluster.planned(name) is None
     ]
 
 
@@ -200,9 +204,9 @@ def model_views(
     clock of `uses`."""
     views = []
     for model in plan.models if plan else ():
-        state, reason = _model_state(model, members)
+        status = model_status(model, members)
+        state, use = status.state, (uses or {}).get(model.name, ModelUse())
         limits, had = context_limits(model, members), (earlier or {}).get(model.name, 0)
-        use = (uses or {}).get(model.name, ModelUse())
         expires = model.on_demand and use.keep_alive < math.inf
         grouping = model.grouping or GroupingPlan()
         idle = 0.0 if use.busy or state != "serving" else now - use.used_at
@@ -213,11 +217,10 @@ def model_views(
                 expires_in=round(max(0.0, use.keep_alive - idle), 1) if expires else None,
                 name=model.name,
                 state=state,
-                reason=reason,
-                waits_for=model.waits_for,
+                reason=explain(status.cause, model.name, members),
+                cause=status.cause.code if status.cause else None,
                 layers=model.layers,
                 context=limits.advertised,
-                planned_context=limits.planned,
                 max_context=model.max_context,
                 context_note=explain_context(model, plan, members, had),
                 context_warning=is_short(model, limits.advertised),
@@ -247,7 +250,7 @@ def model_views(
                 why_no_group=grouping.why_no_group,
                 draft=_draft(model, members),
                 lacks=[
-                    *refusals(verdicts_of(model), members),
+                    *unsupported(model.support, members),
                     *_why_not_seeing(model, members),
                     *_missing_features(model, members),
                     *_experts_on_hosts(model, members),
@@ -261,27 +264,27 @@ def model_views(
 def _capabilities(model: ModelPlan, members: Members, own: list[str]) -> list[str]:
     # Only its files tell that a decoder is made for embeddings.
     copies = (held for member in members.values() for held in member.record.models)
-    files = model.name, model.files_digest
+    files = model.name, model.spec.files_digest
     tasks = (
         encoder_of(held.capabilities) for held in copies if (held.name, held.fingerprint) == files
     )
     task = model.encoder or next(filter(None, tasks), "")
-    sees = not why_no_images(model, members)
+    sees = model.spec.is_known and not why_no_images(model, members)
     return [task] if task else ["completion", "tools", *own, *["vision"] * sees]
 
 
 def _why_not_seeing(model: ModelPlan, members: Members) -> list[str]:
     """Nothing for a text model."""
     why = why_no_images(model, members)
-    if not why or (model.variant.vision and model.why_no_images):
+    if not why or not model.spec.has_vision_encoder:
         return []
     found = [f"it takes no images: {why}"]
-    present = nodes_by_software(members) if model.other_cost else {}
+    present = nodes_by_software(members) if model.spec.cost_with_vision else {}
     return found + [
         f"{', '.join(node.name for node in present[each.software])} cannot run it with images: "
-        f"{each.why_no_images}"
-        for each in model.verdicts
-        if each.why_no_images and each.software in present
+        f"{each.detail}"
+        for each in model.spec.support
+        if each.problem == "text-only" and each.software in present
     ]
 
 
@@ -293,7 +296,7 @@ def _size(model: ModelPlan) -> int:
 
 
 def _warning(model: ModelPlan, members: Members) -> str:
-    found = (readiness(pipeline, members).warning for pipeline in model.all_pipelines)
+    found = (pipeline_status(pipeline, members).warning for pipeline in model.all_pipelines)
     return " | ".join(dict.fromkeys(filter(None, found)))
 
 
@@ -358,7 +361,7 @@ def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
 
 
 def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStageView]:
-    words = readiness(pipeline, members).states
+    words = pipeline_status(pipeline, members).states
     return [
         PipelineStageView(
             node=stage.node,
@@ -404,10 +407,10 @@ class Planning(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
     measured: list[tuple[Chain, SpeedMetrics]] = []
     """The speeds of the model's pipelines that have any."""
-    other_cost: ModelCost | None = None
-    why_no_images: str = ""
+    spec: ModelSpec = ModelSpec()
+    why_no_images: Cause | None = None
     options: ModelOptions = ModelOptions()
-    """These three are as in `ModelPlan`; the reason is empty for a text model."""
+    """These three are as in `ModelPlan`."""
     timings: Timings = ()
 
 
@@ -417,30 +420,29 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:
         return _machines_alone(members) if plan else None
-    able = able_members(verdicts_of(model), members)
+    able = able_members(model.support, members)
     inputs = inputs_of(model.name, model.basis.inputs.model, able, model.options.context)
     if any(offer.fixed_layers for offer in model.basis.inputs.offers):
         inputs = with_fixed_layers(inputs, members)
     lines = zip(model.pipelines, speeds(model, members), strict=True)
     measured = [(line.chain, each.measured) for line, each in lines if each.measured]
     names, labels = _names_and_labels(inputs, members)
-    why = "" if model.variant.vision else model.why_no_images
     timings = model.grouping.timings if model.grouping else ()
     return Planning(
-        model.name, inputs, names, labels, measured, model.other_cost, why, model.options, timings
+        model.name,
+        inputs,
+        names,
+        labels,
+        measured,
+        model.spec,
+        model.why_no_images,
+        model.options,
+        timings,
     )
 
 
 def _machines_alone(members: Members) -> Planning:
-    nothing = ModelCost(
-        layer_bytes=(),
-        embedding_bytes=0,
-        lm_head_bytes=0,
-        tied=False,
-        kv_bytes_per_token=(),
-        splits=(),
-    )
-    inputs = inputs_of("", nothing, members)
+    inputs = inputs_of("", NO_LAYERS, members)
     return Planning("", inputs, *_names_and_labels(inputs, members))
 
 

@@ -9,13 +9,12 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import with_names
-from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
 from pxd.models.files_digest import digest_files
 from pxd.models.hub_cache import RECEIPTS, repository_directory
 from pxd.models.library import ModelLibrary
 from pxd.serving.models.inventory import RESCAN_S, Inventory
-from pxd.serving.models.replaced_files import are_replaced
+from pxd.serving.models.replaced_files import revisions
 from pxd.serving.models.stored import stored_models
 from tests.models.files import du, flip, keep_part, write_model
 from tests.serving.views import Member, view
@@ -34,7 +33,7 @@ class Record:
 
     @property
     def published(self) -> dict[str, HeldModel]:
-        return {model.name: model for model in self.view.record.models}
+        return {model.name: model for model in self.view.record.models if model.name != "demo"}
 
     async def now(self, *names: str) -> dict[str, HeldModel]:
         wanted = tuple(str(self.root / name) for name in names)
@@ -145,7 +144,7 @@ def test_when_the_files_that_are_served_are_replaced(
         )
         for i, (files_digest, origin) in enumerate(held)
     }
-    assert are_replaced(ModelPlan(name="m", files_digest="old"), members) is replaced
+    assert (revisions(members).get("m", "old") != "old") is replaced
 
 
 async def test_a_node_says_so_if_it_cannot_list_all_its_models(

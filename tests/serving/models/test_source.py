@@ -23,11 +23,12 @@ from pxd.models.library import ModelLibrary
 from pxd.models.manifest import METADATA
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.source import ModelSource, PinnedFiles
+from tests.control.leader import description
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 from tests.models.gguf_files import write_gguf, write_ollama
-from tests.serving.plan.leader import description
 from tests.serving.views import Remembered, view
+from tests.specs import spec
 from tests.tiny_models import save_code_tokenizer, save_tokenizer
 
 HUB = "acme/tiny"
@@ -113,9 +114,9 @@ class Source:
         self.library = ModelLibrary(root / "cache", seen.sources_of)
         planned = ModelPlan(
             name=HUB,
-            fingerprint=pin.fingerprint,
-            revision=pin.revision,
-            files_digest=pin.files_digest,
+            spec=spec(
+                fingerprint=pin.fingerprint, revision=pin.revision, files_digest=pin.files_digest
+            ),
         )
         seen.plan = Plan(Epoch(1, "a", 1), (planned,))
         self.cluster = seen

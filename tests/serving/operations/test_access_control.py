@@ -29,6 +29,7 @@ from pxd.serving.operations.access_control import (
     write_bans,
 )
 from pxd.serving.operations.api_keys import ApiKeys
+from pxd.serving.requests.generation import KeyRevoked
 from pxd.settings import DataFiles
 from pxd.views.operation_types import NodeRef
 from pxd.wire import max_count
@@ -519,8 +520,8 @@ async def test_a_revoked_api_key_ends_everywhere(house: House, clock: MockClock)
     for each in keys.values():
         found = each.find(made.key)
         assert found is not None
-        with each.request(found):
-            each.spend(found, 10)
+        each.count_request(found)
+        each.spend(found, 10)
     [listed] = await keys["b"].views()
     assert (listed.name, listed.requests, listed.tokens) == ("laura", 3, 30)
     stored = house.files("c").api_keys.read_text()
@@ -580,3 +581,17 @@ async def test_model_settings_from_both_sides_of_a_partition_reach_all_disks(
     for node in "abcd":
         stored = read_model_settings(house.files(node).model_settings).models
         assert stored == {name: ModelSettings(system=name * 30_000) for name in ("one", "two")}
+
+
+async def test_revoking_a_key_ends_its_running_requests(house: House) -> None:
+    keys = house.api_keys["b"]
+    key = keys.find((await house.api_keys["a"].create("laura", None, (), 0)).key)
+
+    async def request() -> None:
+        with keys.until_revoked(key):
+            await house.api_keys["a"].revoke("laura")
+            keys.on_change()
+            await trio.sleep(5)
+
+    with pytest.raises(KeyRevoked):
+        await request()

@@ -15,7 +15,7 @@ from pxd.serving.operations.leave import (
     handing_over,
 )
 from pxd.serving.requests.generation import NotReady
-from tests.serving.plan.leader import GIB, Leader, Models, description, nodes
+from tests.control.leader import GIB, Leader, Models, description, nodes
 from tests.serving.views import view
 
 LIMIT = 20.0

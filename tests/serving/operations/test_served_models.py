@@ -10,11 +10,10 @@ import trio
 import trio.testing
 
 from pxd import identity
-from pxd.cluster.model_choice import OFF, ChoiceError, draft, stop, use
+from pxd.cluster.model_choice import OFF, ChoiceError, draft, latest_choice, stop, use
 from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
-from pxd.serving.default_model import latest_choice
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,
@@ -23,6 +22,7 @@ from pxd.serving.operations.served_models import (
     to_state,
     with_given_names,
 )
+from pxd.serving.requests.find_model import default_model
 from pxd.wire import MAX_COUNT, ModelOptions, max_count
 from tests.models.files import write_random
 from tests.serving.views import Described, Remembered, configure, view
@@ -49,7 +49,7 @@ def test_a_member_cannot_make_the_last_choice_of_all() -> None:
 
 
 def test_models_beside_each_other_and_in_place_of_each_other() -> None:
-    both = use(NOTHING, "a", "org/two")
+    both = use(use(NOTHING, "a", "demo"), "a", "org/two")
     assert (both.names, both.outgoing) == (("demo", "org/two"), ())
     assert use(both, "b", "demo") == both
     only = use(both, "a", "three", only=True)
@@ -71,7 +71,7 @@ def test_whoever_stops_the_new_model_gets_no_old_one_instead() -> None:
 
 def test_there_is_an_end_to_how_many_are_chosen() -> None:
     choice = NOTHING
-    for number in range(MAX_CHOSEN - 1):
+    for number in range(MAX_CHOSEN):
         choice = use(choice, "a", f"m{number}")
     with pytest.raises(ChoiceError, match="at most"):
         use(choice, "a", "one-more")
@@ -116,8 +116,6 @@ def test_an_older_release_called_models_by_their_sources() -> None:
     assert choice is not None
     assert (choice.names, choice.outgoing) == (names, ("demo",))
     assert [choice.source_of(name) for name in names] == list(sources)
-    # A member that has not been updated says the same, and all agree.
-    assert latest_choice([ModelChoice(4, "a", sources, ("demo",))], MAX_COUNT) == choice
     new = with_given_names(old)
     assert new.added == ("ben/tiny", "Qwen3-8B-4bit")
     assert new.quantized == {"Qwen3-8B-4bit": ("Qwen3-8B", 4)}
@@ -241,17 +239,16 @@ async def test_the_option_names_what_has_to_be_made_first(
     assert (node.chosen.names, node.chosen.source_of("sql")) == (("sql",), asked)
 
 
-@pytest.mark.parametrize("before", [None, ModelChoice(3, "a", ("demo",))])
 async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
-    clock: trio.testing.MockClock, before: ModelChoice | None
+    clock: trio.testing.MockClock,
 ) -> None:
-    node = Node(before, asked="demo with adapter /home/ann/slow")
+    node = Node(asked="demo with adapter /home/ann/slow")
     node.models.broken.add("slow")
     joined = view("b", node.records.members)
     node.served_models.on_change()
     with trio.move_on_after(101):
         await node.served_models.run()
-    assert joined.choice.names == ()
+    assert (joined.choice.names, default_model(joined)) == ((), "")
     assert "slow cannot be loaded: no such model" in node.records.record.problem
     node = Node(node.chosen, saved=node.saved)
     node.models.broken.add("slow")
@@ -275,10 +272,10 @@ async def test_demo_is_no_default_while_its_replacement_is_prepared(
     node = Node()
     with pytest.raises(ChoiceError):
         await node.served_models.use("nonsense", only=True)
-    assert node.view.choice.names == ("demo",)
+    assert default_model(node.view) == "demo"
     nursery.start_soon(partial(node.served_models.use, "slow", only=True))
     await trio.sleep(1)
-    assert node.view.choice.names == ()
+    assert default_model(node.view) == ""
     await trio.sleep(100)
     assert (node.view.choice.names, node.view.choice.outgoing) == (("slow",), ())
 
@@ -293,10 +290,10 @@ async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
     node.saved.full = True
     with pytest.raises(ChoiceError, match="nothing has changed"):
         await node.served_models.use("acme/real", trust_code=True)
-    with pytest.raises(ChoiceError, match=r"will serve demo, real, but .*No space"):
-        await node.served_models.use("real")
     with pytest.raises(ChoiceError, match=r"will serve real, but .*No space"):
-        await node.served_models.stop("demo")
+        await node.served_models.use("real")
+    with pytest.raises(ChoiceError, match=r"will serve no model, but .*No space"):
+        await node.served_models.stop("real")
 
 
 async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
@@ -305,9 +302,8 @@ async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
         await node.served_models.use("nonsense", only=True)
     assert node.chosen is None
     chosen = await node.served_models.use("real")
-    assert (chosen.names, chosen.changed) == (["demo", "real"], True)
+    assert (chosen.names, chosen.changed) == (["real"], True)
     assert (await node.served_models.use("real")).changed is False
-    assert (await node.served_models.stop("demo")).names == ["real"]
     await node.served_models.use("mlx-community/Qwen3-8B-4bit")
     assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 

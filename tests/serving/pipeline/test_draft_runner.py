@@ -20,8 +20,9 @@ from tests.serving.harness import (
     next_token,
 )
 from tests.serving.test_serving import ask, expected
+from tests.specs import spec
 
-DRAFT = ModelPlan(name="draft", layers=LAYERS, resumes=True)
+DRAFT = ModelPlan(name="draft", spec=spec(layers=LAYERS), resumes=True)
 LENGTH = 100
 
 

@@ -226,8 +226,12 @@ async def test_a_refused_model_is_quarantined_at_once_until_its_files_change(
         await cluster.until(lambda: node.view.record.quarantined)
         assert len(node.executors) == 1
         [model] = plan.models
-        for digest, quarantined in ((model.files_digest, True), ("other", False)):
-            node.stages.apply(replace(plan, models=(replace(model, files_digest=digest),)))
+        for digest, quarantined in ((model.spec.files_digest, True), ("other", False)):
+            node.stages.apply(
+                replace(
+                    plan, models=(replace(model, spec=replace(model.spec, files_digest=digest)),)
+                )
+            )
             await trio.sleep(2 * PAUSES_S[0] if quarantined else 0)
             node.plane.report()
             assert bool(node.view.record.quarantined) == quarantined

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.conversation import MessageImage
-from pxd.cluster.pipeline_status import readiness
+from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import PipelinePlan, RankPlan, StagePlan, pipeline_id
 from pxd.cluster.records import StageReport, StageState
 from pxd.executors.protocol import LoadSpec
@@ -28,6 +28,7 @@ from pxd.serving.pipeline import group_ranks
 from pxd.serving.requests import recovery
 from pxd.serving.requests.generation import Generation, GenerationFailed, Message
 from pxd.serving.requests.recovery import RequestStream
+from pxd.views.causes import explain_stages
 from pxd.wire import CollectiveKind, LinkEnd, Row, Tensor
 from tests.executors.toy.group_worker import BLOCKS, GREEDY, NAN, load_shard
 from tests.serving.harness import EOS, FakeModels, FakeTokenizer, ServingCluster, ServingNode
@@ -59,7 +60,7 @@ class Groups(ServingCluster):
 
     async def serves(self) -> None:
         with trio.fail_after(60):
-            await self.until(lambda: readiness(self.pipeline, self.members).ready)
+            await self.until(lambda: pipeline_status(self.pipeline, self.members).ready)
 
     def report(self, name: str) -> StageReport:
         return self.members[name].record.stages[0]
@@ -70,7 +71,7 @@ class Groups(ServingCluster):
 
 def publish(cluster: ServingCluster, *stages: StagePlan) -> PipelinePlan:
     pipeline, plan = PipelinePlan(pipeline_id("sums", "", stages), stages), cluster.make_plan("a")
-    model = replace(plan.models[0], layers=LAYERS, pipelines=(pipeline,))
+    model = replace(plan.models[0], pipelines=(pipeline,))
     for node in cluster.nodes.values():
         node.take(replace(plan, models=(model,)))
     return pipeline
@@ -232,10 +233,12 @@ async def test_a_group_refuses_a_path_that_plans_must_not_use(
         )
         model = cluster.nodes["a"].view.planned("sums")
         assert context_limits(model, cluster.members).advertised == 128, "the least of all ranks"
-        await cluster.until(lambda: "failed" in readiness(pipeline, cluster.members).states)
-        assert f"its group cannot be linked: {why}" in readiness(pipeline, cluster.members).reason
+        await cluster.until(lambda: "failed" in pipeline_status(pipeline, cluster.members).states)
+        assert f"its group cannot be linked: {why}" in explain_stages(
+            pipeline_status(pipeline, cluster.members).unready
+        )
         await cluster.kill("b")
-        assert readiness(pipeline, cluster.members).lost
+        assert pipeline_status(pipeline, cluster.members).lost
 
 
 @pytest.mark.parametrize(
@@ -254,5 +257,5 @@ def test_a_group_has_the_state_of_the_rank_that_it_waits_for(
     for member, own in zip(members.values(), (first, other), strict=True):
         report = StageReport(model="m", pipeline="p", start=0, end=LAYERS, state=own)
         member.record = replace(member.record, stages=(report,))
-    found = readiness(PipelinePlan("p", (pair("ab"),)), members)
-    assert (found.states, found.reason[0]) == ((state,), named)
+    found = pipeline_status(PipelinePlan("p", (pair("ab"),)), members)
+    assert (found.states, explain_stages(found.unready)[0]) == ((state,), named)

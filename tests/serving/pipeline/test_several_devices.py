@@ -5,7 +5,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.pipeline_status import readiness
+from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plan_acceptance import flaw
 from pxd.serving.requests.candidates import candidates_of
 from pxd.serving.requests.generation import Generation
@@ -76,7 +76,7 @@ async def test_two_pipelines_of_one_node_have_loads_of_their_own(clock: MockCloc
         for text in "xyz":
             nursery.start_soon(ask, node, text)
         await cluster.until(lambda: cluster.members["a"].record.running == 3)
-        states = [readiness(pipeline, cluster.members) for pipeline in pipelines]
+        states = [pipeline_status(pipeline, cluster.members) for pipeline in pipelines]
         loads = [each.load for each in candidates_of(model, states, cluster.members, 1)]
         assert sorted(loads) == [1, 2]
         node.gate.set()

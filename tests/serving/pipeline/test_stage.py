@@ -111,7 +111,9 @@ async def test_another_variant_is_loaded_again_from_the_same_files(
         cluster.nodes["a"].executor_type = Recording
         for variant in wanted:
             plan = cluster.make_plan("a")
-            model = replace(plan.models[0], fingerprint="f", variant=variant)
+            model = replace(
+                plan.models[0], spec=replace(plan.models[0].spec, fingerprint="f"), variant=variant
+            )
             line = replace(model.pipelines[0], id=model.variant_id)
             plan = replace(plan, models=(replace(model, pipelines=(line,)),))
             cluster.nodes["a"].take(plan)

@@ -6,16 +6,15 @@ from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.cluster.plans import Plan
-from pxd.control.inputs import basis_of, inputs_of
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.context import ContextWatcher
 from pxd.serving.models.source import merged_cost
 from pxd.serving.requests.generation import ContextExceeded, Generation
-from pxd.serving.requests.recovery import PIPELINE_WAIT_S
+from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.serving.status.view import model_views
+from tests.control.leader import description
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
-from tests.serving.plan.leader import description
 from tests.serving.requests.http_harness import serving
 from tests.serving.test_serving import ask, expected, prompt
 
@@ -73,7 +72,7 @@ async def test_an_answer_that_fills_one_pipeline_moves_to_a_larger_one(clock: Mo
 
 
 @pytest.mark.parametrize(("old", "new"), [(64, 256), (256, 64)])
-async def test_during_a_rollout_the_smaller_context_is_advertised(
+async def test_during_a_rollout_the_new_context_is_advertised_and_waited_for(
     old: int, new: int, clock: MockClock
 ) -> None:
     async with cluster_with(a=old, b=new).running() as cluster:
@@ -82,21 +81,18 @@ async def test_during_a_rollout_the_smaller_context_is_advertised(
         cluster.nodes["b"].executor_type = SlowToLoad
         [line] = plan.models[0].pipelines
         line = replace(line, stages=(replace(line.stages[0], kv_bytes=new * 4 * harness.LAYERS),))
-        basis = basis_of(
-            inputs_of("sums", merged_cost(description(), None), {}), None, rebalance=False
-        )
+        spec = replace(plan.models[0].spec, cost=merged_cost(description(), None))
         model = replace(
-            plan.models[0], pipelines=(line,), retiring=before.models[0].pipelines, basis=basis
+            plan.models[0], pipelines=(line,), retiring=before.models[0].pipelines, spec=spec
         )
         plan, node = replace(plan, models=(model,)), cluster.nodes["ingress"]
         for each in cluster.nodes.values():
             each.take(plan)
         [view] = model_views(plan, cluster.members)
-        assert (view.context, view.planned_context) == (64, new)
+        assert view.context == new
         assert (await ask(node, "x" * 48, 16))[1] == "length"
-        with pytest.raises(ContextExceeded, match="grows to 256" if new > old else "memory for 64"):
-            await ask(node, "x" * 64)
-        await cluster.ready(plan)
+        with pytest.raises(ContextExceeded, match=f"memory for {new}"):
+            await ask(node, "x" * new)
         assert (await ask(node, "x" * (new - 16), 16))[1] == "length"
 
 
@@ -145,7 +141,7 @@ async def test_a_dead_node_is_not_shown_as_a_spare(clock: MockClock) -> None:
 
 class SlowToLoad(ArithmeticExecutor):
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        await trio.sleep(3 * PIPELINE_WAIT_S)
+        await trio.sleep(3 * OUTAGE_S)
         return await super().load(spec, progress)
 
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
+from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.serving.pipeline import head as head_module
 from pxd.serving.requests.choose_pipeline import rendezvous
@@ -20,28 +21,34 @@ from pxd.serving.requests.generation import (
 from pxd.wire import Buffer, Nack, Output, Step
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import ask, expected, prompt
+from tests.serving.views import view
 
 POISON = "@"
 
 
+def found(served: ModelPlan, asked: str, *sources: tuple[str, str]) -> str:
+    cluster = view("a")
+    cluster.plan = Plan(Epoch(1, "a", 1), (served,))
+    cluster.update(choice=ModelChoice(1, "a", (), sources=sources))
+    return find_model(cluster, asked)
+
+
 def test_a_client_gets_no_other_model_than_it_asks_for() -> None:
     """`tuned/mini` is not served yet, or was stopped."""
-    plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="mini", source="/home/ann/mini"),))
-    known = [("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")]
-    assert find_model(plan, "Mini:latest", known).name == "mini"
-    assert find_model(plan, "acme/mini", known[:1]).name == "mini"
+    model = ModelPlan(name="mini", source="/home/ann/mini")
+    known = ("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")
+    assert found(model, "Mini:latest", *known) == found(model, "acme/mini", known[0]) == "mini"
     for asked in ("tuned/mini", "acme/mini", "/home/ben/tuned/mini"):
         with pytest.raises(UnknownModel, match="it may be mini; "):
-            find_model(plan, asked, known)
+            found(model, asked, *known)
 
 
 def test_a_client_may_use_the_short_name_by_which_it_chose_a_model() -> None:
     repository = "mlx-community/Qwen3-8B-4bit"
     served = ModelPlan(name="Qwen3-8B-4bit", source=repository)
-    plan = Plan(Epoch(1, "a", 1), (served,))
-    assert find_model(plan, "qwen3:8b", [(served.name, repository)]) == served
+    assert found(served, "qwen3:8b", (served.name, repository)) == served.name
     with pytest.raises(UnknownModel):
-        find_model(plan, "qwen3:8b", [("qwen3:8b", "/ollama/qwen3")])
+        found(served, "qwen3:8b", ("qwen3:8b", "/ollama/qwen3"))
 
 
 async def replicas(cluster: ServingCluster, *names: str) -> Plan:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from pxd.chat.conversation import Message, MessageImage
 from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer_process import EncodedPrompt
+from pxd.cluster.causes import Cause
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import VISION_ENCODER, FastPath
 from pxd.executors.protocol import LoadSpec, StageInfo
@@ -100,7 +101,10 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
 
     monkeypatch.setattr(DemoModels, "tokenizer", tokenizer)
     monkeypatch.setattr(
-        "tests.serving.harness.ModelPlan", lambda **f: ModelPlan(**f | {"why_no_images": why})
+        "tests.serving.harness.ModelPlan",
+        lambda **f: ModelPlan(
+            **f | {"why_no_images": Cause("vision-refused", detail=why) if why else None}
+        ),
     )
     async with serving("ok", executor=Executor) as client:
         ingress = client.node.ingress

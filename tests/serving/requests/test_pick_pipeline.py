@@ -1,7 +1,5 @@
 """Which pipeline a request rides, from what the nodes' records say."""
 
-from typing import NamedTuple
-
 import pytest
 from msgspec.structs import replace
 
@@ -10,18 +8,15 @@ from pxd.cluster.records import NodeRecord, StageReport
 from pxd.serving.requests.candidates import pick_pipeline
 from pxd.serving.requests.choose_pipeline import Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
+from tests.serving.views import Member
+from tests.specs import spec
 
 NODES = ("a", "b", "c")
 MODEL = ModelPlan(
     name="m",
-    layers=4,
+    spec=spec(layers=4),
     pipelines=tuple(PipelinePlan(f"on-{node}", (StagePlan(node, 0, 4),)) for node in NODES),
 )
-
-
-class FakeMember(NamedTuple):
-    record: NodeRecord
-    state: str
 
 
 def members(
@@ -30,7 +25,7 @@ def members(
     kv_pressure: dict[str, int] | None = None,
     kv_tokens: dict[str, int] | None = None,
     **states: str,
-) -> dict[str, FakeMember]:
+) -> dict[str, Member]:
     def record(node: str) -> NodeRecord:
         stage = StageReport(
             model="m",
@@ -48,11 +43,11 @@ def members(
             stages=(stage,),
         )
 
-    return {node: FakeMember(record(node), states.get(node, "alive")) for node in NODES}
+    return {node: Member(record(node), states.get(node, "alive")) for node in NODES}
 
 
 def pick(
-    seen: dict[str, FakeMember],
+    seen: dict[str, Member],
     *,
     model: ModelPlan = MODEL,
     tokens: int = 10,
@@ -68,9 +63,9 @@ def test_images_go_only_where_all_stages_take_them() -> None:
     with pytest.raises(InvalidRequest, match="cannot see images: the executor on a takes none"):
         pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
     stages = (replace(seen["b"].record.stages[0], takes_images=True),)
-    seen["b"] = FakeMember(replace(seen["b"].record, stages=stages), "alive")
+    seen["b"] = Member(replace(seen["b"].record, stages=stages), "alive")
     assert pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0).head == "b"
-    seen["b"] = seen["b"]._replace(state="dead")
+    seen["b"].state = "dead"
     with pytest.raises(NotReady, match="not ready for images: b is offline"):
         pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
 
@@ -122,11 +117,3 @@ def test_a_retiring_pipeline_is_taken_only_if_there_is_no_other() -> None:
     model = replace(MODEL, pipelines=tuple(others), retiring=(first,))
     assert pick(members(running={"b": 5, "c": 9}), model=model) == "b"
     assert pick(members(b="dead", c="dead"), model=model) == "a"
-
-
-def test_without_a_ready_pipeline_every_reason_is_reported() -> None:
-    with pytest.raises(NotReady, match=r"a is offline \| b was stopped \| c is offline"):
-        pick(members(a="dead", b="left", c="dead"))
-    with pytest.raises(NotReady, match="no memory") as caught:
-        pick(members(), model=ModelPlan(name="m", state="waiting", reason="no memory"))
-    assert caught.value.retry_after == 10

@@ -5,6 +5,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.causes import Cause
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
 from pxd.engine.sampling import ConstraintError, GrammarFailed
@@ -19,7 +20,7 @@ from pxd.serving.requests.generation import (
     RequestError,
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
-from pxd.serving.requests.recovery import LOST_NODES_WAIT_S, PIPELINE_WAIT_S
+from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
@@ -219,9 +220,9 @@ async def test_another_model_ends_an_answer_in_words(clock: MockClock) -> None:
         answer = await cluster.nodes["a"].ingress.generate(None, prompt("hi"), generation)
         deltas = aiter(answer)
         await anext(deltas)
-        other = ModelPlan(name="other", state="failed", reason="?")
+        refused = {"sums": Cause("crowded", ("other",))}
         for node in cluster.nodes.values():
-            node.take(Plan(Epoch(2, "a", 1), (other,)))
+            node.take(Plan(Epoch(2, "a", 1), (), refused))
         with pytest.raises(GenerationFailed, match="no longer has this pipeline"):
             async with answer:
                 [delta async for delta in deltas]
@@ -230,7 +231,7 @@ async def test_another_model_ends_an_answer_in_words(clock: MockClock) -> None:
 
 async def test_an_answer_waits_until_its_model_is_loaded_on_demand_again(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
-        model = replace(cluster.make_plan(*NAMES).models[0], fingerprint="f", on_demand=True)
+        model = replace(cluster.make_plan(*NAMES).models[0], on_demand=True)
 
         def publish(version: int, model: ModelPlan) -> Plan:
             plan = Plan(Epoch(2, "a", version), (model,))
@@ -239,15 +240,18 @@ async def test_an_answer_waits_until_its_model_is_loaded_on_demand_again(clock: 
             return plan
 
         async def others_go_first() -> None:
-            publish(2, ModelPlan(name=model.name, state="waiting", reason="nobody can examine it"))
+            publish(2, ModelPlan(name=model.name, state="waiting", cause=Cause("no-executor")))
             await trio.sleep(10)
-            publish(3, ModelPlan(name="other", state="waiting", on_demand=True))
-            await trio.sleep(2 * PIPELINE_WAIT_S)
+            publish(
+                3,
+                ModelPlan(name="other", state="waiting", cause=Cause("describing"), on_demand=True),
+            )
+            await trio.sleep(2 * OUTAGE_S)
             publish(4, model)
 
         await cluster.ready(publish(1, model))
         generation, text = Generation(max_tokens=30, temperature=0), ""
-        answer = await cluster.nodes["a"].ingress.generate(None, prompt("hi"), generation)
+        answer = await cluster.nodes["a"].ingress.generate("sums", prompt("hi"), generation)
         async with answer, trio.open_nursery() as nursery:
             async for delta in answer:
                 if not text:
@@ -297,12 +301,24 @@ async def test_without_a_token_a_request_is_refused_once_there_is_no_hope(clock:
         seconds, text, error = await begun(cluster, 0)
         assert isinstance(error, NotReady)
         assert "a is offline" in str(error)
-        assert (text, seconds) == ("", pytest.approx(LOST_NODES_WAIT_S, abs=3))
-        # New ones, too, while it would be no wonder if somebody came back.
-        began = trio.current_time()
-        with pytest.raises(NotReady, match="a is offline"):
+        assert (text, seconds) == ("", pytest.approx(OUTAGE_S, abs=3))
+        with trio.fail_after(1), pytest.raises(NotReady, match="a is offline"):
             await ask(cluster.nodes["c"], "new")
-        assert trio.current_time() - began == pytest.approx(LOST_NODES_WAIT_S, abs=3)
+
+
+async def test_a_request_that_comes_during_a_failure_waits_like_one_that_ran(
+    clock: MockClock,
+) -> None:
+    async with ServingCluster("a", "c").running() as cluster:
+        await cluster.ready(cluster.publish("a"))
+        await cluster.kill("a")
+
+        async def come_back() -> None:
+            await trio.sleep(OUTAGE_S - 10)
+            cluster.publish("c")
+
+        cluster.nodes["c"].nursery.start_soon(come_back)
+        assert (await ask(cluster.nodes["c"], "new", 5))[0] == expected("new", 5, 1)
 
 
 async def test_lost_answers_are_published_for_a_while(clock: MockClock) -> None:
@@ -316,12 +332,12 @@ async def test_lost_answers_are_published_for_a_while(clock: MockClock) -> None:
         assert cluster.members["c"].record.lost_answers is None
 
 
-async def test_an_answer_that_has_begun_waits_longer(clock: MockClock) -> None:
+async def test_an_answer_that_has_begun_waits_as_long(clock: MockClock) -> None:
     async with ServingCluster("a", "c").running() as cluster:
         seconds, text, error = await begun(cluster, 5)
         assert expected("far", 30, 1).startswith(text)
         assert isinstance(error, GenerationFailed)
-        assert seconds == pytest.approx(PIPELINE_WAIT_S, abs=3)
+        assert seconds == pytest.approx(OUTAGE_S, abs=3)
 
 
 async def test_whatever_comes_back_in_time_is_waited_for(clock: MockClock) -> None:

@@ -96,7 +96,10 @@ def test_a_day_in_a_cluster() -> None:
 
 
 def test_a_model_that_cannot_be_loaded_on_demand_is_an_event_though_no_plan_has_it() -> None:
-    refused = msgspec.structs.replace(status(), refused={"big": "why"})
+    refused = msgspec.structs.replace(
+        status(),
+        pending=[ModelView(name="big", state="failed", reason="why", layers=0, pipelines=[])],
+    )
     state = events.observe(events.observe(Anna().state, refused, 1001), refused, 1002)
     assert [event_sentence(each, {}) for each in state.history.events[1:]] == [
         "big cannot be loaded: why"

@@ -11,6 +11,7 @@ from pxd.p2p.network import PeerUnreachable
 from pxd.planning.links import GroupPath
 from pxd.serving.status.link_probe import FAILED_FOR_S, MEASURED_FOR_S, PROBE_EVERY_S, LinkProber
 from tests.serving.views import Member, view
+from tests.specs import spec
 
 LONGEST_S = PROBE_EVERY_S[1]
 
@@ -112,7 +113,7 @@ async def test_partners_come_first_then_the_nearest(clock: MockClock) -> None:
     for place, member in enumerate(around.members.values()):
         member.rtt = 0.5 - 0.01 * place
     pipeline = PipelinePlan("p", (StagePlan("n03", 0, 1), StagePlan("a", 1, 2)))
-    model = ModelPlan(name="m", layers=2, pipelines=(pipeline,))
+    model = ModelPlan(name="m", spec=spec(layers=2), pipelines=(pipeline,))
     around.view.plan = Plan(Epoch(1, "a", 1), (model,))
     assert (await around.go(3 * LONGEST_S))[0] == "n03"
     near = [f"n{place}" for place in range(40 - MAX_LINKS + 1, 40)]

@@ -1,0 +1,59 @@
+"""Defines all that planning and serving know of a model's files."""
+
+from typing import Annotated
+
+import msgspec
+
+from pxd.cluster.causes import Cause, Support, Supports
+from pxd.planning.model import ModelCost
+from pxd.wire import Count, Reason
+
+Digest = Annotated[str, msgspec.Meta(max_length=128)]
+
+NO_LAYERS = ModelCost(
+    layer_bytes=(), embedding_bytes=0, lm_head_bytes=0, tied=False, kv_bytes_per_token=(), splits=()
+)
+
+
+class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """A model with given options, as executors describe it. A node makes one from the files, the
+    leader merges those of all kinds of software, and the plan carries the result.
+
+    A model that nobody has described, or that is refused, has no layers.
+    """
+
+    fingerprint: Digest = ""
+    """A digest of the weights."""
+    files_digest: Digest = ""
+    """A digest of the weights and the tokenizer."""
+    revision: Digest = ""
+    """The hub's commit of the files; empty if they do not come from there."""
+    context: Count = 0
+    """The model's own context, in tokens."""
+    cost: ModelCost = NO_LAYERS
+    """Without a vision encoder."""
+    cost_with_vision: ModelCost | None = None
+    why_no_images: Cause | None = Cause("text-model")
+    """Why there is no `cost_with_vision`."""
+    why_unsplit: Reason = ""
+    """The executor's reason if the layers cannot be split freely."""
+    support: Supports = ()
+    """Which nodes run it. Without any entry, all do."""
+
+    @property
+    def is_known(self) -> bool:
+        return self.cost.layers > 0
+
+    @property
+    def has_vision_encoder(self) -> bool:
+        """Whether pxd has found one in the files, whether or not it can run."""
+        return self.why_no_images is None or self.why_no_images.code == "vision-refused"
+
+    def support_for(self, *, images: bool) -> tuple[Support, ...]:
+        """Which nodes run it. With `images`, all stages must take them."""
+        return tuple(
+            Support(each.software, "refused", each.detail)
+            if images and each.problem == "text-only"
+            else each
+            for each in self.support
+        )

@@ -1,0 +1,80 @@
+"""Says which models fit together, and with how much context, by planning them."""
+
+from collections.abc import Mapping
+from functools import cached_property
+
+from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.plan_memory import Claims, all_claims, planned_context
+from pxd.cluster.plans import ModelPlan
+from pxd.control.several_models import (
+    PlanRequest,
+    longest_context,
+    plan_beside,
+    plan_shortest,
+    with_min_context,
+)
+from pxd.control.snapshot import Snapshot
+
+MAX_LOADED = 16
+"""Models, pinned or not. Each has executors and tokenizers of its own."""
+
+Needs = Mapping[str, int]
+"""Models, each with the tokens of context that it must have; 0 for the shortest that is served."""
+
+
+class Capacity:
+    """The pinned models are part of every plan here, whether or not the `Needs` name them."""
+
+    def __init__(self, requests: Mapping[str, PlanRequest], snapshot: Snapshot) -> None:
+        self._requests, self._snapshot = requests, snapshot
+        self._pinned = dict.fromkeys(requests.keys() & snapshot.choice.names, 0)
+        self._plans: dict[object, dict[str, ModelPlan]] = {}
+        self._contexts: dict[str, int] = {}
+
+    def fits(self, needs: Needs, *, now: bool = False) -> bool:
+        """Whether these models fit once all others are unloaded or, with `now`, beside them. A
+        pinned one that does not fit anyway does not count."""
+        if not self._requests.keys() >= needs.keys() or len({*self._pinned, *needs}) > MAX_LOADED:
+            return False
+        lacking = {name for name, plan in self.plan(needs, now=now).items() if not plan.pipelines}
+        return not lacking or lacking <= self._pinned_without_room
+
+    def plan(self, needs: Needs, *, now: bool = False) -> dict[str, ModelPlan]:
+        """The plans of these models, as in `fits`."""
+        needs = self._pinned | dict(needs)
+        others = [model for model in self._snapshot.models if now and model.name not in needs]
+        requests = [
+            with_min_context(request, needs[name])
+            for name, request in self._requests.items()
+            if name in needs
+        ]
+        floors = ((each.model.name, each.basis.inputs.settings) for each in requests)
+        key = tuple(floors), bool(taken := all_claims(others))
+        if key not in self._plans:
+            self._plans[key] = {plan.name: plan for plan in plan_beside(requests, taken)}
+        return self._plans[key]
+
+    def context(self, name: str) -> int:
+        """The tokens that the plan in force gives a model."""
+        model = self._snapshot.model(name)
+        return planned_context(model) if model else 0
+
+    def full_context(self, name: str) -> int:
+        """The tokens that a model has if all others give back what they can; 0 if it does not
+        fit."""
+        if name not in self._contexts:
+            pinned = (each for key, each in self._requests.items() if key in self._pinned)
+            others = [each for each in pinned if each.model.name != name]
+            taken = all_claims(plan_shortest(others))
+            self._contexts[name] = longest_context(self._requests[name], taken)
+        return self._contexts[name]
+
+    def refusal(self, name: str) -> Cause:
+        """Why a model does not fit even if all others on demand are unloaded."""
+        [alone] = plan_beside([self._requests[name]], Claims())
+        others = sorted(self._pinned.keys() - self._pinned_without_room)[:MAX_NAMED]
+        return alone.cause or Cause("crowded", tuple(others))
+
+    @cached_property
+    def _pinned_without_room(self) -> set[str]:
+        return {name for name, plan in self.plan({}).items() if not plan.pipelines}

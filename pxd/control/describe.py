@@ -1,0 +1,139 @@
+"""Makes one `ModelSpec` of what the nodes say: which of them run a model, and where all can cut it.
+
+Nodes whose records name the same `software` give the same answer, so one of each kind is asked.
+"""
+
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.cluster.causes import MAX_SOFTWARE, Cause, Support
+from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plans import ModelPlan
+from pxd.control.inputs import inputs_of, nodes_by_software
+from pxd.control.snapshot import Snapshot, SpecQuery
+from pxd.planning.capacity import max_copies
+from pxd.planning.model import ModelCost, with_larger_sizes
+from pxd.wire import ModelOptions
+
+
+class Description(msgspec.Struct, frozen=True):
+    """A model's `spec` for these `options`, or the `cause` of having none."""
+
+    options: ModelOptions
+    queries: list[SpecQuery]
+    spec: ModelSpec = ModelSpec()
+    cause: Cause | None = None
+
+
+def describe(name: str, snapshot: Snapshot) -> Description:
+    """The plan in force describes a loaded model, so nobody is asked after a leader's death."""
+    options, members = snapshot.settings.of(name).options, snapshot.members
+    own = members[snapshot.leader].record.software
+    kinds = sorted(nodes_by_software(members), key=lambda kind: (kind != own, kind))
+    variant = ModelOptions(context=options.context, kv_bits=options.kv_bits)
+    files = snapshot.revisions.get(name, "")
+    queries = {kind: SpecQuery(name, kind, variant, files) for kind in kinds}
+    answers = {kind: snapshot.specs[q] for kind, q in queries.items() if q in snapshot.specs}
+    current = _of_revision(snapshot.model(name), files)
+    if current and (current.all_pipelines or current.spares) and _suits(current, options):
+        spec = current.spec
+        able = {each.software for each in spec.support if each.runs}
+        asked = [query for kind, query in queries.items() if kind not in able and spec.support]
+        return Description(options, asked, _merged(name, spec, answers, current, members))
+    # The others are asked later, and can then fetch the small files from the first.
+    first = next((kind for kind in kinds if kind not in answers or answers[kind].is_known), None)
+    if first is None and kinds:
+        support = tuple(answers[kind].support[0] for kind in kinds)[:MAX_SOFTWARE]
+        return Description(
+            options, [*queries.values()], cause=Cause("unsupported", support=support)
+        )
+    asked = [query for kind, query in queries.items() if first in answers or kind == first]
+    asked += [queries[kind] for kind in answers]
+    if first is not None and len(answers) == len(kinds):
+        return Description(options, asked, _merged(name, answers[first], answers, current, members))
+    if current is not None:
+        # It stays as it is meanwhile.
+        return Description(current.options, asked, current.spec)
+    return Description(options, asked, cause=Cause("describing" if kinds else "no-executor"))
+
+
+def _of_revision(model: ModelPlan | None, files_digest: str) -> ModelPlan | None:
+    """Rule 2: what is planned with other files than the name means does not count."""
+    is_valid = model and model.spec.is_known and files_digest in ("", model.spec.files_digest)
+    return model if is_valid else None
+
+
+def _suits(model: ModelPlan, options: ModelOptions) -> bool:
+    return model.options.variant(model.spec.context) == options.variant(model.spec.context)
+
+
+def _merged(
+    name: str,
+    spec: ModelSpec,
+    answers: Mapping[str, ModelSpec],
+    current: ModelPlan | None,
+    members: Members,
+) -> ModelSpec:
+    """Add the `answers` of other software to `spec`, and keep only the cuts that all who run the
+    model allow. The cuts of the `current` pipelines stay."""
+    if not spec.support:
+        return spec
+    cost, with_vision = spec.cost, spec.cost_with_vision
+    kinds = {member.record.software for member in members.values()}
+    support = {each.software: each for each in spec.support if each.runs}
+    if kinds.isdisjoint(support):
+        # All nodes that have answered were updated since.
+        cost = replace(cost, refusals=())
+        with_vision = with_vision and replace(with_vision, refusals=())
+    lines = current.pipelines if current and current.spec.fingerprint == spec.fingerprint else ()
+    in_use = {stage.end for line in lines for stage in line.stages} - {cost.layers}
+    in_use |= {stage.start for line in lines for stage in line.stages} - {0}
+    for software, answer in sorted(answers.items()):
+        if software in support:
+            continue
+        support[software] = answer.support[0]
+        if not answer.is_known:
+            continue
+        narrowed = _with_common_cuts(cost, answer.cost)
+        alike = {id: each for id, each in members.items() if each.record.software == software}
+        inputs = inputs_of(name, narrowed, alike)
+        # Giving up all cuts is worth it only for a node that holds the whole model.
+        whole = any(max_copies([offer], narrowed, inputs.settings) for offer in inputs.offers)
+        if (narrowed.splits or not cost.splits or whole) and in_use <= {*narrowed.splits}:
+            cost = narrowed
+            if other := answer.cost_with_vision:
+                with_vision = _with_common_cuts(with_vision, other) if with_vision else other
+        else:
+            support[software] = Support(software, "other-cuts", answer.why_unsplit)
+    # Until they have answered a new leader, those that did not run it keep their reasons.
+    support = {each.software: each for each in spec.support if each.software in kinds} | support
+    ranked = sorted(support.values(), key=lambda each: (each.software not in kinds, each))
+    return replace(
+        spec,
+        cost=cost,
+        cost_with_vision=with_vision,
+        why_no_images=None if with_vision else spec.why_no_images,
+        support=tuple(ranked[:MAX_SOFTWARE]),
+    )
+
+
+def _with_common_cuts(cost: ModelCost, other: ModelCost) -> ModelCost:
+    """Executors that send different values across a cut have none in common."""
+    alike = (cost.layers, cost.hidden_size) == (other.layers, other.hidden_size)
+    common = {*cost.splits} & {*other.splits} if alike else set()
+    if cost.layers == other.layers:
+        cost = with_larger_sizes(cost, other)
+    separable = cost.separable_experts and other.separable_experts
+    refused = {each.executor: each for each in (*other.refusals, *cost.refusals)}
+    shardings = dict((*other.shardings, *cost.shardings))
+    return replace(
+        cost,
+        shardings=tuple((kind, shardings[kind]) for kind in ("", *KINDS) if kind in shardings),
+        splits=tuple(sorted(common)),
+        separable_experts=separable,
+        refusals=tuple(sorted(refused[kind] for kind in refused.keys() & KINDS)),
+    )

@@ -1,0 +1,138 @@
+"""Says what the planner is to plan for each model, with its vision encoder or without."""
+
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from pxd.cluster.causes import Cause
+from pxd.cluster.held_models import lacks_vision_encoder
+from pxd.cluster.plan_memory import Claims
+from pxd.cluster.plans import ModelPlan
+from pxd.control.describe import Description
+from pxd.control.group_trials import GroupTrials
+from pxd.control.inputs import able_members, inputs_of, with_fixed_layers
+from pxd.control.moves import basis_for
+from pxd.control.several_models import PlanRequest, kept_pipelines, plan_beside
+from pxd.control.snapshot import Memory, Snapshot
+from pxd.control.timers import Timers
+from pxd.planning.grouping.goal import GroupingGoal
+from pxd.planning.result import Basis, PlanInputs
+
+
+def plan_requests(
+    described: Mapping[str, Description], snapshot: Snapshot, memory: Memory, timers: Timers
+) -> dict[str, PlanRequest]:
+    """One for each model that has a spec, in the same order."""
+    variants = {
+        name: _variants(name, description, snapshot, memory, timers)
+        for name, description in described.items()
+        if description.cause is None
+    }
+    return _with_vision_that_fits(variants, snapshot.choice.names)
+
+
+def _variants(
+    name: str, description: Description, snapshot: Snapshot, memory: Memory, timers: Timers
+) -> list[PlanRequest]:
+    """The model as it is wanted, and then as text if memory may decide that."""
+    spec, options, current = description.spec, description.options, snapshot.model(name)
+    causes = [spec.why_no_images or _why_left_out(name, description, snapshot)]
+    if causes == [None] and options.vision == "auto":
+        causes.append(Cause("vision-no-memory"))
+    plans = [
+        ModelPlan(
+            name=name,
+            spec=spec,
+            options=options,
+            variant=replace(
+                options.variant(spec.context), vision=not (why and spec.has_vision_encoder)
+            ),
+            why_no_images=why,
+        )
+        for why in causes
+    ]
+    same = next((plan for plan in plans if current and plan.variant_id == current.variant_id), None)
+    before = same and current
+    first = same or plans[0]
+    basis = basis_for(first, _inputs(first, snapshot), before, snapshot, memory, timers)
+    goal = _grouping(first, basis, before, snapshot, memory, timers)
+    return [
+        PlanRequest(plan, basis, before, goal)
+        if plan is first
+        else PlanRequest(
+            plan,
+            Basis(
+                inputs=_inputs(plan, snapshot), rebalance=True, max_pipelines=basis.max_pipelines
+            ),
+            grouping=goal,
+        )
+        for plan in plans
+    ]
+
+
+def _why_left_out(name: str, description: Description, snapshot: Snapshot) -> Cause | None:
+    """Why a vision encoder that could run is not loaded, however much memory there is."""
+    if description.options.vision != "auto":
+        return Cause("vision-off") if description.options.vision == "off" else None
+    # A first stage may be fetching it. Otherwise the text must not wait for the hub.
+    current = snapshot.model(name)
+    if current and current.spec.is_known and current.why_no_images is None:
+        return None
+    records = (member.record for member in snapshot.members.values() if member.live)
+    lacks = lacks_vision_encoder(name, description.spec.files_digest, records)
+    return Cause("vision-not-fetched") if lacks else None
+
+
+def _inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
+    assert plan.cost is not None, "only described models are planned"
+    able = able_members(plan.support, snapshot.members)
+    inputs = inputs_of(plan.name, plan.cost, able, plan.options.context)
+    if plan.name in snapshot.choice.names and not plan.encoder:
+        return with_fixed_layers(inputs, snapshot.members)
+    return inputs
+
+
+def _grouping(
+    plan: ModelPlan,
+    basis: Basis,
+    before: ModelPlan | None,
+    snapshot: Snapshot,
+    memory: Memory,
+    timers: Timers,
+) -> GroupingGoal | None:
+    is_latency = plan.options.prefer == "latency"
+    if not is_latency and all(offer.ranks == 1 for offer in basis.inputs.offers):
+        memory.groups.pop(plan.name, None)
+        return None
+    trials = memory.groups.setdefault(plan.name, GroupTrials())
+    goal = trials.goal(basis.inputs, before, snapshot.members, timers.now)
+    timers.is_past(trials.due)
+    return replace(goal, prefers_latency=is_latency)
+
+
+def _with_vision_that_fits(
+    variants: Mapping[str, list[PlanRequest]], pinned: Collection[str]
+) -> dict[str, PlanRequest]:
+    """A model has its vision encoder unless it, or a pinned one, fits only without. A change loads
+    all stages again, so one that serves as text gets it only if it may move anyway."""
+    chosen = {
+        name: next((each for each in requests if each.before), requests[0])
+        for name, requests in variants.items()
+    }
+
+    def missing(request: PlanRequest) -> int:
+        name = request.model.name
+        beside = (each for other, each in chosen.items() if other in pinned and other != name)
+        return sum(not plan.pipelines for plan in plan_beside([*beside, request], Claims()))
+
+    for name in sorted(variants, key=lambda name: name not in pinned):
+        with_it, *without = variants[name]
+        if not without:
+            continue
+        request = chosen[name]
+        is_decided = request.before and request.before.why_no_images == request.model.why_no_images
+        may_gain = request is not with_it and (request.basis.rebalance or not is_decided)
+        if may_gain or not kept_pipelines(request, Claims()):
+            lacking = missing(with_it)
+            chosen[name] = without[0] if lacking and missing(without[0]) < lacking else with_it
+    return chosen

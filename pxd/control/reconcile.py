@@ -1,0 +1,162 @@
+"""Makes the cluster's plan. README.md has the rules; there is no I/O and no clock here."""
+
+import copy
+from collections.abc import Collection, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.pipeline_status import resumes
+from pxd.cluster.plan_acceptance import model_flaw
+from pxd.cluster.plan_memory import Claims, draft_claims, usable_bytes
+from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
+from pxd.control.capacity import Capacity
+from pxd.control.describe import Description, describe
+from pxd.control.divide_kv import divide_kv
+from pxd.control.inputs import chains_before
+from pxd.control.plan_requests import plan_requests
+from pxd.control.residency import Residents, choose_residents
+from pxd.control.rollout import end_unwanted, roll_out
+from pxd.control.snapshot import Decision, Memory, Snapshot, SpecQuery
+from pxd.control.timers import Timers
+from pxd.wire import MAX_REASON
+
+MAX_PLACEMENTS = 64
+
+
+def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
+    """Decide what all nodes are to hold. The same arguments give the same result, and are not
+    changed. This may take seconds for a large cluster."""
+    memory, timers = copy.deepcopy(memory), Timers(memory.since, now)
+    models, pending, queries = _plan(snapshot, memory, timers)
+    # Rule 1. A flaw is a bug, and what is kept of earlier plans must not preserve it.
+    if snapshot.plan and (flawed := {model.name for model in models if model_flaw(model)}):
+        others = tuple(model for model in snapshot.models if model.name not in flawed)
+        memory.placements.clear()
+        without = replace(snapshot, plan=replace(snapshot.plan, models=others))
+        models, pending, queries = _plan(without, memory, timers)
+    models = [_acceptable(model) for model in models]
+    memory.since = timers.since
+    return Decision(_next_plan(snapshot, models, pending), memory, timers.wake_at, queries)
+
+
+def _plan(
+    snapshot: Snapshot, memory: Memory, timers: Timers
+) -> tuple[list[ModelPlan], dict[str, Cause], frozenset[SpecQuery]]:
+    described = {name: describe(name, snapshot) for name in _candidates(snapshot)}
+    undescribed = {name: each.cause for name, each in described.items() if each.cause}
+    capacity = Capacity(plan_requests(described, snapshot, memory, timers), snapshot)
+    residents = choose_residents(snapshot, capacity, undescribed, timers)
+    wanted = _place(residents, capacity, snapshot) | {
+        name: _without_spec(name, described[name])
+        for name in undescribed.keys() & snapshot.choice.names
+    }
+    ordered = [wanted[name] for name in described if name in wanted]
+    models = end_unwanted(ordered, residents.pending.values(), snapshot)
+    owner_waits = residents.owner_waits or any(
+        model.cause and model.cause.code == "unload" and not model.on_demand for model in models
+    )
+    models = roll_out(models, snapshot, timers, owner_waits=owner_waits)
+    _remember(memory, models, described)
+    queries = frozenset(query for each in described.values() for query in each.queries)
+    return _completed(models, snapshot), residents.pending, queries
+
+
+def _candidates(snapshot: Snapshot) -> list[str]:
+    """The models that are pinned, loaded on demand or waited for. Loaded ones keep their order."""
+    on_demand = [model.name for model in snapshot.models if model.on_demand]
+    waiting = sorted(name for name, use in snapshot.uses.items() if use.waiting)
+    names = (*snapshot.choice.names, *on_demand, *waiting)
+    loaded = (model.name for model in snapshot.models if model.all_pipelines)
+    return [name for name in dict.fromkeys((*loaded, *names)) if name in names]
+
+
+def _place(residents: Residents, capacity: Capacity, snapshot: Snapshot) -> dict[str, ModelPlan]:
+    """Plan the residents beside the models that have yet to end."""
+    needs = dict(residents.needs) | dict.fromkeys(residents.stranded, 0)
+    # If there is room, idle models keep the context that caches their last conversation.
+    recent = {
+        name: max(tokens, min(snapshot.use(name).tokens, capacity.context(name)))
+        for name, tokens in needs.items()
+    }
+    plans = capacity.plan(recent, now=True)
+    if not all(plan.pipelines for plan in plans.values()):
+        plans = capacity.plan(needs, now=True)
+    ending = tuple(m.name for m in snapshot.models if m.name not in plans and m.all_pipelines)
+    placed = {}
+    for name, plan in plans.items():
+        if not plan.pipelines and ending and capacity.plan(needs)[name].pipelines:
+            plan = replace(plan, cause=Cause("unload", ending[:MAX_NAMED]))
+        context = capacity.full_context(name) if plan.pipelines else 0
+        on_demand = name not in snapshot.choice.names
+        placed[name] = replace(plan, full_context=context, on_demand=on_demand)
+    return placed
+
+
+def _without_spec(name: str, description: Description) -> ModelPlan:
+    has_failed = description.cause and description.cause.code == "unsupported"
+    state = "failed" if has_failed else "waiting"
+    return replace(
+        ModelPlan(name=name, options=description.options, cause=description.cause), state=state
+    )
+
+
+def _completed(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
+    """Give the memory that is left to the KV caches, and add what only nodes need to know."""
+    records = [member.record for member in snapshot.members.values()]
+    copies = Claims({record.id: record.copy_bytes for record in records})
+    held = {each.name: each.source for record in records for each in record.models if each.source}
+    sources = held | dict(snapshot.choice.sources)
+    return [
+        replace(
+            model,
+            source=sources.get(model.name, ""),
+            resumes=resumes(model, snapshot.model(model.name), snapshot.members),
+        )
+        for model in divide_kv(models, usable_bytes(records) - copies, draft_claims(records))
+    ]
+
+
+def _remember(memory: Memory, models: Sequence[ModelPlan], candidates: Collection[str]) -> None:
+    placed = {m.name: chains_before(m) for m in models if m.on_demand and m.pipelines}
+    earlier = {name: chains for name, chains in memory.placements.items() if name not in placed}
+    memory.placements = dict([*(earlier | placed).items()][-MAX_PLACEMENTS:])
+    memory.full_replans = {n: each for n, each in memory.full_replans.items() if n in candidates}
+    memory.groups = {name: each for name, each in memory.groups.items() if name in candidates}
+
+
+def _acceptable(model: ModelPlan) -> ModelPlan:
+    """Rule 1: a model whose plan the other nodes would refuse fails, and the others go on."""
+    if not (flaw := model_flaw(model)):
+        return model
+    cause = Cause("bad-plan", detail=flaw[:MAX_REASON])
+    return ModelPlan(
+        name=model.name,
+        options=model.options,
+        on_demand=model.on_demand,
+        state="failed",
+        cause=cause,
+    )
+
+
+def _next_plan(
+    snapshot: Snapshot, models: Sequence[ModelPlan], pending: Mapping[str, Cause]
+) -> Plan | None:
+    """None if nodes would do nothing else than under the plan in force."""
+
+    def essence(plan: Plan) -> object:
+        return [_essence(model) for model in plan.models], plan.pending
+
+    before, term = snapshot.plan, snapshot.term
+    version = before.epoch.version + 1 if before and before.epoch.term == term else 1
+    epoch = Epoch(term, snapshot.leader, version)
+    plan = Plan(
+        epoch, tuple(models), {name: pending[name] for name in sorted(pending)[:MAX_PENDING]}
+    )
+    return None if before and essence(plan) == essence(before) else plan
+
+
+def _essence(model: ModelPlan) -> ModelPlan:
+    """Each try to describe a model may fail in other words."""
+    has_failed = model.cause and any(each.problem == "no-answer" for each in model.cause.support)
+    return replace(model, basis=None, resumes=False, cause=None if has_failed else model.cause)

@@ -1,0 +1,88 @@
+"""Defines what `reconcile` gets and what it returns. Times are in seconds, on any one clock."""
+
+import math
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
+
+import msgspec
+
+from pxd.cluster.demand import ModelUse
+from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_spec import Digest, ModelSpec
+from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plans import ModelPlan, Plan
+from pxd.cluster.records import ModelChoice
+from pxd.control.group_trials import GroupTrials
+from pxd.control.inputs import Key
+from pxd.planning.model import Chain
+from pxd.wire import ModelOptions, Name
+
+
+class SpecQuery(msgspec.Struct, frozen=True):
+    """Asks a node with that `software` to describe a model."""
+
+    model: Name
+    software: Name
+    options: ModelOptions
+    files_digest: Digest
+    """The files that the name means; empty for any."""
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster as its leader sees it."""
+
+    leader: str
+    term: int
+    members: Members
+    plan: Plan | None = None
+    """The plan in force, which may be another leader's."""
+    choice: ModelChoice
+    settings: SettingsTable = SettingsTable()
+    uses: Mapping[str, ModelUse] = {}
+    revisions: Mapping[str, str] = {}
+    """The digest of the files that each name means, where that is settled."""
+    specs: Mapping[SpecQuery, ModelSpec] = {}
+    """The answers so far to `Decision.queries`."""
+
+    @property
+    def models(self) -> tuple[ModelPlan, ...]:
+        """Those of the plan in force."""
+        return self.plan.models if self.plan else ()
+
+    def model(self, name: str) -> ModelPlan | None:
+        return self.plan.model(name) if self.plan else None
+
+    def use(self, name: str) -> ModelUse:
+        return self.uses.get(name, ModelUse())
+
+
+class FullReplan(msgspec.Struct, frozen=True):
+    """The nodes and the other models for which a model was last planned from scratch."""
+
+    key: Key
+    others: frozenset[str]
+    again: float
+    """When to look for a second pipeline."""
+
+
+@dataclass
+class Memory:
+    """What the leader keeps between two calls. A new leader starts without any, and loses nothing
+    but time."""
+
+    since: dict[Hashable, float] = field(default_factory=dict)
+    """See `Timers`."""
+    placements: dict[str, tuple[Chain, ...]] = field(default_factory=dict)
+    """Where models on demand were last. Those nodes have the files for the next load."""
+    full_replans: dict[str, FullReplan] = field(default_factory=dict)
+    groups: dict[str, GroupTrials] = field(default_factory=dict)
+
+
+class Decision(msgspec.Struct, frozen=True):
+    plan: Plan | None
+    """The plan to publish; None if the one in force stays."""
+    memory: Memory
+    wake_at: float = math.inf
+    """When to reconcile again if nothing changes."""
+    queries: frozenset[SpecQuery] = frozenset()
+    """The descriptions to get, or to keep. All others may be forgotten."""

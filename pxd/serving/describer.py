@@ -1,0 +1,162 @@
+"""Gets the leader the descriptions of models that `reconcile` asks for, while it goes on planning.
+
+That takes an executor, for which the KV caches may have to lend memory by a new plan.
+"""
+
+from collections.abc import Collection
+
+import msgspec
+import trio
+
+from pxd.cluster.causes import Support
+from pxd.cluster.model_spec import ModelSpec
+from pxd.control.inputs import nodes_by_software
+from pxd.control.snapshot import SpecQuery
+from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.ready_executors import DESCRIBE_TIMEOUT_S
+from pxd.models.errors import ModelError
+from pxd.p2p.network import CallFailed, Method, Network, NetworkError
+from pxd.serving.cluster import Cluster
+from pxd.serving.models.source import ModelSource
+from pxd.wire import MAX_REASON
+
+GOSSIP_S = 10.0
+"""How long a node that is asked waits to hear of the model from the others' records."""
+ASK_TIMEOUT_S = 2 * DESCRIBE_TIMEOUT_S + GOSSIP_S
+"""A node may describe the model with two executors."""
+RETRY_S = 30.0
+MAX_ASKED = 3
+"""How many nodes try in turn. Each may have to fetch files for that."""
+
+
+class _Describe(msgspec.Struct, frozen=True):
+    query: SpecQuery
+    is_held: bool
+    """Whether the asker knows of a node that offers the model's files."""
+
+
+DESCRIBE: Method[_Describe, ModelSpec] = Method("model.describe", _Describe, ModelSpec, limit=4096)
+
+
+class Describer:
+    """Answers the leader's queries and, on the leader, asks them. `specs` are the answers."""
+
+    def __init__(self, network: Network, cluster: Cluster, models: ModelSource) -> None:
+        self._network, self._cluster, self._models = network, cluster, models
+        self.specs: dict[SpecQuery, ModelSpec] = {}
+        self._asking: dict[SpecQuery, trio.CancelScope] = {}
+        network.serve(DESCRIBE, self._serve)
+
+    async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._asking.clear()
+
+    def keep_asking(self, queries: Collection[SpecQuery]) -> None:
+        """Get answers to these, and forget all others."""
+        self.specs = {query: spec for query, spec in self.specs.items() if query in queries}
+        for query in self._asking.keys() - {*queries}:
+            self._asking.pop(query).cancel()
+        settled = {query for query, spec in self.specs.items() if _is_final(spec)}
+        for query in {*queries} - self._asking.keys() - settled:
+            self._asking[query] = trio.CancelScope()
+            self._nursery.start_soon(self._ask, query, self._asking[query])
+
+    async def _ask(self, query: SpecQuery, scope: trio.CancelScope) -> None:
+        """Ask until a node has described or refused the model. Try again after `RETRY_S`, or as
+        soon as other nodes could answer or have the files."""
+
+        def circumstances() -> object:
+            return self._nodes_with(query.software), self._models.holders(query.model)
+
+        with scope:
+            while True:
+                before, spec = circumstances(), await self._ask_any(query)
+                await trio.lowlevel.checkpoint_if_cancelled()
+                self.specs[query] = spec
+                self._cluster.changed.notify()
+                if _is_final(spec):
+                    return
+                with trio.move_on_after(RETRY_S):
+                    while circumstances() == before:
+                        await self._cluster.changed.event.wait()
+
+    def _nodes_with(self, software: str) -> list[str]:
+        """This node first."""
+        members, me = self._cluster.members, self._cluster.me
+        nodes = (record.id for record in nodes_by_software(members).get(software, []))
+        return sorted((id for id in nodes if members[id].state == "alive"), key=lambda id: id != me)
+
+    async def _ask_any(self, query: SpecQuery) -> ModelSpec:
+        problems = []
+        for node in self._nodes_with(query.software)[:MAX_ASKED]:
+            try:
+                spec = await self._ask_node(node, query)
+            except (NetworkError, ModelError, ExecutorDied, OSError) as error:
+                problems.append(str(error))
+                continue
+            is_sound = spec.cost.is_consistent or not spec.is_known
+            if is_sound and [each.software for each in spec.support] == [query.software]:
+                return spec
+            problems.append(f"the description from {self._cluster.name_of(node)} makes no sense")
+        problem = next(iter(problems), "no node that could describe it responds")[:MAX_REASON]
+        return ModelSpec(support=(Support(query.software, "no-answer", problem),))
+
+    async def _ask_node(self, node: str, query: SpecQuery) -> ModelSpec:
+        if node == self._cluster.me:
+            return await self._describe(query)
+        request, failure = _Describe(query, self._is_held(query.model)), NetworkError("it is gone")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._wait_gone, node, nursery.cancel_scope)
+            try:
+                return await self._network.call(node, DESCRIBE, request, timeout=ASK_TIMEOUT_S)
+            except NetworkError as error:
+                failure = error
+            finally:
+                nursery.cancel_scope.cancel()
+        raise failure
+
+    async def _wait_gone(self, node: str, scope: trio.CancelScope) -> None:
+        """A frozen node would hold up the model until the call times out."""
+        while (member := self._cluster.members.get(node)) and member.live:
+            await self._cluster.changed.event.wait()
+        scope.cancel()
+
+    def _is_held(self, name: str) -> bool:
+        return any(member.record.offers(name) for member in self._cluster.members.values())
+
+    async def _serve(self, _peer: str, request: _Describe) -> ModelSpec:
+        name, cluster = request.query.model, self._cluster
+
+        def is_wanted() -> bool:
+            return name in cluster.choice.names or cluster.is_on_demand(name)
+
+        with trio.move_on_after(GOSSIP_S):
+            while not is_wanted() or (request.is_held and not self._is_held(name)):
+                await cluster.changed.event.wait()
+        if not is_wanted():
+            raise CallFailed("unknown-model", "it has not heard that the model is to be served")
+        try:
+            return await self._describe(request.query)
+        except (ModelError, ExecutorDied, OSError) as error:
+            raise CallFailed("not-described", str(error)) from error
+
+    async def _describe(self, query: SpecQuery) -> ModelSpec:
+        """With this node's executor. Raises what `ModelSource.spec` raises, but no refusal."""
+        try:
+            spec = await self._models.spec(query.model, query.options)
+        except ExecutorError as error:
+            return ModelSpec(support=(Support(query.software, "refused", str(error)[:MAX_REASON]),))
+        if query.files_digest not in ("", spec.files_digest):
+            raise ModelError("the files that were last pulled or chosen are not to be had")
+        support = Support(query.software)
+        if spec.has_vision_encoder and spec.why_no_images:
+            support = Support(query.software, "text-only", spec.why_no_images.detail)
+        return msgspec.structs.replace(spec, support=(support,))
+
+
+def _is_final(spec: ModelSpec) -> bool:
+    return spec.support[0].problem != "no-answer"

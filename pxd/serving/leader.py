@@ -1,0 +1,133 @@
+"""Runs `reconcile` while this node leads the cluster, and publishes its plans."""
+
+import logging
+import math
+
+import trio
+
+from pxd.cluster.plans import ModelPlan, Plan
+from pxd.control.inputs import taking_part
+from pxd.control.reconcile import reconcile
+from pxd.control.snapshot import Memory, Snapshot
+from pxd.p2p.network import Network
+from pxd.serving.cluster import Cluster
+from pxd.serving.describer import Describer
+from pxd.serving.models.replaced_files import revisions
+from pxd.serving.models.source import ModelSource
+from pxd.serving.plan_sync import PlanSync
+from pxd.units import layer_range
+from pxd.views.causes import explain
+
+log = logging.getLogger("pxd.serving.planner")
+
+POLL_S = 0.1
+"""How often to check whether a burst of changes is over."""
+QUIET_S, MAX_BURST_S = 1.0, 4.0
+"""A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
+INTERRUPTED_S = 0.3
+"""The same if a model is interrupted: other nodes may have died of the same cause."""
+
+
+class Leader:
+    """The loop around `pxd.control`. Every node has one, which rests while another node leads."""
+
+    def __init__(
+        self, network: Network, cluster: Cluster, models: ModelSource, sync: PlanSync
+    ) -> None:
+        self._cluster, self._sync = cluster, sync
+        self._describer = Describer(network, cluster, models)
+        self._memory = Memory()
+        self._planned_for: tuple[object, object] = None, None
+        """The `_view` and the `_demand` of the last decision."""
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._describer.run)
+            while True:
+                changed, wake_at = self._cluster.changed.event, math.inf
+                if self._cluster.leads:
+                    wake_at = await self._reconcile()
+                else:
+                    self._memory = Memory()
+                    self._describer.keep_asking(())
+                with trio.move_on_at(wake_at):
+                    await changed.wait()
+                await self._settle(wake_at)
+
+    async def _reconcile(self) -> float:
+        """Returns when to do it again if nothing changes."""
+        cluster, now = self._cluster, trio.current_time()
+        self._planned_for = self._view(), self._demand()
+        snapshot = Snapshot(
+            leader=cluster.me,
+            term=cluster.leads,
+            members=dict(cluster.members),
+            plan=cluster.plan,
+            choice=cluster.choice,
+            settings=cluster.model_settings,
+            uses=cluster.model_uses(),
+            revisions=revisions(cluster.members),
+            specs=dict(self._describer.specs),
+        )
+        decision = await trio.to_thread.run_sync(reconcile, snapshot, self._memory, now)
+        if (cluster.leads, cluster.plan) != (snapshot.term, snapshot.plan):
+            return now
+        self._memory = decision.memory
+        self._describer.keep_asking(decision.queries)
+        if decision.plan is not None:
+            self._log(snapshot.plan, decision.plan)
+            await self._sync.publish(decision.plan)
+        return decision.wake_at
+
+    async def _settle(self, wake_at: float) -> None:
+        """Wait for the end of a burst of changes. Nodes often come and go together, and a plan that
+        is replaced before anything is loaded helps nobody. Without such changes, requests do not
+        wait."""
+        cluster, view, quiet_since = self._cluster, self._view(), trio.current_time()
+        latest = quiet_since + MAX_BURST_S
+        while cluster.leads:
+            now, before, view = trio.current_time(), view, self._view()
+            if view != before:
+                quiet_since = now
+            if any(status.state == "interrupted" for status in cluster.statuses().values()):
+                latest = min(latest, now + INTERRUPTED_S)
+            if now >= min(quiet_since + QUIET_S, latest):
+                return
+            await trio.sleep(POLL_S)
+            old_view, old_demand = self._planned_for
+            is_due = self._demand() != old_demand or trio.current_time() >= wake_at
+            if is_due and self._view() == old_view:
+                return
+
+    def _view(self) -> object:
+        """The inputs whose change may move layers, except for measurements."""
+        return self._cluster.choice, taking_part(self._cluster.members)
+
+    def _demand(self) -> object:
+        """The inputs that requests may be waiting for."""
+        cluster, pinned = self._cluster, self._cluster.choice.names
+        uses = {n: use for n, use in cluster.model_uses().items() if use.waiting or n not in pinned}
+        states = {name: status.state for name, status in cluster.statuses().items()}
+        epochs = "stopping" in states.values() and [each.plan for each in cluster.live_records()]
+        return uses, states, epochs, [*self._describer.specs]
+
+    def _log(self, before: Plan | None, plan: Plan) -> None:
+        members = self._cluster.members
+        for model in plan.models:
+            old = before.model(model.name) if before else None
+            if old is None or (old.cause, _placement(old)) != (model.cause, _placement(model)):
+                level = logging.ERROR if model.state == "failed" else logging.INFO
+                if text := explain(model.cause, model.name, members) or _placement(model):
+                    log.log(level, "planning %s: %s", model.name, text)
+        for name, cause in plan.pending.items():
+            if before is None or before.pending.get(name) != cause:
+                log.info("%s is not loaded: %s", name, explain(cause, name, members))
+
+
+def _placement(model: ModelPlan) -> str:
+    return " | ".join(
+        " -> ".join(
+            f"{stage.holder} {layer_range(stage.start, stage.end)}" for stage in pipeline.stages
+        )
+        for pipeline in model.pipelines
+    )

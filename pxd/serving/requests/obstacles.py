@@ -1,0 +1,101 @@
+"""Says what keeps a request from running, and for how long it is worth waiting.
+
+The same goes for a request that has just come and for one that was running.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import trio
+
+from pxd.cluster.drained_nodes import is_stopped_by_drain
+from pxd.cluster.model_status import ModelStatus
+from pxd.serving.cluster import Cluster
+from pxd.serving.context import context_limits
+from pxd.serving.requests.generation import CannotLoad, NotReady, RequestError
+from pxd.views.causes import explain
+
+OUTAGE_S = 120.0
+"""How long requests wait for a model that has stopped serving. Loading does not count."""
+
+
+class Obstacle(NamedTuple):
+    """`text` is for people. At `until`, on trio's clock, the request fails with `error`."""
+
+    text: str
+    error: RequestError
+    until: float = math.inf
+    is_turn: bool = False
+    """Whether other requests have to end first, which may take any time."""
+    may_pass: bool = False
+    """Whether a client that has set its own time limit waits beyond `until`."""
+
+
+@dataclass
+class _Outage:
+    """A timer that runs while a model that has served is neither serving nor on its way."""
+
+    left: float = OUTAGE_S
+    ends: float = math.inf
+
+    def update(self, now: float, *, runs: bool) -> None:
+        self.left = min(self.left, self.ends - now)
+        self.ends = min(self.ends, now + self.left) if runs else math.inf
+
+
+class Obstacles:
+    """The owner calls `on_change` whenever the plan or a record has changed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._outages: dict[str, _Outage] = {}
+
+    def on_change(self) -> None:
+        outages, now = {}, trio.current_time()
+        for name, status in self._cluster.statuses().items():
+            if status.state == "serving":
+                outages[name] = _Outage()
+            elif status.state == "interrupted" or (name in self._outages and not status.ready):
+                outages[name] = self._outages.get(name) or _Outage()
+                outages[name].update(now, runs=not status.is_coming)
+        self._outages = outages
+
+    def of(self, name: str, tokens: int, *, has_begun: bool) -> Obstacle | None:
+        """None if a pipeline can take so many `tokens`, or if they are too many anyway. A prompt
+        that `has_begun` may still use a model that is stopping."""
+        cluster = self._cluster
+        model, status = cluster.planned(name), cluster.status(name)
+        if model and status.ready and (status.state == "serving" or has_begun):
+            limits = context_limits(model, cluster.members)
+            if not limits.available < tokens <= limits.advertised:
+                return None
+            return _waiting(f"{name} is getting the memory for {tokens:,} tokens", is_turn=True)
+        if status.state == "stopping":
+            return _waiting(f"{name} waits for its next turn", is_turn=True)
+        why = explain(status.cause, name, cluster.members)
+        if status.is_coming:
+            is_turn = status.cause is not None and status.cause.code in ("turn", "unload")
+            return _waiting(f"{name} is being loaded: {why}", is_turn=is_turn)
+        if model is None:
+            refusal = CannotLoad(f"{name} cannot be loaded: {why}")
+            return Obstacle(str(refusal), refusal, self._outage_ends(name, status))
+        error = NotReady(f"model {name} is not ready: {why}", retry_after=10)
+        if is_stopped_by_drain(model, cluster.members):
+            return Obstacle(str(error), error, -math.inf)
+        # The leader gives up on a model on demand in a moment, unless a node has just gone.
+        ends = self._outage_ends(name, status)
+        ends = math.inf if model.on_demand and ends == -math.inf else ends
+        return Obstacle(str(error), error, ends, may_pass=status.state != "failed")
+
+    def _outage_ends(self, name: str, status: ModelStatus) -> float:
+        if status.cause and status.cause.code == "crowded" and not status.cause.shortage:
+            return -math.inf  # Rule 3: it does not fit beside the pinned models.
+        outage = self._outages.get(name)
+        if outage is None:
+            return math.inf if status.state == "interrupted" else -math.inf
+        return outage.ends
+
+
+def _waiting(text: str, *, is_turn: bool) -> Obstacle:
+    return Obstacle(text, NotReady(text), is_turn=is_turn)

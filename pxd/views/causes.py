@@ -1,0 +1,141 @@
+"""Puts into words why a model does not serve, or takes no images."""
+
+from collections.abc import Iterable
+from typing import assert_never
+
+from pxd.cluster.causes import Cause, StageStatus, Support
+from pxd.cluster.pipeline_status import Members
+from pxd.control.inputs import nodes_by_software, present_nodes
+from pxd.units import layer_range
+
+NO_ENCODER = "it has no vision encoder"
+NO_EXECUTOR = (
+    "no machine offers memory to models now; bring back one that is offline, add one with "
+    "`pxd invite`, or start this one without `--memory 0`"
+)
+
+
+def explain(cause: Cause | None, model: str, members: Members) -> str:
+    """A clause in which "it" is the `model`; empty without a cause."""
+    if cause is None:
+        return ""
+    others = ", ".join(cause.models)
+    match cause.code:
+        case "planning":
+            return "it is about to be loaded"
+        case "describing":
+            return "its files are being checked"
+        case "turn":
+            return f"it waits for its turn after {others}"
+        case "unload":
+            return f"it waits for the memory of {others}, which has to end first"
+        case "replaced":
+            return f"it is unloaded once {others} is loaded"
+        case "stages":
+            return " | ".join(map(explain_stages, cause.pipelines))
+        case "no-executor":
+            return "; ".join(_left_out(model, members)) or NO_EXECUTOR
+        case "no-memory":
+            return _shortage(cause, model, members)
+        case "crowded":
+            one = cause.models[0] if len(cause.models) == 1 else "NAME"
+            pinned = f", which {'is' if len(cause.models) == 1 else 'are'} pinned"
+            why = f": {_shortage(cause, model, members)}" if cause.shortage else pinned
+            return (
+                f"there is no room for it beside {others}{why}. Add a machine, or make room "
+                f"with `pxd models stop {one}`"
+            )
+        case "unsupported":
+            reasons = {_problem(each) for each in cause.support}
+            several = "; ".join(unsupported(cause.support, members)) if len(reasons) > 1 else ""
+            return several or "; ".join(sorted(reasons))
+        case "bad-plan":
+            return f"its plan is wrong, which is a bug in pxd: {cause.detail}"
+        case "text-model":
+            return NO_ENCODER
+        case "gguf":
+            return (
+                "pxd loads no vision encoder (mmproj) for a GGUF file or a model of Ollama; if its "
+                "original on Hugging Face supports images, use that or an MLX copy of it"
+            )
+        case "vision-off":
+            undo = f"`pxd models unset {model} vision` undoes that"
+            return f"its vision encoder is switched off; {undo}"
+        case "vision-no-memory":
+            return (
+                "its vision encoder is left out to make room for its layers; add a machine, or put "
+                f"images first with `pxd models set {model} --vision`"
+            )
+        case "vision-not-fetched":
+            return (
+                "no online machine has the weights of its vision encoder; "
+                f"`pxd models add {model}` fetches them"
+            )
+        case "vision-refused":
+            return cause.detail
+        case _:
+            assert_never(cause.code)
+
+
+def explain_stages(stages: Iterable[StageStatus]) -> str:
+    """Say what keeps these stages of a pipeline from being ready."""
+    return "; ".join(map(_stage, stages))
+
+
+def unsupported(support: Iterable[Support], members: Members) -> list[str]:
+    """Say which present nodes cannot run a model, and why."""
+    present = nodes_by_software(members)
+    return [
+        f"{', '.join(node.name for node in present[each.software])} cannot run it: {_problem(each)}"
+        for each in support
+        if not each.runs and each.software in present
+    ]
+
+
+def _problem(support: Support) -> str:
+    if support.problem == "other-cuts" and not support.detail:
+        return "its executor cannot cut the model where those of the other nodes do"
+    return support.detail or "its executor refuses the model"
+
+
+def _stage(stage: StageStatus) -> str:
+    name = stage.machine
+    layers = f"layer{'s' * (stage.end - stage.start > 1)} {layer_range(stage.start, stage.end)}"
+    match stage.state:
+        case "dead":
+            return f"{name or 'one of its machines'} is offline"
+        case "left":
+            return f"{name} was stopped"
+        case "drained":
+            return f"{name} was drained with `--force`"
+        case "planned":
+            return f"{name} has not begun to load {layers} yet"
+        case "loading":
+            step = f" ({stage.detail})" if stage.detail else ""
+            return f"{name} is loading {layers}{step}, {stage.progress:.0%} done"
+        case "testing":
+            return f"the pipeline that begins at {name} is being tested"
+        case "failed" if stage.self_test:
+            return f"the pipeline that begins at {name} {stage.detail}"
+        case _:
+            return f"{name}, {layers}: {stage.detail}"
+
+
+def _shortage(cause: Cause, model: str, members: Members) -> str:
+    shortage = cause.shortage.reason if cause.shortage else ""
+    return "; ".join(filter(None, (shortage, cause.detail, *_left_out(model, members))))
+
+
+def _left_out(model: str, members: Members) -> list[str]:
+    """Say which online nodes take no part in a model's plan, and why."""
+    quarantined = [
+        f"{record.name} is left out: {each.reason}"
+        for record in present_nodes(members)
+        for each in record.quarantined
+        if each.model == model
+    ]
+    return quarantined + [
+        f"{member.record.name} is drained, which `pxd resume {member.record.name}` undoes"
+        for _, member in sorted(members.items())
+        if member.record.drained and member.live
+    ]

@@ -1,0 +1,371 @@
+"""Runs `reconcile` through random histories of requests, commands, joins and deaths, and checks the
+rules of pxd/control/README.md at every step. There is no trio here, and no waiting.
+
+`python -m tests.control.histories 3000` runs so many; a second number is the first seed.
+"""
+
+import math
+import random
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.cluster.causes import Support
+from pxd.cluster.demand import DemandTracker
+from pxd.cluster.member_list import Member
+from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
+from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
+from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.plan_memory import overcommitted, planned_context, planned_tokens
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
+from pxd.control.reconcile import reconcile
+from pxd.control.snapshot import Memory, Snapshot, SpecQuery
+
+GIB = 1 << 30
+LAYERS, CONTEXT = 4, 16384
+SIZES = {"tiny": 0.4, "red": 2.0, "green": 3.0, "blue": 5.0, "broken": 1.0}
+"""GiB of weights. The stages of `broken` fail to load."""
+KV_GIB, SPARE_GIB = 1.0, 0.3
+"""What a model's whole context takes, and more than all else that a stage needs."""
+LOAD_S, MAX_RUN_S, KEEP_ALIVE_S = 2.0, 12.0, 60.0
+MAX_WAIT_S, MAX_OWNER_WAIT_S = 150.0, 12.0
+EVENTS = 10
+
+
+@dataclass(eq=False)
+class Request:
+    model: str
+    tokens: int
+    seconds: float
+    since: float
+    """When it began to wait, or to run on `pipeline`."""
+    pipeline: str = ""
+
+
+def _spec(query: SpecQuery) -> ModelSpec:
+    cost = replace(
+        NO_LAYERS,
+        layer_bytes=(int(SIZES[query.model] * GIB / LAYERS),) * LAYERS,
+        kv_bytes_per_token=(int(KV_GIB * GIB / CONTEXT / LAYERS),) * LAYERS,
+        splits=tuple(range(1, LAYERS)),
+        hidden_size=64,
+        context=CONTEXT,
+    )
+    files, support = query.files_digest, (Support(query.software),)
+    return ModelSpec(
+        fingerprint=files, files_digest=files, context=CONTEXT, cost=cost, support=support
+    )
+
+
+class History:
+    """The leader is an endpoint at which all requests arrive. The other nodes do what plans say."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng, self.now, self.term = random.Random(seed), 0.0, 1
+        self.members = {"leader": Member(NodeRecord(id="leader", name="leader"), "alive", 0, 0)}
+        self.plan: Plan | None = None
+        self.memory, self.wake_at = Memory(), math.inf
+        self.choice, self.settings = ModelChoice(0, "", ()), SettingsTable()
+        self.revisions = dict.fromkeys(SIZES, "first")
+        self.specs: dict[SpecQuery, ModelSpec] = {}
+        self.requests: list[Request] = []
+        self.demands: dict[str, ModelDemand] = {}
+        self.tracker = DemandTracker()
+        self.loading: dict[object, float] = {}
+        self.disturbed_at = -math.inf
+        """When a machine last went, or a command last changed what is wanted."""
+        self.log: list[str] = []
+        for _ in range(self.rng.randint(1, 3)):
+            self.join()
+
+    def run(self) -> None:
+        events = [self.ask] * 6 + [self.join, self.pin, self.pin, self.unpin, self.die]
+        events += [self.drain, self.speed_up, self.set_context, self.pull, self.elect]
+        for _ in range(EVENTS):
+            event = self.rng.choice(events)
+            self.log.append(f"{self.now:.1f} {event.__name__} {event()}")
+            self.pass_time(self.rng.choice((0.1, 1.0, 3.0, 10.0, 40.0)))
+        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S + 700)
+        plan = self.plan
+        self.pass_time(2000)
+        assert self.plan is plan, "it does not come to rest"
+        assert not self.requests
+        assert not any(model.on_demand for model in self.models), "an idle model stays"
+        if self.fit_together(self.choice.names):
+            for name in {*self.choice.names} - {"broken"}:
+                assert self.status(name).state == "serving", f"{name} is pinned and does not serve"
+
+    # Events
+
+    def ask(self) -> object:
+        name, tokens = self.rng.choice([*SIZES]), self.rng.choice((1024, 1024, 4096, CONTEXT))
+        self.requests.append(Request(name, tokens, self.rng.uniform(1, MAX_RUN_S), self.now))
+        return name, tokens
+
+    def join(self) -> object:
+        absent = [name for name in "abc" if name not in self.machines]
+        if not absent:
+            return None
+        name, gib = self.rng.choice(absent), self.rng.choice((2, 3, 4, 6, 9, 16))
+        device = Device(tflops=self.rng.choice((1, 4)), bandwidth=50, offer=gib * GIB)
+        limit = self.rng.choice((None, None, None, 2))
+        record = NodeRecord(id=name, name=name, devices=(device,), max_layers=limit)
+        self.members[name] = Member(record, "alive", self.now, 0)
+        return name, gib, limit
+
+    def die(self) -> object:
+        if name := self.disturb(self.machines):
+            self.members[name] = replace(self.members[name], state="dead")
+        return name
+
+    def drain(self) -> object:
+        if name := self.disturb(self.machines):
+            self.update(name, drained=not self.members[name].record.drained)
+        return name
+
+    def speed_up(self) -> object:
+        for name in self.machines[:1]:
+            [device] = self.members[name].record.devices
+            faster = replace(device, tflops=device.tflops * 5, bandwidth=device.bandwidth * 5)
+            self.update(name, devices=(faster,))
+        return self.machines[:1]
+
+    def pin(self) -> object:
+        name, before = self.disturb([*SIZES]), self.choice.names
+        others = tuple(each for each in before if each != name)
+        only = self.rng.random() < 0.5
+        names, outgoing = ((name,), others) if only else ((*others, name), ())
+        self.choice = ModelChoice(self.choice.stamp + 1, "leader", names, outgoing)
+        return names
+
+    def unpin(self) -> object:
+        name = self.disturb([*self.choice.names])
+        self.choice = replace(self.choice, names=tuple(n for n in self.choice.names if n != name))
+        return name
+
+    def set_context(self) -> object:
+        name, context = self.disturb([*SIZES]), self.rng.choice((None, 2048, CONTEXT))
+        self.settings = self.settings.changed(self.now, name, {"context": context}, {})
+        return name, context
+
+    def pull(self) -> object:
+        name = self.disturb([*SIZES])
+        self.revisions[name] = f"{self.now}"
+        return name
+
+    def elect(self) -> object:
+        self.term, self.memory, self.specs = self.term + 1, Memory(), {}
+        self.disturbed_at = self.now
+        return self.term
+
+    def disturb(self, names: list[str]) -> str:
+        self.disturbed_at = self.now
+        return self.rng.choice(names) if names else ""
+
+    # The cluster
+
+    @property
+    def machines(self) -> list[str]:
+        return [name for name, each in self.members.items() if each.live and each.record.devices]
+
+    @property
+    def models(self) -> tuple[ModelPlan, ...]:
+        return self.plan.models if self.plan else ()
+
+    def update(self, name: str, **changes: object) -> None:
+        member = self.members[name]
+        self.members[name] = replace(member, record=replace(member.record, **changes))
+
+    def status(self, name: str) -> ModelStatus:
+        model = self.plan and self.plan.model(name)
+        return model_status(model, self.members) if model else unplanned_status(name, self.plan)
+
+    def pass_time(self, seconds: float) -> None:
+        end = self.now + seconds
+        while self.now < end:
+            for _ in range(20):
+                if not self.step():
+                    break
+            else:
+                raise AssertionError("plans flap")
+            loaded = (began + LOAD_S for began in self.loading.values())
+            done = (each.since + each.seconds for each in self.requests if each.pipeline)
+            self.now = min(time for time in (end, self.wake_at, *loaded, *done) if time > self.now)
+
+    def step(self) -> bool:
+        """Whether the leader has decided something new."""
+        self.follow_plan()
+        self.run_requests()
+        self.publish_demands()
+        snapshot = Snapshot(
+            leader="leader",
+            term=self.term,
+            members=dict(self.members),
+            plan=self.plan,
+            choice=self.choice,
+            settings=self.settings,
+            uses=self.tracker.observe([self.members["leader"].record], self.now),
+            revisions=dict(self.revisions),
+            specs=self.specs,
+        )
+        decision = reconcile(snapshot, self.memory, self.now)
+        self.memory, self.wake_at = decision.memory, decision.wake_at
+        if decision.plan:
+            self.log.append(f"{self.now:.1f}    {_summary(decision.plan)}")
+            self.check(snapshot, decision.plan)
+            self.plan = decision.plan
+        asked, self.specs = self.specs, {query: _spec(query) for query in decision.queries}
+        return bool(decision.plan or self.specs.keys() - asked.keys())
+
+    def follow_plan(self) -> None:
+        reports: dict[str, list[StageReport]] = {name: [] for name in self.machines}
+        before, self.loading = self.loading, {}
+        for model in self.models:
+            for line in (*model.all_pipelines, *spare_stages(model)):
+                for stage in (each for each in line.stages if each.node in reports):
+                    key = model.name, model.variant_id, stage.node, stage.start, stage.end
+                    self.loading[key] = before.get(key, self.now)
+                    end = "failed" if model.name == "broken" else "ready"
+                    report = StageReport(
+                        model=model.name,
+                        pipeline=line.id,
+                        start=stage.start,
+                        end=stage.end,
+                        state=end if self.now >= self.loading[key] + LOAD_S else "loading",
+                        requests=sum(each.pipeline == line.id for each in self.requests),
+                    )
+                    reports[stage.node].append(report)
+        for name in ("leader", *reports):
+            self.update(
+                name, stages=tuple(reports.get(name, ())), plan=self.plan and self.plan.epoch
+            )
+
+    def run_requests(self) -> None:
+        for request in list(self.requests):
+            status, model = self.status(request.model), self.plan and self.plan.model(request.model)
+            able = [line.id for line in self.able(model, status, request.tokens)] if model else []
+            if request.pipeline and request.pipeline not in able:
+                is_calm = self.now > self.disturbed_at + MAX_WAIT_S
+                is_guest = request.model not in self.choice.names and self.choice.names
+                assert not is_calm or is_guest, f"a request to {request.model} was cut"
+                request.pipeline, request.since = "", self.now
+            if request.pipeline:
+                if self.now >= request.since + request.seconds:
+                    self.requests.remove(request)
+            elif status.state == "serving" and able:
+                request.pipeline, request.since = able[0], self.now
+            elif self.is_refused(request, model, status):
+                self.requests.remove(request)
+            else:
+                self.check_wait(request)
+
+    def able(self, model: ModelPlan, status: ModelStatus, tokens: int) -> Iterator[PipelinePlan]:
+        for line in model.all_pipelines:
+            holds = min(model.max_context, *(size for _, size in planned_tokens(model, line)))
+            if line.id in status.ready and tokens <= holds:
+                yield line
+
+    def is_refused(self, request: Request, model: ModelPlan | None, status: ModelStatus) -> bool:
+        if model and status.state == "serving":
+            longest = min(max(model.full_context, planned_context(model)), model.max_context)
+            return request.tokens > longest
+        is_refused = status.state == "no_memory" and self.now > self.disturbed_at
+        if is_refused:
+            names = request.model, *self.choice.names
+            assert not self.fit_together(names), f"{request.model} is refused, though it fits"
+        return is_refused or (status.state == "failed" and (model is None or not model.on_demand))
+
+    def publish_demands(self) -> None:
+        for name in {*self.demands, *(each.model for each in self.requests)}:
+            requests = [each for each in self.requests if each.model == name]
+            old = self.demands.get(name, ModelDemand(name, 0))
+            self.demands[name] = ModelDemand(
+                name,
+                0,
+                waiting=any(not each.pipeline for each in requests),
+                running=any(each.pipeline for each in requests),
+                tokens=max((each.tokens for each in requests), default=old.tokens),
+                keep_alive=KEEP_ALIVE_S,
+            )
+        self.update("leader", demands=tuple(self.demands[name] for name in sorted(self.demands)))
+
+    # The rules
+
+    def fit_together(self, names: tuple[str, ...], *, requests: bool = False) -> bool:
+        """True only if one machine alone surely holds these models, with the context that they are
+        set to, or that their `requests` need."""
+        total = 0.0
+        for name in {*names}:
+            asked = (each.tokens for each in self.requests if requests and each.model == name)
+            tokens = max([1024, self.settings.of(name).context or 0, *asked])
+            total += SIZES[name] + KV_GIB * tokens / CONTEXT + SPARE_GIB
+        records = (self.members[name].record for name in self.machines)
+        return any(not r.drained and not r.max_layers and total * GIB <= r.memory for r in records)
+
+    def check_wait(self, request: Request) -> None:
+        waited = self.now - max(request.since, self.disturbed_at)
+        assert waited <= MAX_WAIT_S, f"rule 4: a request to {request.model} gets no turn"
+        if self.choice.names == (request.model,):
+            assert waited <= MAX_OWNER_WAIT_S, f"rule 3: {request.model} waits for a guest"
+
+    def check(self, before: Snapshot, plan: Plan) -> None:
+        assert flaw(plan) == "", "rule 1"
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(plan), type=Plan) == plan, "rule 1"
+        assert not any(overcommitted(plan, self.members[name].record) for name in self.machines)
+        for model in plan.models:
+            assert model.state != "failed", model.cause
+            if model.pipelines:
+                assert model.spec.files_digest == self.revisions[model.name], "rule 2"
+        for old in before.models:
+            if old.pipelines and self.now > self.disturbed_at:
+                self.check_change(before, old, plan.model(old.name))
+
+    def check_change(self, before: Snapshot, old: ModelPlan, new: ModelPlan | None) -> None:
+        name, use, status = old.name, before.use(old.name), model_status(old, before.members)
+        if new and new.on_demand:
+            assert len(new.pipelines) <= len(old.pipelines), f"rule 6: {name} has no queue"
+        if new is None or new.state == "stopped":
+            is_wanted = use.busy or self.now < use.used_at + KEEP_ALIVE_S
+            if old.on_demand and is_wanted and name != "broken":
+                loaded = (model.name for model in before.models)
+                names = (*self.choice.names, *loaded, *(each.model for each in self.requests))
+                assert not self.fit_together(names, requests=True), f"rule 5: {name} is evicted"
+                is_loading = status.state == "loading" and use.waiting
+                assert not is_loading or self.choice.names, f"rule 6: {name} was loading"
+        elif use.busy and status.state != "failed" and use.tokens <= planned_context(old):
+            stays = {line.id for line in old.pipelines} & {line.id for line in new.pipelines}
+            assert stays or old.options != new.options, f"rule 6: {name} moves while it works"
+
+
+def _summary(plan: Plan) -> str:
+    models = (
+        f"{model.name} {model.state} {model.cause.code if model.cause else ''} "
+        f"{[line.chain for line in model.pipelines]} retiring {len(model.retiring)} "
+        f"context {planned_context(model)}/{model.full_context}"
+        for model in plan.models
+    )
+    return "; ".join((*models, *(f"{n} pending {c.code}" for n, c in plan.pending.items())))
+
+
+def run(seed: int) -> None:
+    history = History(seed)
+    try:
+        history.run()
+    except AssertionError as error:
+        machines = [
+            (n, m.record.memory >> 30, m.record.max_layers) for n, m in history.members.items()
+        ]
+        error.add_note("\n".join((f"seed {seed} at {history.now:.1f}, {machines}", *history.log)))
+        raise
+
+
+if __name__ == "__main__":
+    count, first = int(sys.argv[1]), int(sys.argv[2]) if sys.argv[2:] else 0
+    for seed in range(first, first + count):
+        run(seed)
+    print(f"{count} histories: the rules hold")

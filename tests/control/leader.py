@@ -1,0 +1,197 @@
+"""A leader's planner in virtual time, with members that are described by hand."""
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import trio
+
+from pxd.cluster.causes import Cause
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.pipeline_status import stage_report
+from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.plan_memory import overcommitted
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
+from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
+from pxd.executors.protocol import ModelDescription
+from pxd.planning.model import VisionCost
+from pxd.serving.cluster import Cluster
+from pxd.serving.leader import Leader as LeaderLoop
+from pxd.serving.models.source import merged_cost
+from pxd.serving.plan_sync import PlanSync
+from pxd.views.causes import explain
+from pxd.wire import ModelOptions
+from tests.memory_network import MemoryHub
+from tests.serving.harness import ServingCluster
+from tests.serving.views import Described, Member, configure, view
+
+GIB = 1 << 30
+
+
+def description(layers: int = 6, layer_bytes: int = GIB) -> ModelDescription:
+    return ModelDescription(
+        layers=layers,
+        hidden_size=1,
+        context=512,
+        layer_bytes=(layer_bytes,) * layers,
+        embedding_bytes=1000,
+        lm_head_bytes=1000,
+        tied=False,
+        kv_bytes_per_token=(4,) * layers,
+        splits=tuple(range(1, layers)),
+        fingerprint="f",
+    )
+
+
+class Models:
+    """All models are of one kind, but for those in `others`."""
+
+    def __init__(
+        self, answer: Callable[[], ModelDescription], **others: Callable[[], ModelDescription]
+    ) -> None:
+        self.answer = answer
+        self.others = others
+        self.calls = 0
+        self.encoders: dict[str, VisionCost] = {}
+        """The vision encoders of the models that have one."""
+        self.with_files: list[str] = []
+        self.takes_s: dict[str, float] = {}
+
+    def holders(self, name: str) -> list[str]:
+        return self.with_files
+
+    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+        self.calls += 1
+        await trio.sleep(self.takes_s.get(name, 0))
+        described = self.others.get(name, self.answer)()
+        context = options.variant(described.context).scaled_context or described.context
+        cost = merged_cost(msgspec.structs.replace(described, context=context), None)
+        spec = ModelSpec(
+            fingerprint=described.fingerprint,
+            files_digest="m",
+            revision="c0ffee" if "/" in name else "",
+            context=described.context,
+            cost=cost,
+            why_unsplit=described.unsupported,
+        )
+        if name not in self.encoders:
+            return spec
+        with_vision = msgspec.structs.replace(cost, vision=self.encoders[name])
+        return msgspec.structs.replace(spec, cost_with_vision=with_vision, why_no_images=None)
+
+
+class Leader:
+    """Node a of a cluster whose members are described by hand."""
+
+    def __init__(self, models: Models, **memory_gib: float) -> None:
+        self.cluster = ServingCluster(*memory_gib)
+        for name, gib in memory_gib.items():
+            self.add(name, gib)
+        self.described = Described("a", self.cluster.members)
+        self.described.leads = 3
+        self.view = view("a", gossip=self.described)
+        self.changed = self.view.changed
+        self.choose("sums")
+        self.plans: list[Plan] = []
+        self.followers: list[Cluster] = []
+        self.hub = MemoryHub()
+        self.network = self.hub.network("a")
+        self.sync = PlanSync(self.network, self.view, self.taken)
+        self.planner = LeaderLoop(self.network, self.view, models, self.sync)  # type: ignore[arg-type]
+
+    def add(self, name: str, gib: float) -> None:
+        """A node with so much memory, of which three quarters are for stages."""
+        memory = int(gib * GIB)
+        reserved, device = memory // 4, Device(tflops=1.0, offer=memory)
+        record = NodeRecord(id=name, name=name, started=1.0, reserved=reserved, devices=(device,))
+        self.cluster.members[name] = Member(record)
+
+    def taken(self, plan: Plan) -> None:
+        assert flaw(plan) == ""
+        assert not any(overcommitted(plan, each) for each in self.view.live_records())
+        if self.plans and {model.cause for model in self.plan.models} == {Cause("describing")}:
+            self.plans.pop()  # It only said that the first plan is being made.
+        self.plans.append(plan)
+        for follower in self.followers:
+            follower.plan = plan
+        self.changed.notify()
+
+    async def run_for(self, seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            await self.planner.run()
+
+    def record(self, name: str, **changes: object) -> None:
+        member = self.cluster.members[name]
+        member.record = msgspec.structs.replace(member.record, **changes)
+        self.changed.notify()
+
+    def device(self, name: str, device: Device) -> None:
+        """The node has another device, which offers as much."""
+        offer = self.cluster.members[name].record.memory
+        self.record(name, devices=(msgspec.structs.replace(device, offer=offer),))
+
+    @property
+    def choice(self) -> ModelChoice:
+        return self.view.choice
+
+    def choose(self, *names: str, outgoing: tuple[str, ...] = ()) -> None:
+        self.described.update(choice=ModelChoice(self.choice.stamp + 1, "a", names, outgoing))
+        self.changed.notify()
+
+    def ask(self, name: str = "sums", **options: Any) -> None:
+        configure(self.view, name, {"context": None, "kv_bits": None} | options)
+        self.changed.notify()
+
+    @property
+    def plan(self) -> Plan:
+        return self.plans[-1]
+
+    def model(self, name: str = "sums") -> ModelPlan:
+        return next(model for model in self.plan.models if model.name == name)
+
+    def reason(self, name: str = "sums") -> str:
+        return explain(self.model(name).cause, name, self.cluster.members)
+
+    def states(self) -> dict[str, str]:
+        return {model.name: model.state for model in self.plan.models}
+
+    def obey(self, state: str = "ready", **requests: int) -> None:
+        """Nodes hold what the plan says; what is new to them is in `state`. `requests` are those
+        that the heads of retiring pipelines have left, by node."""
+        stages: dict[str, list[StageReport]] = {name: [] for name in self.cluster.members}
+        for model in self.plan.models:
+            for pipeline in (*model.all_pipelines, *spare_stages(model)):
+                ranks = [
+                    (stage.on_rank(rank), stage.shard(rank))
+                    for stage in pipeline.stages
+                    for rank in range(len(stage.ranks))
+                ]
+                for stage, shard in ranks:
+                    held = self._held(stage, pipeline)
+                    report = held or StageReport(
+                        model=model.name,
+                        pipeline=pipeline.id,
+                        device=stage.device,
+                        start=stage.start,
+                        end=stage.end,
+                        shard=shard,
+                        state=state,  # type: ignore[arg-type]
+                        kv_tokens=1024,
+                        takes_images=not model.why_no_images,
+                    )
+                    told = requests.get(stage.node) if pipeline in model.retiring else None
+                    stages[stage.node].append(msgspec.structs.replace(report, requests=told))
+        for name, reports in stages.items():
+            self.record(name, stages=tuple(reports))
+
+    def keep_busy(self, *names: str) -> None:
+        """Only these models have running requests."""
+        self.record("a", demands=tuple(ModelDemand(name, 1, running=True) for name in names))
+
+    def _held(self, stage: StagePlan, pipeline: PipelinePlan) -> StageReport | None:
+        report = stage_report(self.cluster.members[stage.node].record, pipeline.id, stage.device)
+        return report if report and report.state == "ready" else None
+
+
+def nodes(pipelines: tuple[PipelinePlan, ...]) -> list[list[str]]:
+    return [[stage.node for stage in pipeline.stages] for pipeline in pipelines]

@@ -1,0 +1,185 @@
+"""Plans in clusters whose nodes do not all run the same models."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+import msgspec
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.causes import Cause
+from pxd.executors.protocol import ExecutorError, ModelDescription
+from pxd.models.errors import ModelError
+from pxd.serving.describer import Describer
+from pxd.serving.leader import Leader as Planner
+from pxd.serving.status.view import model_views, planning
+from tests.control.leader import Leader, Models, description, nodes
+from tests.serving.views import view
+
+
+def refusing(reason: str = "no such layers") -> Models:
+    def describe() -> ModelDescription:
+        raise ExecutorError(reason)
+
+    return Models(describe)
+
+
+def cutting(*splits: int, width: int = 1) -> Models:
+    return Models(lambda: msgspec.structs.replace(description(), splits=splits, hidden_size=width))
+
+
+class Mixed(Leader):
+    """Nodes with the same `Models` have the same software."""
+
+    nursery: trio.Nursery
+
+    async def join(self, name: str, gib: float, models: Models) -> None:
+        self.add(name, gib)
+        self.record(name, software=str(id(models)))
+        network = self.hub.network(name)
+        Describer(network, view(name, self.cluster.members), models)  # type: ignore[arg-type]
+        await self.nursery.start(network.run)
+
+    @property
+    def lacks(self) -> list[str]:
+        return model_views(self.plan, self.cluster.members)[0].lacks
+
+    @property
+    def used(self) -> set[str]:
+        return {node for line in nodes(self.model().pipelines) for node in line} | {
+            spare.node for spare in self.model().spares
+        }
+
+    @property
+    def cuts(self) -> set[int]:
+        return {stage.start for line in self.model().pipelines for stage in line.stages} - {0}
+
+
+@asynccontextmanager
+async def mixed(gib: float, own: Models, **others: Models) -> AsyncIterator[Mixed]:
+    leader = Mixed(own, a=gib)
+    leader.record("a", software=str(id(own)))
+    async with trio.open_nursery() as leader.nursery:
+        await leader.nursery.start(leader.network.run)
+        for name, models in others.items():
+            await leader.join(name, gib, models)
+        await leader.run_for(5)
+        yield leader
+        leader.nursery.cancel_scope.cancel()
+
+
+async def test_a_model_that_the_leader_refuses_runs_on_the_others(clock: MockClock) -> None:
+    own, able = refusing(), Models(description)
+    async with mixed(8, own, b=able, c=able) as leader:
+        await leader.run_for(100)
+        assert leader.used == {"b", "c"}
+        assert leader.lacks == ["a cannot run it: no such layers"]
+        assert (len(leader.plans), own.calls, able.calls) == (1, 1, 1)
+        shown = planning(leader.plan, leader.cluster.members)
+        assert shown is not None
+        assert set(shown.names) == {"b", "c"}
+
+
+async def test_no_plan_ever_uses_a_node_that_refuses(clock: MockClock) -> None:
+    able, unable = Models(description), refusing()
+    async with mixed(8, able, b=unable) as leader:
+        assert leader.states() == {"sums": "waiting"}
+        assert leader.lacks == ["b cannot run it: no such layers"]
+        await leader.join("c", 8, able)
+        await leader.join("d", 64, unable)
+        await leader.run_for(100)
+        assert leader.used == {"a", "c"}
+        assert leader.lacks == ["b, d cannot run it: no such layers"]
+        assert unable.calls == 1
+
+
+async def test_if_all_refuse_each_gives_its_reason_until_one_comes_that_runs_it(
+    clock: MockClock,
+) -> None:
+    async with mixed(16, refusing("no code"), b=refusing("no kernel")) as leader:
+        assert leader.reason() == "a cannot run it: no code; b cannot run it: no kernel"
+        await leader.join("c", 16, Models(description))
+        await leader.run_for(5)
+        assert leader.used == {"c"}
+
+
+async def test_a_cut_suits_the_executors_on_both_sides(clock: MockClock) -> None:
+    async with mixed(8, cutting(2, 3), b=cutting(2, 4)) as leader:
+        assert (leader.used, leader.cuts) == ({"a", "b"}, {2})
+
+
+@pytest.mark.parametrize("other", [lambda: cutting(2), lambda: cutting(3, width=2)])
+async def test_executors_without_a_common_cut_share_no_pipeline(
+    clock: MockClock, other: Callable[[], Models]
+) -> None:
+    own = cutting(3)
+    async with mixed(8, own, b=other(), c=own) as leader:
+        assert leader.used == {"a", "c"}
+        [lack] = leader.lacks
+        assert lack.startswith("b cannot run it: its executor cannot cut")
+
+
+async def test_a_node_that_cannot_cut_a_model_may_hold_all_of_it(clock: MockClock) -> None:
+    async with mixed(8, Models(description)) as leader:
+        await leader.join("b", 16, cutting())
+        await leader.run_for(5)
+        assert leader.used == {"b"}
+
+
+async def test_a_node_that_joins_takes_away_no_cut_in_use(clock: MockClock) -> None:
+    own = Models(description)
+    async with mixed(8, own, b=own) as leader:
+        leader.obey()
+        before = leader.model().pipelines
+        await leader.join("c", 8, cutting(1))
+        await leader.run_for(100)
+        assert (leader.model().pipelines, leader.used) == (before, {"a", "b"})
+
+
+async def test_a_new_leader_keeps_the_plan_and_asks_only_those_left_out(clock: MockClock) -> None:
+    own, able = refusing(), Models(description)
+    async with mixed(16, own, b=able) as leader:
+        leader.obey()
+        network = leader.hub.network("a again")
+        leader.planner = Planner(network, leader.view, own, leader.sync)  # type: ignore[arg-type]
+        await leader.run_for(100)
+        assert (len(leader.plans), own.calls, able.calls) == (1, 2, 1)
+
+
+async def test_a_node_that_cannot_answer_is_asked_again(clock: MockClock) -> None:
+    def describe() -> ModelDescription:
+        if other.calls == 1:
+            raise ModelError("the hub is down")
+        return description()
+
+    other = Models(describe)
+    async with mixed(8, Models(description), b=other) as leader:
+        assert "the hub is down" in leader.lacks[0]
+        await leader.run_for(40)
+        assert (leader.used, leader.lacks) == ({"a", "b"}, [])
+
+
+async def test_a_node_that_dies_before_it_answers_holds_up_no_plan(clock: MockClock) -> None:
+    frozen = Models(description)
+    frozen.takes_s["sums"] = 1000
+    async with mixed(16, Models(description), b=frozen) as leader:
+        leader.nursery.start_soon(leader.planner.run)
+        await trio.sleep(5)
+        assert leader.model().cause == Cause("describing")
+        leader.cluster.members["b"].state = "dead"
+        leader.changed.notify()
+        await trio.sleep(5)
+        assert leader.used == {"a"}
+
+
+async def test_status_names_the_nodes_without_prefix_caching_or_rollback(clock: MockClock) -> None:
+    own = Models(description)
+    async with mixed(8, own, b=own) as leader:
+        assert leader.lacks == []
+        leader.obey()
+        for name in "ab":
+            [report] = leader.cluster.members[name].record.stages
+            report = msgspec.structs.replace(report, prefix_cache=name == "a", can_rollback=True)
+            leader.record(name, stages=(report,))
+        assert leader.lacks == ["on b it has no prefix caching, so each prompt is computed in full"]

@@ -1,0 +1,208 @@
+"""Plans for machines with several devices, and what people see of them. The model has 6 GiB."""
+
+import json
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from rich.console import Console
+from trio.testing import MockClock
+
+from pxd.cli.plan_inputs import in_bytes, query_from_file
+from pxd.cluster.member_list import Member
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.plan_memory import Claims, all_claims, usable_bytes
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
+from pxd.control.inputs import inputs_of
+from pxd.control.several_models import PlanRequest, plan_beside
+from pxd.doctor.executor_check import several_devices
+from pxd.models.catalogue import catalogue
+from pxd.page.dashboard import build_dashboard
+from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.redundancy import is_redundant
+from pxd.planning.result import Basis
+from pxd.serving.status.recommendations import READABLE, recommend
+from pxd.serving.status.view import model_views, node_views, planning, with_speeds
+from pxd.views.plan import PlanView
+from pxd.views.plan_report import PlanQuery, make_report, to_json
+from pxd.views.status import Overview
+from pxd.views.status_types import ClusterStatus
+from tests.control.leader import GIB, Leader, Models, description
+
+
+def box(*gpus: float, cpu: float = 0) -> tuple[Device, ...]:
+    devices = [
+        Device(kind="cuda", name="RTX", gpu=n, offer=int(gib * GIB), tflops=80, bandwidth=900)
+        for n, gib in enumerate(gpus)
+    ]
+    host = Device(name="Xeon", offer=int(cpu * GIB), tflops=1, bandwidth=50)
+    return (*devices, host) if cpu else tuple(devices)
+
+
+async def planned(**boxes: tuple[Device, ...]) -> Leader:
+    leader = Leader(Models(description), **dict.fromkeys(boxes, 1))
+    for name, devices in boxes.items():
+        links = tuple(PeerLink(other, 0.002, 0.1) for other in boxes if other != name)
+        leader.record(name, devices=devices, links=links)
+    await leader.run_for(5)
+    leader.obey()
+    return leader
+
+
+def devices_of(leader: Leader) -> list[set[str]]:
+    """The devices of each pipeline, in a plan that all nodes would accept."""
+    assert not flaw(leader.plan)
+    usable = usable_bytes(member.record for member in leader.cluster.members.values())
+    assert all_claims(leader.plan.models, whole_cache=True) <= usable
+    return sorted(({s.offer for s in line.stages} for line in leader.model().pipelines), key=min)
+
+
+def drawn(what: object) -> str:
+    console = Console(width=120, color_system=None)
+    with console.capture() as captured:
+        console.print(what)
+    return captured.get()
+
+
+@pytest.mark.parametrize(
+    ("boxes", "pipelines"),
+    [
+        ({"a": box(4, 4, cpu=64)}, [{"a", "a#1"}]),
+        ({"a": box(8, 8, cpu=64)}, [{"a"}, {"a#1"}]),
+        ({"a": box(2.5, 2.5, cpu=64)}, [{"a", "a#1", "a#2"}]),
+        ({"a": box(4, cpu=64), "b": box(4, cpu=64)}, [{"a", "b"}]),
+        ({"a": box(4, 4), "b": box(4, 4)}, [{"a", "a#1"}, {"b", "b#1"}]),
+    ],
+)
+async def test_gpus_come_before_cpus_and_near_ones_before_far_ones(
+    boxes: dict[str, tuple[Device, ...]], pipelines: list[set[str]], clock: MockClock
+) -> None:
+    assert devices_of(await planned(**boxes)) == pipelines
+
+
+async def test_the_cpu_holds_only_what_the_gpus_cannot(clock: MockClock) -> None:
+    [pipeline] = (await planned(a=box(2.5, 2.5, cpu=64))).model().pipelines
+    assert {stage.end - stage.start for stage in pipeline.stages} == {2}
+
+
+async def test_the_cpu_serves_while_a_machine_is_away(clock: MockClock) -> None:
+    leader = await planned(a=box(4, cpu=64), b=box(4))
+    leader.cluster.members["b"].state = "dead"
+    await leader.run_for(5)
+    assert devices_of(leader) == [{"a", "a#1"}]
+    leader.obey()
+    leader.cluster.members["b"].state = "alive"
+    await leader.run_for(60)
+    assert devices_of(leader) == [{"a", "b"}]
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {"drained": True}, {"quarantined": (Quarantine("sums", "it dies"),)}], ids=str
+)
+async def test_a_machine_goes_with_all_its_devices(
+    change: dict[str, object], clock: MockClock
+) -> None:
+    leader = await planned(a=box(4, 4), b=box(4, 4))
+    [kept] = (line for line in leader.model().pipelines if line.head == "a")
+    leader.cluster.members["b"].state = "alive" if change else "dead"
+    leader.record("b", **change)
+    await leader.run_for(5)
+    assert [line.id for line in leader.model().pipelines] == [kept.id]
+    assert not any(spare.node == "b" for spare in leader.model().spares if change)
+
+
+async def test_pipelines_are_redundant_only_without_a_machine_in_common(clock: MockClock) -> None:
+    basis = (await planned(a=box(4, 4), b=box(4), c=box(4))).model().basis
+    assert basis is not None
+    problem = Problem(basis.inputs)
+
+    def redundant(*pairs: tuple[str, str]) -> bool:
+        return is_redundant([as_cut(problem, ((x, 0, 3), (y, 3, 6))) for x, y in pairs])
+
+    assert redundant(("a", "a#1"), ("b", "c"))
+    assert not redundant(("a", "b"), ("a#1", "c"))
+
+
+async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockClock) -> None:
+    leader = await planned(a=box(4, 4, cpu=64))
+    members = {"a": Member(leader.cluster.members["a"].record, "alive", 0.0, 1)}
+    [line] = leader.model().pipelines
+    status = ClusterStatus(
+        self_id="a",
+        leader="a",
+        term=1,
+        epoch="1",
+        nodes=node_views(members, 0.0, own_id="a", routes={}, refused=""),
+        models=with_speeds(model_views(leader.plan, members), leader.plan, members),
+    )
+    held = {f"cuda:{stage.device}": f"{stage.start + 1}–{stage.end}" for stage in line.stages}
+    text = drawn(Overview(status))
+    assert "1 machine online" in text
+    assert " → ".join(f"a {label} {layers}" for label, layers in held.items()) in text
+    for label, layers in {**held, "cpu": "64.0 GiB"}.items():
+        assert any(f" {label} " in row and layers in row for row in text.splitlines()[-3:])
+
+    [machine] = build_dashboard(status).machines
+    assert machine.devices == [
+        *(f"cuda:{n} · 4.0 GiB · RTX" for n in "01"),
+        "cpu · 64.0 GiB · Xeon",
+    ]
+    assert [label for _, label, _ in machine.bars] == list(held)
+
+    found = [finding.text for finding in several_devices(members["a"].record)]
+    assert found[1] == f"cuda:1 RTX: offers 4.0 GiB; sums {held['cuda:1']}"
+
+    live = planning(leader.plan, members)
+    assert live is not None
+    report = make_report(PlanQuery("sums", live.inputs, live.names, labels=live.labels), "auto", [])
+    assert "a cuda:1 " in drawn(PlanView(report))
+    assert "#" not in drawn(PlanView(report))
+    [more] = report.one_more.candidates
+    assert (more.like, more.pipelines) == ("a", 2)
+
+
+def test_models_that_need_the_cpu_are_recommended_after_those_that_do_not() -> None:
+    devices = tuple(replace(each, executors=("torch",), packs=True) for each in box(22, cpu=96))
+    found = recommend({"a": Member(NodeRecord(id="a", name="a", devices=devices), "alive", 0.0, 1)})
+    chat_models = [each for each in found if not each.encoder]
+    needs_cpu = [each.needs_cpu for each in chat_models if each.tokens_per_s >= READABLE]
+    assert needs_cpu == sorted(needs_cpu)
+    assert set(needs_cpu) == {False, True}
+
+
+def test_each_gpu_of_a_cluster_file_gets_a_stage(tmp_path: Path) -> None:
+    file = tmp_path / "cluster.json"
+    file.write_text(json.dumps({"nodes": [{"id": "a", "machine": "rtx-4090", "num_gpus": 2}]}))
+    query = query_from_file(file, "demo")
+    nodes = to_json(make_report(in_bytes(query, 0), "auto", []))["nodes"]
+    assert [(node["id"], node["device"], node["memory_gib"]) for node in nodes] == [
+        ("a", "gpu:0", 24),
+        ("a", "gpu:1", 24),
+    ]
+
+
+async def test_a_node_that_is_too_small_for_any_stage_says_so(clock: MockClock) -> None:
+    leader = await planned(a=box(24), b=box(0.001), c=box(0.001, 24))
+    members = {n: Member(m.record, "alive", 0.0, 1) for n, m in leader.cluster.members.items()}
+    views = node_views(members, 0.0, own_id="a", routes={}, refused="", plan=leader.plan)
+    assert [view.id for view in views if view.problem] == ["b"]
+    assert "more than the 0.0010 GiB that it offers; raise its `--memory`" in views[1].problem
+
+
+def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
+    [entry] = [each for each in catalogue() if each.name == "qwen3.6:35b"]
+    devices = tuple(replace(each, executors=("torch",), packs=True) for each in box(7, cpu=24))
+    members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}
+    inputs = inputs_of("m", entry.cost(entry.repositories[0]), members)
+    model = ModelPlan(name="m", spec=ModelSpec(cost=inputs.model, context=inputs.model.context))
+    [made] = plan_beside([PlanRequest(model, Basis(inputs=inputs))], Claims())
+    [[stage]] = [pipeline.stages for pipeline in made.pipelines]
+    assert 0 < stage.host_layers < stage.end
+    claims = all_claims([made])
+    assert claims <= usable_bytes([members["a"].record])
+    assert claims.total() > inputs.model.total_bytes
+    report = make_report(PlanQuery("m", inputs), "auto", [])
+    assert f"the experts of {stage.host_layers} layers to the CPU" in drawn(PlanView(report))

@@ -1,0 +1,239 @@
+"""The leader forms groups where they pay or are asked for, and goes back where they do not."""
+
+import itertools
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.plans import PipelinePlan
+from pxd.cluster.records import Device, PeerLink
+from pxd.control.group_trials import RETRY_S
+from pxd.planning.links import GroupPath
+from pxd.planning.model import Sharding
+from pxd.serving.leader import Leader as Planner
+from pxd.serving.status.view import model_views
+from pxd.views.groups import group_notes
+from tests.control.leader import GIB, Leader, Models, description
+
+ALONE_S = 0.4
+CABLE = GroupPath(median=8e-5, p90=1e-4, bandwidth=1.0)
+
+
+class Trials(Leader):
+    """Nodes that load whatever is planned, and whose speed tests find `ALONE_S`, or `grouped_s`."""
+
+    def __init__(self, sharding: Sharding | None = None, **memory_gib: float) -> None:
+        model = replace(
+            description(24, GIB // 8),
+            hidden_size=2048,
+            kv_bytes_per_token=(8192,) * 24,
+            sharding=sharding or Sharding(units=8),
+        )
+        self.models = Models(lambda: model)
+        super().__init__(self.models, **memory_gib)
+        self.grouped_s = 0.27
+        self.fails: Callable[[PipelinePlan], bool] = lambda _: False
+        for name in memory_gib:
+            self.device(name, Device(tflops=0.1, bandwidth=10.0, executors=("mlx",)))
+        self.link(CABLE)
+
+    def link(self, path: GroupPath) -> None:
+        for name in self.cluster.members:
+            peers = (peer for peer in self.cluster.members if peer != name)
+            self.record(name, links=tuple(PeerLink(peer, 0.002, 1.0, path) for peer in peers))
+
+    def set_state(self, name: str, state: str) -> None:
+        self.cluster.members[name].state = state  # type: ignore[assignment]
+        self.record(name, stages=())
+
+    @property
+    def holders(self) -> list[str]:
+        return [stage.holder for line in self.model().pipelines for stage in line.stages]
+
+    @property
+    def why(self) -> str:
+        grouping = self.model().grouping
+        return grouping.why_no_group if grouping else ""
+
+    @property
+    def groups_formed(self) -> int:
+        lines = [()] + [plan.models[0].pipelines for plan in self.plans]
+        ids = [{p.id for p in each if any(s.other_ranks for s in p.stages)} for each in lines]
+        return sum(len(new - old) for old, new in itertools.pairwise(ids))
+
+    async def follow(self, seconds: float) -> None:
+        """Let time pass, in ten steps or more."""
+        for _ in range(10):
+            await trio.sleep(max(2.0, seconds / 10))
+            self.obey()
+            lines = {line.id: line for line in self.model().all_pipelines}
+            for name, member in self.cluster.members.items():
+                reports = (
+                    replace(report, state="failed", reason="no good")
+                    if report.pipeline in lines and self.fails(lines[report.pipeline])
+                    else replace(report, tested_token_s=self.grouped_s if report.shard else ALONE_S)
+                    for report in member.record.stages
+                )
+                self.record(name, stages=tuple(reports))
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.planner.run)
+            await self.follow(20)
+            yield
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_preference(
+    clock: MockClock,
+) -> None:
+    leader = Trials(a=8, b=8)
+    async with leader.running():
+        replicas = leader.model().pipelines
+        assert (leader.holders, leader.model().grouping) == (["a", "b"], None)
+        leader.ask(prefer="latency")
+        await leader.follow(20)
+        assert leader.holders == ["a*4+b*4"]
+        first = next(p.models[0] for p in leader.plans if len(p.models[0].pipelines) == 1)
+        assert [line.id for line in first.retiring] == [line.id for line in replicas]
+        grouping = leader.model().grouping
+        assert grouping
+        assert (grouping.gain, grouping.is_measured) == (1.48, True)
+        [view] = model_views(leader.plan, leader.cluster.members)
+        assert group_notes(view, lambda node, _: node) == [
+            "group of a 50% and b 50%; all-reduces take 100 µs over TLS",
+            "one answer is 1.5 times as fast as without a group (measured on short answers)",
+        ]
+
+        leader.set_state("b", "dead")
+        await trio.sleep(1.2)
+        assert leader.holders == ["a"]
+        leader.set_state("b", "alive")
+        await trio.sleep(5)
+        assert leader.holders == ["a", "b"]
+        await leader.follow(30)
+        assert (leader.holders, leader.groups_formed) == (["a*4+b*4"], 2)
+
+        leader.ask(prefer=None)
+        await leader.follow(20)
+        assert leader.holders == ["a", "b"]
+
+
+async def test_a_group_that_does_not_gain_stays_away_until_its_link_is_faster(
+    clock: MockClock,
+) -> None:
+    leader = Trials(a=8, b=8)
+    leader.link(replace(CABLE, p90=2e-3))
+    leader.grouped_s = 0.39
+    leader.ask(prefer="latency")
+    async with leader.running():
+        await leader.follow(20)
+        assert (leader.holders, leader.groups_formed) == (["a", "b"], 1)
+        assert (
+            leader.why
+            == "the one that was tried gained too little (measured: 2.56 tokens/s against 2.5)"
+        )
+    leader.planner = Planner(leader.hub.network("new"), leader.view, leader.models, leader.sync)  # type: ignore[arg-type]
+    async with leader.running():
+        leader.link(replace(CABLE, p90=1.8e-3))
+        await leader.follow(3600)
+        assert leader.groups_formed == 1
+        leader.link(CABLE)
+        leader.grouped_s = 0.3
+        await leader.follow(20)
+        assert leader.holders == ["a*4+b*4"]
+        leader.grouped_s = 0.39
+        await leader.follow(20)
+        assert leader.holders == ["a*4+b*4"]
+        leader.grouped_s = 0.45
+        await leader.follow(20)
+        assert (leader.holders, leader.groups_formed) == (["a", "b"], 2)
+        leader.grouped_s = 0.3  # Its machines were only busy.
+        await leader.follow(RETRY_S + 40)
+        assert (leader.holders, leader.groups_formed) == (["a*4+b*4"], 3)
+
+
+async def test_a_group_follows_its_link_there_and_back(clock: MockClock) -> None:
+    leader = Trials(a=8, b=8)
+    leader.ask(prefer="latency")
+    async with leader.running():
+        for p90, leader.grouped_s, holders in ((5e-3, 0.7, ["a", "b"]), (1e-4, 0.27, ["a*4+b*4"])):
+            leader.link(replace(CABLE, p90=p90))
+            await leader.follow(20)
+            assert leader.holders == holders
+
+
+@pytest.mark.parametrize(
+    ("path", "sharding", "why"),
+    [
+        (replace(CABLE, wireless=True), None, "a and b are linked over Wi-Fi"),
+        (replace(CABLE, direct=False), None, "a and b do not reach each other directly"),
+        (replace(CABLE, p90=0.005), None, "all-reduces of 5 ms it would be slower (estimated: 0.9"),
+        (replace(CABLE, bandwidth=0.001), None, "prompts would take too long"),
+        (CABLE, Sharding(refusal="gemma is not sharded"), "gemma is not sharded"),
+    ],
+)
+async def test_a_plan_says_why_it_has_no_group(
+    path: GroupPath, sharding: Sharding | None, why: str, clock: MockClock
+) -> None:
+    leader = Trials(sharding, a=8, b=8)
+    leader.link(path)
+    leader.ask(prefer="latency")
+    async with leader.running():
+        assert why in leader.why
+        assert not leader.groups_formed
+
+
+async def test_ranks_get_kv_for_the_same_tokens_of_a_model_that_fits_no_single_node(
+    clock: MockClock,
+) -> None:
+    leader = Trials(a=4, b=1.9)
+    leader.ask(prefer="latency")
+    async with leader.running():
+        assert leader.holders == ["a*5+b*3"]
+        first, second = leader.model().pipelines[0].stages[0].ranks
+        assert first.kv_bytes / 5 == pytest.approx(second.kv_bytes / 3, rel=0.01)
+
+
+async def test_tp_forms_groups_at_once_and_falls_back_to_tls_and_then_to_none(
+    clock: MockClock,
+) -> None:
+    leader = Trials(a=8, b=8, c=8)
+    leader.link(replace(CABLE, p90=0.1, trusted=True))
+    for name in "abc":
+        leader.record(name, tensor_parallel=2)
+    async with leader.running():
+        assert leader.groups_formed == 1
+        assert sorted(leader.holders) == ["a*4+b*4", "c"]
+        assert leader.why == "`--tp 2` takes 2 devices, and finds only 1, on c"
+        leader.set_state("c", "dead")
+        leader.fails = lambda line: line.stages[0].collective == "ring"
+        await leader.follow(20)
+        assert [line.stages[0].collective for line in leader.model().pipelines] == ["tls"]
+        assert leader.holders == ["a*4+b*4"]
+        [view] = model_views(leader.plan, leader.cluster.members)
+        assert re.search("uses TLS for some hours, as MLX's ring failed: .*no good", view.lacks[-1])
+        leader.fails = lambda line: bool(line.stages[0].other_ranks)
+        await leader.follow(20)
+        assert leader.holders == ["a", "b"]
+        assert "no good" in leader.why
+
+
+async def test_a_rank_that_returns_does_not_prolong_the_recovery(clock: MockClock) -> None:
+    leader = Trials(a=8, b=8)
+    for name in "ab":
+        leader.record(name, tensor_parallel=2)
+    async with leader.running():
+        leader.set_state("b", "dead")
+        await trio.sleep(2)
+        leader.set_state("b", "alive")
+        await trio.sleep(5)
+        assert leader.holders[0] == "a"
+        await leader.follow(20)
+        assert leader.holders == ["a*4+b*4"]

@@ -1,0 +1,13 @@
+"""The rules of `reconcile` hold in random histories, and it comes to rest."""
+
+import pytest
+
+from tests.control import histories
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, 3000, 20))
+@pytest.mark.extended("[0]")
+def test_the_rules_hold(first: int) -> None:
+    for seed in range(first, first + 20):
+        histories.run(seed)

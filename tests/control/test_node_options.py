@@ -1,0 +1,38 @@
+"""The leader's plans with endpoints and fixed layers."""
+
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.records import Device, ModelDemand
+from pxd.serving.status.view import _without_fixed_layers
+from pxd.views.causes import explain
+from tests.control.leader import Leader, Models, description
+
+
+async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=40, b=40, c=40)
+    leader.record("a", fixed_layers=(4, 0))
+    leader.record("c", fixed_layers=(0, 7))
+    await leader.run_for(5)
+    assert [line.chain for line in leader.model().pipelines] == [(("b", 0, 4), ("a", 4, 6))]
+    [why] = _without_fixed_layers(leader.plan, "c")
+    assert why.endswith("layers 1–7 of sums (`--layers`): the model's last layer is 6")
+
+    leader.record("b", drained=True, drain_forced=True)
+    leader.record("a", demands=(ModelDemand("other", 1, waiting=True),))
+    await leader.run_for(5)
+    assert "the layers that are fixed" in leader.reason()
+    assert leader.model("other").pipelines[0].chain[0][1:] == (0, 6)
+
+
+async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=0)
+    leader.record("a", devices=(), demands=(ModelDemand("other", 1, waiting=True),))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(leader.run_for, 20)
+        await trio.sleep(5)
+        assert "no machine offers memory" in leader.reason()
+        assert "no machine offers memory" in explain(leader.plan.pending["other"], "other", {})
+        leader.record("a", devices=(Device(tflops=1.0, offer=40 << 30),))
+        leader.changed.notify()
+    assert leader.model().pipelines[0].chain == (("a", 0, 6),)

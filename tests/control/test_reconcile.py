@@ -1,0 +1,196 @@
+"""The leader's service: when it makes a plan, and when it leaves the plan in force alone."""
+
+import msgspec
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.plans import Epoch, Plan
+from pxd.cluster.records import PeerLink, StageReport
+from pxd.executors.protocol import ExecutorDied, ModelDescription
+from pxd.models.errors import ModelError
+from pxd.serving.plan_sync import PUSH, PlanSync
+from pxd.wire import MAX_COUNT
+from tests.control.leader import Leader, Models, description
+from tests.memory_network import MemoryHub
+from tests.serving.harness import ServingCluster
+from tests.serving.views import view
+
+
+def chains(plan: Plan) -> list[set[str]]:
+    return [{stage.node for stage in pipeline.stages} for pipeline in plan.models[0].pipelines]
+
+
+async def test_one_plan_and_no_other_while_nothing_changes(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=8, b=8, c=8)
+    await leader.run_for(60)
+    [plan] = leader.plans
+    assert (plan.epoch.term, plan.epoch.leader, plan.epoch.version) == (3, "a", 2)
+    assert chains(plan) == [{"a", "b"}]
+    [spare] = plan.models[0].spares
+    assert spare.node == "c"
+
+
+async def test_a_spare_takes_the_place_of_a_lost_node(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=8, b=8, c=8)
+    await leader.run_for(60)
+    leader.cluster.members["b"].state = "dead"
+    await leader.run_for(60)
+    assert len(leader.plans) == 2
+    assert chains(leader.plans[1]) == [{"a", "c"}]
+
+
+async def test_nodes_that_hold_the_whole_model_serve_it_side_by_side(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=16, b=16)
+    await leader.run_for(60)
+    [plan] = leader.plans
+    assert chains(plan) == [{"a"}, {"b"}]
+
+
+async def test_a_model_is_looked_at_again_as_soon_as_somebody_has_it(clock: MockClock) -> None:
+    def describe() -> ModelDescription:
+        if not models.with_files:
+            raise ModelError("there is no model sums; no other node has it")
+        return description()
+
+    models = Models(describe)
+    leader = Leader(models, a=16)
+    await leader.run_for(10)
+    assert leader.states() == {"sums": "failed"}
+    models.with_files = ["b"]
+    leader.changed.notify()
+    await leader.run_for(3)
+    assert leader.states() == {"sums": "planned"}
+
+
+async def test_the_plan_pins_the_revision_of_the_hub(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=16)
+    leader.choose("acme/sums", "sums")
+    await leader.run_for(10)
+    revisions = {model.name: model.spec.revision for model in leader.plan.models}
+    assert revisions == {"acme/sums": "c0ffee", "sums": ""}
+
+
+async def test_speeds_measured_while_serving_change_no_plan(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=8, b=8, c=8)
+    await leader.run_for(60)
+    [pipeline] = leader.plans[0].models[0].pipelines
+    for stage in pipeline.stages:
+        member = leader.cluster.members[stage.node]
+        slow = 0.5 if stage.node == "a" else 0.001
+        report = StageReport(
+            model="sums",
+            pipeline=pipeline.id,
+            start=stage.start,
+            end=stage.end,
+            state="ready",
+            decode_s=slow,
+        )
+        links = tuple(PeerLink(peer, 0.5, 1e-4) for peer in "abc" if peer != stage.node)
+        member.record = msgspec.structs.replace(member.record, stages=(report,), links=links)
+    leader.changed.notify()
+    await leader.run_for(60)
+    assert len(leader.plans) == 1
+
+
+async def test_a_shortage_is_a_plan_that_says_what_is_missing(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=1, b=1)
+    await leader.run_for(5)
+    assert leader.states() == {"sums": "waiting"}
+    assert "GiB" in leader.reason()
+
+
+async def test_a_new_leader_plans_what_is_served_without_describing_the_model(
+    clock: MockClock,
+) -> None:
+    def nowhere() -> ModelDescription:
+        raise ModelError("no such directory here")
+
+    before = Leader(Models(description), a=8, b=8, c=8)
+    before.choose("acme/sums")
+    await before.run_for(60)
+    leader = Leader(Models(nowhere), a=8, b=8, c=8)
+    leader.choose("acme/sums")
+    leader.sync.offer(msgspec.structs.replace(before.plan, epoch=Epoch(2, "b", 1)))
+    leader.obey()
+    await leader.run_for(120)
+    assert len(leader.plans) == 1
+    leader.cluster.members["b"].state = "dead"
+    leader.changed.notify()
+    await leader.run_for(120)
+    assert chains(leader.plan) == [{"a", "c"}]
+    assert leader.plan.models[0].spec == before.plan.models[0].spec
+
+
+async def test_what_is_served_is_the_model_and_not_what_the_leader_has_by_that_name(
+    clock: MockClock,
+) -> None:
+    before = Leader(Models(description), a=8, b=8)
+    await before.run_for(60)
+    other = msgspec.structs.replace(description(), fingerprint="another")
+    leader = Leader(Models(lambda: other), a=8, b=8)
+    leader.sync.offer(msgspec.structs.replace(before.plan, epoch=Epoch(2, "b", 1)))
+    leader.obey()
+    await leader.run_for(120)
+    assert len(leader.plans) == 1
+
+
+async def test_a_leader_describes_a_model_that_nobody_serves(clock: MockClock) -> None:
+    def nowhere() -> ModelDescription:
+        raise ModelError("no such directory here")
+
+    before = Leader(Models(description), a=1)
+    await before.run_for(60)
+    assert before.states() == {"sums": "waiting"}
+    leader = Leader(Models(nowhere), a=1)
+    leader.sync.offer(msgspec.structs.replace(before.plan, epoch=Epoch(2, "b", 1)))
+    await leader.run_for(60)
+    assert leader.states() == {"sums": "failed"}
+    assert "no such directory" in leader.reason()
+
+
+async def test_a_failure_is_published_once_and_tried_again_in_its_time(clock: MockClock) -> None:
+    models = Models(description)
+
+    def die() -> ModelDescription:
+        raise ExecutorDied(f"killed, process {models.calls}")
+
+    models.answer = die
+    leader = Leader(models, a=16)
+    with trio.move_on_after(100):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leader.planner.run)
+            while True:
+                await trio.sleep(1)
+                leader.changed.notify()
+    assert len(leader.plans) == 1
+    assert 2 <= models.calls <= 5
+    models.answer = description
+    await leader.run_for(60)
+    assert leader.plans[-1].models[0].pipelines
+
+
+async def test_only_its_author_pushes_a_plan(clock: MockClock) -> None:
+    cluster = ServingCluster("a", "b", "c")
+    plans: list[Plan] = []
+    PlanSync(cluster.nodes["b"].network, cluster.nodes["b"].view, plans.append)
+    async with cluster.running():
+        plan = cluster.make_plan("a", "b")
+        await cluster.nodes["c"].network.call("b", PUSH, plan, timeout=5)
+        assert plans == []
+        # One of a term far beyond all others could never be replaced.
+        absurd = msgspec.structs.replace(plan, epoch=Epoch(MAX_COUNT, "a", 1))
+        await cluster.nodes["a"].network.call("b", PUSH, absurd, timeout=5)
+        assert plans == []
+        await cluster.nodes["a"].network.call("b", PUSH, plan, timeout=5)
+        assert plans == [plan]
+
+
+def test_a_node_that_moves_takes_the_plan_of_its_new_cluster() -> None:
+    """Though its own is of a later term."""
+    cluster = view("b")
+    sync = PlanSync(MemoryHub().network("b"), cluster, lambda _: None)
+    own, theirs = (Plan(Epoch(term, node, 1), ()) for term, node in ((9, "b"), (1, "a")))
+    assert [sync.offer(plan) for plan in (own, theirs)] == [True, False]
+    sync.forget()
+    assert (cluster.plan, cluster.record.plan) == (None, None)
+    assert sync.offer(theirs)

@@ -1,0 +1,118 @@
+"""After nodes die, the stages that are loaded serve at once if they cover the model."""
+
+from itertools import pairwise, permutations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
+from pxd.cluster.records import Device, ModelDemand
+from pxd.control.inputs import inputs_of
+from pxd.control.moves import AWAY_S
+from pxd.planning.model import CLASSIC_RATIOS, Chain, NodeOffer
+from pxd.planning.replan import decide
+from pxd.planning.result import Basis, PlanInputs, Spare
+from pxd.serving.models.source import merged_cost
+from tests.control.leader import GIB, Leader, Models, description
+
+COST = merged_cost(description(), None)
+TWO_CUTS = (("a", 0, 4), ("b", 4, 6)), (("c", 0, 2), ("d", 2, 6))
+
+
+def serving(*chains: Chain, spares: Chain = (), gib: float = 7) -> Leader:
+    """A leader that has taken over a plan from another one; all its stages are ready."""
+    names = [node for chain in (*chains, spares) for node, _, _ in chain]
+    leader = Leader(Models(description), **dict.fromkeys(names, gib))
+    for name in names:
+        leader.record(name, max_layers=5)
+    lines = [tuple(StagePlan(*link, int(gib * GIB) // 5) for link in chain) for chain in chains]
+    model = ModelPlan(
+        name="sums",
+        spec=ModelSpec(fingerprint="f", context=512, cost=COST),
+        pipelines=tuple(PipelinePlan(pipeline_id("sums", "f", line), line) for line in lines),
+        spares=tuple(StagePlan(*link) for link in spares),
+        basis=Basis(inputs=inputs_of("sums", COST, leader.cluster.members)),
+    )
+    leader.view.plan = Plan(Epoch(2, "b", 1), (model,))
+    leader.plans.append(leader.view.plan)
+    leader.obey()
+    return leader
+
+
+async def lose(leader: Leader, names: str) -> list[Chain]:
+    for name in names:
+        leader.cluster.members[name].state = "dead"
+    await leader.run_for(2)
+    return [pipeline.chain for pipeline in leader.model().pipelines]
+
+
+@pytest.mark.parametrize("deaths", [["bc"], ["b", "c"], ["c", "b"]])
+async def test_survivors_of_two_cuts_are_joined(clock: MockClock, deaths: list[str]) -> None:
+    leader = serving(*TWO_CUTS)
+    for names in deaths:
+        chains = await lose(leader, names)
+        leader.obey()
+    assert chains == [(("a", 0, 4), ("d", 2, 6))]
+    assert leader.model().resumes
+
+
+@pytest.mark.parametrize("state", ["ready", "loading"])
+async def test_spares_count_if_they_are_ready(clock: MockClock, state: str) -> None:
+    leader = serving((("a", 0, 2), ("b", 2, 4), ("c", 4, 6)), spares=(("d", 1, 5),))
+    [report] = leader.cluster.members["d"].record.stages
+    leader.record("d", stages=(replace(report, state=state),))
+    joined = (("a", 0, 2), ("d", 1, 5), ("c", 4, 6))
+    assert (await lose(leader, "b") == [joined]) == (state == "ready")
+
+
+async def test_an_executor_that_cannot_skip_layers_loads_anew(clock: MockClock) -> None:
+    leader = serving(*TWO_CUTS)
+    leader.device("d", Device(tflops=1.0, executors=("sglang",)))
+    [chain] = await lose(leader, "bc")
+    assert all(one[2] == other[1] for one, other in pairwise(chain))
+
+
+async def test_a_better_cut_follows_only_when_the_model_is_idle(clock: MockClock) -> None:
+    leader = serving((("a", 0, 5), ("b", 5, 6)), (("c", 0, 2), ("d", 2, 6)), gib=16)
+    leader.record("a", demands=(ModelDemand("sums", 1, running=True),))
+    await lose(leader, "bc")
+    [joined] = leader.model().pipelines
+    leader.obey()
+    await leader.run_for(4 * AWAY_S)
+    assert joined in leader.model().pipelines
+    leader.record("a", demands=(ModelDemand("sums", 1),))
+    await leader.run_for(4 * AWAY_S)
+    assert joined in leader.model().retiring
+
+
+def can_serve(stages: tuple[Spare, ...]) -> bool:
+    """Try all orders of the stages."""
+    for count in range(1, len(stages) + 1):
+        for order in permutations(stages, count):
+            apart = len({stage.node for stage in order}) == count
+            joined = all(b.start <= a.end < b.end for a, b in pairwise(order))
+            if apart and joined and (order[0].start, order[-1].end) == (0, 6):
+                return True
+    return False
+
+
+CUTS = (0, 1, 3, 4, 6)
+ranges = st.sets(st.sampled_from(CUTS), min_size=2, max_size=2).map(sorted)
+stages = st.builds(lambda node, span: Spare(node, *span), st.sampled_from("abcd"), ranges)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.sets(stages, min_size=3, max_size=6).map(tuple))
+def test_whatever_covers_the_model_serves_without_loading(loaded: tuple[Spare, ...]) -> None:
+    """The model cannot be cut everywhere, and a node may hold several stages."""
+    offers = tuple(NodeOffer(node, 9 * GIB) for node in "abcd")
+    inputs = PlanInputs(
+        model=replace(COST, splits=CUTS[1:-1]), offers=offers, settings=CLASSIC_RATIOS
+    )
+    plan = decide(Basis(inputs=inputs, previous=((("dead", 0, 6),),), loaded=loaded))
+    chains = [{Spare(*link) for link in line.chain} for line in plan.pipelines]
+    assert any(chain <= set(loaded) for chain in chains) == can_serve(loaded)
