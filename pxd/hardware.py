@@ -150,7 +150,7 @@ def store(path: Path, key: str, value: msgspec.Struct) -> None:
 
 class _Cache(msgspec.Struct, frozen=True):
     key: str
-    value: msgspec.Raw = msgspec.field(name="figures")
+    value: msgspec.Raw
 
 
 def cgroup_memory(

@@ -14,7 +14,7 @@ from typing import Annotated, BinaryIO, Literal, TypedDict
 
 import msgspec
 
-from pxd.wire import DECODE_ERRORS, Count, Identifier, ModelOptions, Name
+from pxd.wire import DECODE_ERRORS, Count
 
 log = logging.getLogger("pxd.identity")
 
@@ -39,8 +39,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     ]
     """Multiaddrs."""
     cluster: ClusterId = b""
-    """As in `Keyring`, so that a former member recognises a later key of its own cluster. Tickets
-    of older releases lack it."""
+    """As in `Keyring`, so that a former member recognises a later key of its own cluster."""
     generation: Count = 0
     """As in `Keyring`."""
 
@@ -146,36 +145,20 @@ Models = tuple[Count, str, tuple[str, ...], tuple[str, ...]]
 """A `ModelChoice`: stamp, author, names, and the models that they replace."""
 
 
-MAX_OFFLINE = 64
-
-
-class Removal(msgspec.Struct, frozen=True):
-    """The removal of a model from all nodes. Each node carries out an `id` once."""
-
-    id: Identifier
-    model: Name
-    offline: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_OFFLINE)] = ()
-    """The nodes that had files of it and missed the removal."""
-
-
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """What a node stores across restarts."""
 
     incarnation: Count = 0
     """Must never decrease, nor must `term`."""
     term: Count = 0
-    choice: tuple[Count, str, str] | None = None
-    """What releases with a single model stored instead of `models`: stamp, author, name."""
     models: Models | None = None
     sources: tuple[tuple[str, str], ...] = ()
     """The `sources` of that choice."""
     drafts: tuple[tuple[str, str], ...] = ()
     """Its `drafts`."""
-    options: tuple[tuple[str, ModelOptions], ...] = ()
-    """What earlier releases stored instead of model settings."""
     asked: str | None = None
     """What `--model` named, until that is part of the choice or people choose something else."""
-    local_sources: Mapping[str, str] = msgspec.field(default_factory=dict, name="places")
+    local_sources: Mapping[str, str] = {}
     """The directory or hub id that people gave on this node for a model, by its name."""
     last_used: tuple[Count, str] = (0, "")
     """The stamp and the name of the chat model that was used last."""
@@ -189,8 +172,6 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """The added models that are quantised here: their source model, and the number of bits."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
-    removals: tuple[Removal, ...] = ()
-    """The latest that any node missed."""
 
 
 class StateChanges(TypedDict, total=False):
@@ -198,7 +179,6 @@ class StateChanges(TypedDict, total=False):
 
     incarnation: int
     term: int
-    choice: None
     models: Models
     sources: tuple[tuple[str, str], ...]
     drafts: tuple[tuple[str, str], ...]
@@ -211,7 +191,6 @@ class StateChanges(TypedDict, total=False):
     added: tuple[str, ...]
     quantized: Mapping[str, tuple[str, int]]
     trusted: tuple[str, ...]
-    removals: tuple[Removal, ...]
 
 
 def write_private(path: Path, data: bytes) -> None:

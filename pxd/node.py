@@ -144,6 +144,9 @@ class Node:
         self.cluster = cluster = Cluster(self.gossip, saved)
         cluster.model_settings = who.model_settings
         self.clients = ActiveRequests(cluster.changed)
+        self.access = AccessControl(
+            self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
+        )
         first = devices[0] if devices else Device()
         converter = Converter(
             cluster,
@@ -158,6 +161,7 @@ class Node:
             settings.files.cache,
             executors.describe,
             converter,
+            self.access.set_revision,
             nursery,
             quantizes=any(KINDS[kind].reads_mlx_weights for kind in first.executors),
         )
@@ -176,9 +180,6 @@ class Node:
         self._contexts = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self._leader = Leader(self.network, cluster, self.models, self.plans)
-        self.access = AccessControl(
-            self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
-        )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
         self.served_models = ServedModels(
             cluster,
@@ -191,7 +192,12 @@ class Node:
         self.former_members = FormerMembers(cluster, self.access, settings.files.former_members)
         self.api_keys = ApiKeys(self.network, cluster, self.access)
         self.remover = ModelRemover(
-            self.network, cluster, self.downloads, self.served_models, self.loader.unload
+            self.network,
+            cluster,
+            self.downloads,
+            self.served_models,
+            self.loader.unload,
+            self.access.set_revision,
         )
         self.drains = Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready)
         self.events = EventLog(cluster, self.status, settings.files.events, self._log_event)

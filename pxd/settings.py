@@ -295,10 +295,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             max=3600,
         ),
     ] = DEFAULT_LEAVE_TIMEOUT_S
-    admission: Annotated[
-        Literal["reserve", "preempt"],
-        Option("Accepted for old command lines: admission is always preempt.", hidden=True),
-    ] = "preempt"
     speculate: Annotated[
         Literal["auto", "on", "off"],
         Option(
@@ -417,7 +413,7 @@ class DataFiles:
         self.cache = root / "cache"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"
-        self.kv_offload = root / "kv-tier"  # Its old name, so that existing files are found.
+        self.kv_offload = root / "kv-offload"
 
 
 def is_loopback(host: str) -> bool:

@@ -10,7 +10,7 @@ import msgspec
 from pxd import hardware, identity
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
-from pxd.cluster.model_settings import SettingsTable, migrated
+from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import Device
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.transport.noise import peer_id_of
@@ -20,7 +20,6 @@ from pxd.serving.operations.access_control import (
     read_model_settings,
     write_model_settings,
 )
-from pxd.serving.operations.served_models import with_given_names
 from pxd.settings import Settings, StartupError
 
 log = logging.getLogger("pxd.node")
@@ -123,10 +122,9 @@ def _identify(settings: Settings) -> StoredIdentity:
     alone = not has_met_others(files.peers)
     ring = identity.read_keyring(files.cluster_key, ticket, alone=alone)
     bans, api_keys = read_bans(files.bans), read_api_keys(files.api_keys)
-    state = with_given_names(identity.read_state(files.state))
+    state = identity.read_state(files.state)
     state = msgspec.structs.replace(state, incarnation=state.incarnation + 1)
-    table = read_model_settings(files.model_settings).merge(migrated(state.options))
-    state = msgspec.structs.replace(state, options=())
+    table = read_model_settings(files.model_settings)
     if ticket and alone:
         table = table.as_newcomer()
     if ticket and alone and state.models:
@@ -136,7 +134,7 @@ def _identify(settings: Settings) -> StoredIdentity:
     new_seed = not files.node_key.exists()
     seed, unsaved = identity.node_key(files.node_key), ""
     try:
-        if table.digest:
+        if table.all_entries:
             write_model_settings(files.model_settings, table)
         identity.write_state(files.state, state)
     except OSError as error:

@@ -1,13 +1,11 @@
 """Makes a `ModelSpec` for tests in which a model's sizes do not matter."""
 
-from typing import Any
-
 from msgspec.structs import replace
 
-from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
+from pxd.cluster.model_spec import NO_LAYERS, ModelSpec, Revision
 
 
-def spec(layers: int = 1, context: int = 0, **fields: Any) -> ModelSpec:
+def spec(layers: int = 1, context: int = 0, **revision: str) -> ModelSpec:
     zeros = (0,) * layers
     cost = replace(NO_LAYERS, layer_bytes=zeros, kv_bytes_per_token=zeros)
-    return ModelSpec(cost=cost, context=context, **fields)
+    return ModelSpec(cost=cost, context=context, revision=Revision(**revision))

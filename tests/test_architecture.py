@@ -13,7 +13,7 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
     "__init__ version",
-    "wire settings identity hardware openfiles lean_imports notify signals old_names units",
+    "wire settings identity hardware openfiles lean_imports notify signals units",
     "cluster planning engine",
     "control",
     "process weights models chat p2p log_file log_output",

@@ -111,9 +111,7 @@ def test_measured_speeds_are_remembered_for_the_same_machine_only(tmp_path: Path
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.parametrize(
-    "content", [b"", b"{}", b"\xff", b'{"key":"here","figures":{"tflops":-1}}']
-)
+@pytest.mark.parametrize("content", [b"", b"{}", b"\xff", b'{"key":"here","value":{"tflops":-1}}'])
 def test_a_damaged_cache_means_measuring_again(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:

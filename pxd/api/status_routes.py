@@ -7,7 +7,6 @@ from starlette.responses import Response
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, SERVER, ApiError, json_response
 from pxd.api.request_body import read_json_body
-from pxd.old_names import with_old_fields
 from pxd.views.status_text import model_sentence
 
 RETRY_AFTER_S = 5
@@ -47,7 +46,7 @@ class StatusRoutes:
 
     async def status(self, _: Request) -> Response:
         status = await self._daemon.status_with_speeds()
-        return json_response(with_old_fields(status), headers=NOT_STORED)
+        return json_response(status, headers=NOT_STORED)
 
     async def events(self, _: Request) -> Response:
         return json_response({"events": self._daemon.events.current()}, headers=NOT_STORED)

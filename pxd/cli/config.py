@@ -21,7 +21,6 @@ from pxd.cli.start import (
     parse_config_value,
     read_config,
 )
-from pxd.old_names import current_option
 from pxd.settings import DataFiles, Option, Settings, data_dir_option, expand_home
 from pxd.units import parse_size
 from pxd.views.formats import clean
@@ -49,7 +48,7 @@ def config(
     path = DataFiles(expand_home(data_dir or data_dir_of_environment()).absolute()).config
     kept = read_config(path.parent)
     if name is not None:
-        name = current_option(name.removeprefix("--"))
+        name = name.removeprefix("--")
         config_option(name)
         if unset and value is not None:
             raise UsageError("give either a value or --unset")
@@ -125,9 +124,8 @@ def _write(path: Path, name: str, value: object) -> None:
 
     old = path.read_text("utf-8") if path.exists() else ""
     entries = tomllib.loads(old)
-    others = {key: each for key, each in entries.items() if current_option(key) != name}
-    names = "|".join({name} | (entries.keys() - others.keys()))
-    assignment = re.compile(rf"\s*[\"']?({names})[\"']?\s*=")
+    others = {key: each for key, each in entries.items() if key != name}
+    assignment = re.compile(rf"\s*[\"']?{name}[\"']?\s*=")
     lines = [line for line in old.splitlines() if not assignment.match(line)]
     if value is not None:
         # For these types, TOML writes values as JSON does.

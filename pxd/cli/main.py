@@ -37,7 +37,6 @@ from pxd.cli.models import commands as models
 from pxd.cli.models import listing, settings
 from pxd.cli.options import CommandError, fail, with_examples
 from pxd.lean_imports import without_torch
-from pxd.old_names import current_option
 from pxd.settings import NoHome
 from pxd.views.formats import clean
 
@@ -75,10 +74,7 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    context_settings={
-        "help_option_names": ["-h", "--help"],
-        "token_normalize_func": current_option,
-    },
+    context_settings={"help_option_names": ["-h", "--help"]},
     help=with_examples(
         "One model, several machines: every machine runs the same daemon, and any of them serves "
         "the API.",

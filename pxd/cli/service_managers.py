@@ -238,8 +238,6 @@ class Launchd:
             except CommandError as error:
                 remedy = "`pxd start --detach` runs a node until the Mac restarts"
                 raise CommandError(f"this takes an administrator; {remedy}. {error}") from error
-        # Earlier versions installed an agent, which would start a second node.
-        (self._home / "Library/LaunchAgents" / self.definition.name).unlink(missing_ok=True)
         self.restart()
         return ""
 

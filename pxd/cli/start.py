@@ -19,7 +19,6 @@ from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.installation import command_path
 from pxd.cli.options import UsageError, fail, with_examples
-from pxd.old_names import current_option
 from pxd.process import self_restart
 from pxd.settings import (
     DEFAULT_HTTP,
@@ -130,7 +129,7 @@ def parse_config_value(name: str, value: object, *, typed: bool = True) -> tuple
 
     Raises `UsageError`.
     """
-    field, kind, option = config_option(current_option(name))
+    field, kind, option = config_option(name)
     value = _with_unit(name, option, value)
     try:
         found = msgspec.convert(value, kind, strict=typed)
@@ -232,11 +231,6 @@ def build_settings(**options: Any) -> Settings:
         complete = partial(complete_endpoint, default=default)
         options[name] = _checked(f"--{name}", complete, options.get(name))
     _checked("--join", Ticket.parse, options.get("join"))
-    if options.get("admission") == "reserve":
-        raise UsageError(
-            "--admission reserve was removed: a request is always admitted once its prompt fits. "
-            "Leave the option out, and if it is saved, run `pxd config admission --unset`"
-        )
     if options.get("vision") is not None and not options.get("model"):
         raise UsageError("--vision and --no-vision go with --model; `pxd models set` has them, too")
     if options.get("prefer") and not options.get("model"):

@@ -15,7 +15,6 @@ from rich.text import Text
 from pxd.cli import output
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, print_json, with_examples
-from pxd.old_names import with_old_fields
 from pxd.views.status import Overview
 from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import GREY, RED
@@ -46,7 +45,7 @@ def status(
         elif watch:
             _watch_lines(client, as_json=as_json)
         elif as_json:
-            print_json(with_old_fields(client.status()))
+            print_json(client.status())
         else:
             output.show(Overview(client.status()))
     except KeyboardInterrupt:
@@ -69,7 +68,7 @@ def _watch_lines(client: Client, *, as_json: bool) -> None:
         if isinstance(found, CommandError):
             print(f"pxd: {found}; trying again", file=sys.stderr)
         elif as_json:
-            print(msgspec.json.encode(with_old_fields(found)).decode())
+            print(msgspec.json.encode(found).decode())
         else:
             output.show(Overview(found), "")
         sys.stdout.flush()

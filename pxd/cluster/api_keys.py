@@ -1,4 +1,4 @@
-"""Merges the members' lists of API keys. The order of merging does not matter.
+"""Holds the cluster's API keys, as a map of `pxd.cluster.replicated`.
 
 A key can only be revoked, never changed or restored. The `MAX_API_KEYS` keys that were made last
 count. So a key whose revocation is pushed out by newer keys does not return with a member that was
@@ -7,10 +7,12 @@ away.
 
 import hashlib
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Annotated
 
 import msgspec
 
+from pxd.cluster import replicated
 from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
@@ -41,6 +43,21 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     no_load: bool = False
     """Whether it may use only models that are loaded."""
 
+    @property
+    def key(self) -> bytes:
+        return self.hash
+
+    @property
+    def stamp(self) -> int:
+        return self.created
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        return True, self.created
+
+    def later(self, other: "ApiKey") -> "ApiKey":
+        return max(self, other)
+
 
 ApiKeyList = Annotated[tuple[ApiKey, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
 
@@ -50,20 +67,13 @@ def hash_of(secret: str) -> bytes:
     return hashlib.sha256(secret.encode(errors="replace")).digest()
 
 
-class ApiKeyTable:
-    def __init__(self, keys: Iterable[ApiKey] = ()) -> None:
-        self._keys = {key.hash: key for key in keys}
+class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
+    entries: ApiKeyList = ()
+    """In the order in which they were made."""
 
-    @property
-    def entries(self) -> tuple[ApiKey, ...]:
-        """In the order in which they were made."""
-        return tuple(sorted(self._keys.values(), key=_age))
-
-    @property
-    def digest(self) -> bytes:
-        """Empty without keys, which members of an earlier release do not know."""
-        entries = self.entries
-        return hashlib.sha256(msgspec.msgpack.encode(entries)).digest() if entries else b""
+    @cached_property
+    def _keys(self) -> dict[bytes, ApiKey]:
+        return {key.hash: key for key in self.entries}
 
     def valid(self, now: float) -> list[ApiKey]:
         """The keys that can be used at `now`, in seconds since the epoch."""
@@ -79,28 +89,9 @@ class ApiKeyTable:
         entries = self.entries
         return entries[0] if len(entries) == MAX_API_KEYS and _is_valid(entries[0], now) else None
 
-    def next_stamp(self, now: float) -> int:
-        """The value of `created` for a key made at `now`."""
-        latest = max((key.created for key in self._keys.values()), default=0)
-        return min(max(int(now * 1000), latest + 1), MAX_COUNT)
-
-    def merge(self, others: Iterable[ApiKey], ceiling: int = MAX_COUNT) -> "ApiKeyTable":
-        """Return a new table with the keys of both. Ignores keys made after `ceiling`, for which
-        see `max_count`."""
-        merged = dict(self._keys)
-        for key in others:
-            if key.created <= ceiling:
-                merged[key.hash] = max(key, merged.get(key.hash, key))
-        return ApiKeyTable(sorted(merged.values(), key=_age)[-MAX_API_KEYS:])
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, ApiKeyTable) and self._keys == other._keys
-
-    __hash__ = None  # type: ignore[assignment]
-
-
-def _age(key: ApiKey) -> tuple[int, bytes]:
-    return key.created, key.hash
+    def merge(self, others: Iterable[ApiKey], max_stamp: int = MAX_COUNT) -> "ApiKeyTable":
+        """See `replicated.merge`."""
+        return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
 
 
 def _is_valid(key: ApiKey, now: float) -> bool:

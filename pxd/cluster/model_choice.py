@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from pxd.cluster.model_names import called, name_for, others
+from pxd.cluster.model_names import called, others
 from pxd.cluster.records import MAX_CHOSEN, MAX_SOURCES, ModelChoice
 
 AUTO, OFF = "auto", "off"
@@ -102,21 +102,3 @@ def without_source(current: ModelChoice, by: str, name: str) -> ModelChoice:
 def served(choice: ModelChoice) -> dict[str, str]:
     """The models that are served or about to be, with their sources."""
     return {name: choice.source_of(name) for name in (*choice.names, *choice.outgoing)}
-
-
-def with_names(choice: ModelChoice) -> ModelChoice:
-    """Name the models of a choice by a release of pxd that called them by their sources."""
-    names = {name: name for name in served(choice) if "/" not in name} | dict(choice.sources)
-    new = {}
-    for source in served(choice):
-        if source not in names:
-            new[source] = name_for(source, names)
-            names[new[source]] = source
-    if not new:
-        return choice
-    return msgspec.structs.replace(
-        choice,
-        names=tuple(new.get(name, name) for name in choice.names),
-        outgoing=tuple(new.get(name, name) for name in choice.outgoing),
-        sources=tuple(names.items())[:MAX_SOURCES],
-    )

@@ -1,18 +1,30 @@
-"""Merges the members' tables of model settings and aliases. The order of merging does not matter.
+"""Holds what the members agree on about each model: its settings, its aliases and its revision.
 
-Each field of each model, and each alias, is a last-writer-wins register. So changes that were made
-at once on different nodes all survive, unless they concern the same field of the same model.
+These are maps of `pxd.cluster.replicated`. Each field of a model's settings has a stamp of its own,
+so changes that were made at once on different nodes all survive, unless they concern the same one.
 """
 
-import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
+from itertools import accumulate
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
-from pxd.wire import MAX_CONTEXT, MAX_COUNT, Count, KvBits, ModelOptions, Name, Preference
+from pxd.cluster import replicated
+from pxd.cluster.model_spec import Revision
+from pxd.cluster.replicated import JOINED, UNTOUCHED, next_stamp
+from pxd.wire import (
+    MAX_CONTEXT,
+    MAX_COUNT,
+    Count,
+    Identifier,
+    KvBits,
+    ModelOptions,
+    Name,
+    Preference,
+)
 
 MAX_SYSTEM_PROMPT = 100_000
 """In characters."""
@@ -23,9 +35,7 @@ MAX_CONFIGURED = MAX_ALIASES = 256
 MAX_SETTINGS_BYTES = 2 << 20
 """Of all models together. The table travels in one message."""
 
-JOINED, UNTOUCHED, MIGRATED = 0, 1, 2
-"""The stamps below those of changes: of what a node brought into the cluster, of a field that
-nobody has set, and of what an earlier release stored."""
+MAX_OFFLINE = 32
 
 ALIAS_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.:+@-]{0,95}\Z"
 
@@ -119,6 +129,29 @@ class SettingsEntry(msgspec.Struct, frozen=True):
         value = getattr(self.values, field)
         return self.stamps.get(field, UNTOUCHED), msgspec.msgpack.encode(value), value
 
+    @property
+    def key(self) -> str:
+        return self.model
+
+    @property
+    def stamp(self) -> int:
+        return max(self.stamps.values(), default=0)
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        return self.values != ModelSettings(), self.stamp
+
+    def later(self, other: "SettingsEntry") -> "SettingsEntry":
+        won = {
+            field: max(self.register(field), other.register(field), key=lambda each: each[:2])
+            for field in FIELDS
+        }
+        return SettingsEntry(
+            self.model,
+            ModelSettings(**{field: value for field, (_, _, value) in won.items()}),
+            {field: stamp for field, (stamp, _, _) in won.items() if stamp != UNTOUCHED},
+        )
+
 
 class AliasEntry(msgspec.Struct, frozen=True, order=True):
     stamp: Count
@@ -126,19 +159,49 @@ class AliasEntry(msgspec.Struct, frozen=True, order=True):
     model: Name
     """Empty once the alias is removed."""
 
+    @property
+    def key(self) -> str:
+        return _key(self.name)
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        return bool(self.model), self.stamp
+
+    def later(self, other: "AliasEntry") -> "AliasEntry":
+        return max(self, other)
+
+
+class RevisionEntry(msgspec.Struct, frozen=True, order=True):
+    stamp: Count
+    model: Name
+    revision: Revision
+    """Empty once the model is removed."""
+    offline: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_OFFLINE)] = ()
+    """The nodes that missed its removal. They delete their files when they see this."""
+
+    @property
+    def key(self) -> str:
+        return self.model
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        return bool(self.revision.files_digest or self.offline), self.stamp
+
+    def later(self, other: "RevisionEntry") -> "RevisionEntry":
+        return max(self, other)
+
 
 class SettingsTable(msgspec.Struct, frozen=True, dict=True):
-    """The settings and aliases of all models. Build it with `merge`, which keeps it sorted and
-    within its limits."""
+    """The settings, aliases and revisions of all models. Build it with `merge`, which keeps it
+    sorted and within its limits."""
 
     entries: Annotated[tuple[SettingsEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
     aliases: Annotated[tuple[AliasEntry, ...], Meta(max_length=MAX_ALIASES)] = ()
+    revisions: Annotated[tuple[RevisionEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
 
     @cached_property
     def digest(self) -> bytes:
-        """Empty for an empty table."""
-        has_any = self.entries or self.aliases
-        return hashlib.sha256(msgspec.msgpack.encode(self)).digest() if has_any else b""
+        return replicated.digest(self)
 
     @cached_property
     def models(self) -> dict[str, ModelSettings]:
@@ -147,12 +210,23 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def targets(self) -> dict[str, str]:
         """The model of each alias."""
-        return {alias.name: alias.model for alias in self.aliases if alias.model}
+        aliases = sorted(self.aliases, key=lambda alias: alias.key)
+        return {alias.name: alias.model for alias in aliases if alias.model}
 
     @property
-    def latest_stamp(self) -> int:
-        stamps = [stamp for entry in self.entries for stamp in entry.stamps.values()]
-        return max([*stamps, *(alias.stamp for alias in self.aliases)], default=0)
+    def all_entries(self) -> tuple[replicated.Entry, ...]:
+        return *self.entries, *self.aliases, *self.revisions
+
+    def revision_of(self, model: str) -> Revision:
+        """The files that were last pulled or chosen by that name; empty if any will do."""
+        return next((each.revision for each in self.revisions if each.model == model), Revision())
+
+    def with_revision(
+        self, now: float, model: str, revision: Revision, offline: tuple[str, ...] = ()
+    ) -> "SettingsTable":
+        """The table after a model was pulled or chosen, or with an empty `revision` removed."""
+        entry = RevisionEntry(next_stamp(now, self.revisions), model, revision, offline)
+        return self.merge(SettingsTable(revisions=(entry,)))
 
     def of(self, model: str) -> ModelSettings:
         """The settings of the model with exactly that name."""
@@ -171,7 +245,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         """Return the table with new `values` for a model, where None unsets one, and with new
         targets of `aliases`, where an empty one removes it. `now` is in seconds since the epoch.
         Raises `ValueError` if that would push out what is set for other models."""
-        stamp = min(max(int(now * 1000), self.latest_stamp + 1, MIGRATED + 1), MAX_COUNT)
+        stamp = next_stamp(now, self.all_entries)
         old = next((entry for entry in self.entries if entry.model == model), SettingsEntry(model))
         stamps = old.stamps | dict.fromkeys(values, stamp)
         entry = SettingsEntry(model, msgspec.structs.replace(old.values, **values), stamps)
@@ -194,69 +268,20 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         and aliases of which the cluster knows nothing."""
         stamps = dict.fromkeys(FIELDS, JOINED)
         entries = tuple(msgspec.structs.replace(entry, stamps=stamps) for entry in self.entries)
-        aliases = tuple(msgspec.structs.replace(alias, stamp=JOINED) for alias in self.aliases)
-        return SettingsTable(entries, aliases)
+        aliases = tuple(msgspec.structs.replace(each, stamp=JOINED) for each in self.aliases)
+        revisions = tuple(msgspec.structs.replace(each, stamp=JOINED) for each in self.revisions)
+        return SettingsTable(entries, aliases, revisions)
 
-    def merge(self, other: "SettingsTable", ceiling: int = MAX_COUNT) -> "SettingsTable":
-        """Return the later value of everything in both tables. Ignores changes made after
-        `ceiling`, for which see `max_count`."""
-        entries = {entry.model: entry for entry in self.entries}
-        for entry in other.entries:
-            if max(entry.stamps.values(), default=0) <= ceiling:
-                entries[entry.model] = _later(entry, entries.get(entry.model, entry))
-        aliases = {_key(alias.name): alias for alias in self.aliases}
-        for alias in other.aliases:
-            if alias.stamp <= ceiling:
-                aliases[_key(alias.name)] = max(alias, aliases.get(_key(alias.name), alias))
-        kept = sorted(aliases.values(), key=lambda alias: (bool(alias.model), alias))[-MAX_ALIASES:]
+    def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
+        """See `replicated.merge`."""
+        entries = replicated.merge(self.entries, other.entries, MAX_CONFIGURED, max_stamp)
+        sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in reversed(entries))
         return SettingsTable(
-            tuple(sorted(_within_limits(entries.values()), key=lambda entry: entry.model)),
-            tuple(sorted(kept, key=lambda alias: _key(alias.name))),
+            entries[sum(size > MAX_SETTINGS_BYTES for size in sizes) :],
+            replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp),
+            replicated.merge(self.revisions, other.revisions, MAX_CONFIGURED, max_stamp),
         )
-
-
-def migrated(options: Iterable[tuple[str, ModelOptions]]) -> SettingsTable:
-    """The table for the options that an earlier release stored with its choice of models."""
-    entries = (
-        SettingsEntry(
-            model,
-            ModelSettings(
-                context=max(own.context, MIN_CONTEXT) if own.context else None,
-                kv_bits=None if own.kv_bits == 16 else own.kv_bits,
-            ),
-            dict.fromkeys(("context", "kv_bits"), MIGRATED),
-        )
-        for model, own in options
-    )
-    return SettingsTable().merge(SettingsTable(tuple(entries)))
 
 
 def _key(alias: str) -> str:
     return alias.lower().removesuffix(":latest")
-
-
-def _later(one: SettingsEntry, other: SettingsEntry) -> SettingsEntry:
-    won = {
-        field: max(one.register(field), other.register(field), key=lambda register: register[:2])
-        for field in FIELDS
-    }
-    return SettingsEntry(
-        one.model,
-        ModelSettings(**{field: value for field, (_, _, value) in won.items()}),
-        {field: stamp for field, (stamp, _, _) in won.items() if stamp != UNTOUCHED},
-    )
-
-
-def _within_limits(entries: Iterable[SettingsEntry]) -> list[SettingsEntry]:
-    """Drop entries in which nothing is set first, and then those that changed longest ago."""
-
-    def rank(entry: SettingsEntry) -> tuple[bool, int, str]:
-        return entry.values != ModelSettings(), max(entry.stamps.values(), default=0), entry.model
-
-    kept, size = [], 0
-    for entry in sorted(entries, key=rank, reverse=True)[:MAX_CONFIGURED]:
-        size += len(msgspec.msgpack.encode(entry))
-        if size > MAX_SETTINGS_BYTES:
-            break
-        kept.append(entry)
-    return kept

@@ -15,6 +15,20 @@ NO_LAYERS = ModelCost(
 )
 
 
+class Revision(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """Identifies the files of a model. An empty field matches any files."""
+
+    fingerprint: Digest = ""
+    """A digest of the weights."""
+    commit: Digest = ""
+    """The hub's; empty if the files do not come from there."""
+    files_digest: Digest = ""
+    """A digest of the weights and the tokenizer."""
+
+    def matches(self, other: "Revision") -> bool:
+        return self.files_digest in ("", other.files_digest)
+
+
 class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A model with given options, as executors describe it. A node makes one from the files, the
     leader merges those of all kinds of software, and the plan carries the result.
@@ -22,12 +36,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     A model that nobody has described, or that is refused, has no layers.
     """
 
-    fingerprint: Digest = ""
-    """A digest of the weights."""
-    files_digest: Digest = ""
-    """A digest of the weights and the tokenizer."""
-    revision: Digest = ""
-    """The hub's commit of the files; empty if they do not come from there."""
+    revision: Revision = Revision()
     context: Count = 0
     """The model's own context, in tokens."""
     cost: ModelCost = NO_LAYERS
@@ -39,6 +48,14 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The executor's reason if the layers cannot be split freely."""
     support: Supports = ()
     """Which nodes run it. Without any entry, all do."""
+
+    @property
+    def fingerprint(self) -> str:
+        return self.revision.fingerprint
+
+    @property
+    def files_digest(self) -> str:
+        return self.revision.files_digest
 
     @property
     def is_known(self) -> bool:

@@ -249,10 +249,9 @@ class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
     name: Name
     fingerprint: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """Tells apart revisions with the same name."""
-    origin: Literal["copy", "chosen", "changed"] = "copy"
-    """`copy`: the files came from the hub, from other nodes or with pxd. The other values are for
-    directories that people keep here. `chosen`: the files have not changed since this node started
-    or the model was last asked for. `changed`: they have."""
+    is_original: bool = False
+    """Whether it is a directory that people keep here. Otherwise the files came from the hub, from
+    other nodes or with pxd."""
     source: Name = ""
     """The directory or hub id that people gave for it on this node, if it is not the name."""
     readable: bool = True

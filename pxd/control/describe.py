@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.causes import MAX_SOFTWARE, Cause, Support
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan
 from pxd.control.inputs import inputs_of, nodes_by_software
@@ -35,10 +35,10 @@ def describe(name: str, snapshot: Snapshot) -> Description:
     own = members[snapshot.leader].record.software
     kinds = sorted(nodes_by_software(members), key=lambda kind: (kind != own, kind))
     variant = ModelOptions(context=options.context, kv_bits=options.kv_bits)
-    files = snapshot.revisions.get(name, "")
-    queries = {kind: SpecQuery(name, kind, variant, files) for kind in kinds}
+    revision = snapshot.settings.revision_of(name)
+    queries = {kind: SpecQuery(name, kind, variant, revision) for kind in kinds}
     answers = {kind: snapshot.specs[q] for kind, q in queries.items() if q in snapshot.specs}
-    current = _of_revision(snapshot.model(name), files)
+    current = _of_revision(snapshot.model(name), revision)
     if current and (current.all_pipelines or current.spares) and _suits(current, options):
         spec = current.spec
         able = {each.software for each in spec.support if each.runs}
@@ -61,9 +61,9 @@ def describe(name: str, snapshot: Snapshot) -> Description:
     return Description(options, asked, cause=Cause("describing" if kinds else "no-executor"))
 
 
-def _of_revision(model: ModelPlan | None, files_digest: str) -> ModelPlan | None:
+def _of_revision(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
     """Rule 2: what is planned with other files than the name means does not count."""
-    is_valid = model and model.spec.is_known and files_digest in ("", model.spec.files_digest)
+    is_valid = model and model.spec.is_known and revision.matches(model.spec.revision)
     return model if is_valid else None
 
 

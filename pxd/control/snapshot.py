@@ -8,7 +8,7 @@ import msgspec
 
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.model_spec import Digest, ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
@@ -24,8 +24,7 @@ class SpecQuery(msgspec.Struct, frozen=True):
     model: Name
     software: Name
     options: ModelOptions
-    files_digest: Digest
-    """The files that the name means; empty for any."""
+    revision: Revision
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,8 +38,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     choice: ModelChoice
     settings: SettingsTable = SettingsTable()
     uses: Mapping[str, ModelUse] = {}
-    revisions: Mapping[str, str] = {}
-    """The digest of the files that each name means, where that is settled."""
     specs: Mapping[SpecQuery, ModelSpec] = {}
     """The answers so far to `Decision.queries`."""
 

@@ -29,6 +29,7 @@ from pxd.settings import GGUF
 
 log = logging.getLogger("pxd.models")
 
+ASK_TIMEOUT_S = 10.0
 DEMO = "demo"
 DEMO_DIRECTORY = Path(__file__).parent / "demo"
 
@@ -62,6 +63,14 @@ def fetch_metadata(
         if not _has_index(name, directory):
             _fetch_files(name, directory.name, _weight_files(name, directory), progress)
     return directory
+
+
+def latest_commit(name: str) -> str:
+    """Ask the hub where a repository's main branch is. Raises `ModelError`."""
+    with _hub_errors(name):
+        from huggingface_hub import HfApi
+
+        return str(HfApi().model_info(name, timeout=ASK_TIMEOUT_S).sha)
 
 
 def _repair(name: str, directory: Path) -> None:

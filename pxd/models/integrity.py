@@ -48,7 +48,7 @@ def damaged_metadata(directory: Path) -> list[str]:
             (directory / HEADER_DIGESTS).read_bytes(), type=HeaderDigests
         )
     except FileNotFoundError:
-        return []  # no copy, or one that an earlier release made
+        return []  # It is no copy.
     except (*DECODE_ERRORS, OSError):
         return [HEADER_DIGESTS]
     return [

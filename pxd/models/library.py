@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pxd.cluster.model_names import split_adapter
+from pxd.cluster.model_spec import Revision
 from pxd.models import hugging_face
 from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
 from pxd.models.disk_usage import files_below, freeable_bytes
@@ -68,6 +69,16 @@ class ModelLibrary:
             ):
                 return directory
         return None
+
+    def current(self, name: str, revision: Revision) -> Path | None:
+        """A directory with that revision or, if there is none, with any."""
+        wanted = revision.fingerprint, revision.commit, revision.files_digest
+        return (self.find(name, *wanted) if revision.files_digest else None) or self.find(name)
+
+    def identify(self, name: str, directory: Path) -> Revision:
+        """The revision of a model in `directory`. Raises `ModelError`."""
+        fingerprint = describe_checkpoint(directory).fingerprint
+        return Revision(fingerprint, self.revision(name, directory), digest_files(directory))
 
     def own(self, name: str) -> Path | None:
         """The directory where the user keeps the model here; None for the demo and for hub
@@ -133,10 +144,8 @@ class ModelLibrary:
             for wanted in dict.fromkeys((revision, "")):
                 if (path := _cached(source, wanted)) is not None:
                     yield path
-        # Releases that had no names labelled copies with the source.
-        for label in dict.fromkeys((name, *sources)):
-            if (kept := self.store.find(label, fingerprint, files_digest)) is not None:
-                yield kept
+        if (kept := self.store.find(name, fingerprint, files_digest)) is not None:
+            yield kept
 
     def elsewhere(self, name: str) -> Path | None:
         """Where a model's files are, except for copies from other nodes."""
@@ -146,10 +155,7 @@ class ModelLibrary:
     def files_of(self, name: str) -> FilesOnDisk:
         """All that a model takes on this machine: copies of any revision, finished or not,
         downloads, and the user's files. Raises `OSError`."""
-        copies = []
-        for label in {name, *self._sources(name)}:
-            copies += self.store.directories(label)
-        copies.append(self.store.staging_directory(name))
+        copies = [*self.store.directories(name), self.store.staging_directory(name)]
         found = FilesOnDisk({path for each in copies for path in files_below(each)}, set())
         for source in self._own_sources(name):
             downloaded, others = cached_files(source)
@@ -167,8 +173,7 @@ class ModelLibrary:
         for source in sources:
             cancel_downloads(source, CANCEL_TIMEOUT_S)
         freed = freeable_bytes(self.files_of(name).own)
-        for label in {name, *self._sources(name)}:
-            self.store.remove(label)
+        self.store.remove(name)
         for source in sources:
             delete_downloads(source)
         left = [

@@ -119,7 +119,7 @@ class ModelLabel(msgspec.Struct, frozen=True):
 
     name: Name
     fingerprint: Fingerprint
-    files_digest: Fingerprint = msgspec.field(name="mark")  # its name in existing stores
+    files_digest: Fingerprint
     revision: Fingerprint = ""
     source: Fingerprint = ""
 

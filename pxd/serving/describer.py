@@ -147,11 +147,9 @@ class Describer:
     async def _describe(self, query: SpecQuery) -> ModelSpec:
         """With this node's executor. Raises what `ModelSource.spec` raises, but no refusal."""
         try:
-            spec = await self._models.spec(query.model, query.options)
+            spec = await self._models.spec(query.model, query.options, query.revision)
         except ExecutorError as error:
             return ModelSpec(support=(Support(query.software, "refused", str(error)[:MAX_REASON]),))
-        if query.files_digest not in ("", spec.files_digest):
-            raise ModelError("the files that were last pulled or chosen are not to be had")
         support = Support(query.software)
         if spec.has_vision_encoder and spec.why_no_images:
             support = Support(query.software, "text-only", spec.why_no_images.detail)

@@ -12,7 +12,6 @@ from pxd.control.snapshot import Memory, Snapshot
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.describer import Describer
-from pxd.serving.models.replaced_files import revisions
 from pxd.serving.models.source import ModelSource
 from pxd.serving.plan_sync import PlanSync
 from pxd.units import layer_range
@@ -66,7 +65,6 @@ class Leader:
             choice=cluster.choice,
             settings=cluster.model_settings,
             uses=cluster.model_uses(),
-            revisions=revisions(cluster.members),
             specs=dict(self._describer.specs),
         )
         decision = await trio.to_thread.run_sync(reconcile, snapshot, self._memory, now)
@@ -109,7 +107,7 @@ class Leader:
         uses = {n: use for n, use in cluster.model_uses().items() if use.waiting or n not in pinned}
         states = {name: status.state for name, status in cluster.statuses().items()}
         epochs = "stopping" in states.values() and [each.plan for each in cluster.live_records()]
-        return uses, states, epochs, [*self._describer.specs]
+        return uses, states, epochs, cluster.model_settings, [*self._describer.specs]
 
     def _log(self, before: Plan | None, plan: Plan) -> None:
         members = self._cluster.members

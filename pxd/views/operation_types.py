@@ -47,7 +47,7 @@ class KeyRotation(msgspec.Struct, frozen=True, kw_only=True):
 
     generation: int
     grace: float
-    confirmations: Confirmations = msgspec.field(name="told")
+    confirmations: Confirmations
     superseded: bool = False
 
 
@@ -57,7 +57,7 @@ class KickResult(msgspec.Struct, frozen=True, kw_only=True):
 
     node: NodeRef
     banned: bool
-    confirmations: Confirmations = msgspec.field(name="told")
+    confirmations: Confirmations
     rotation: KeyRotation | None = None
 
 
@@ -66,7 +66,7 @@ class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     key: str
-    confirmations: Confirmations = msgspec.field(name="told")
+    confirmations: Confirmations
     address: str = ""
     """The base URL for OpenAI's clients on other machines."""
     link: str = ""
@@ -90,7 +90,7 @@ class SharingStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 class RevokedApiKey(msgspec.Struct, frozen=True, kw_only=True):
     name: str
-    confirmations: Confirmations = msgspec.field(name="told")
+    confirmations: Confirmations
 
 
 class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,7 +161,7 @@ class SettingsChange(msgspec.Struct, frozen=True):
     settings: ModelSettings
     aliases: list[str]
     moved: dict[str, str]
-    confirmations: Confirmations = msgspec.field(name="told")
+    confirmations: Confirmations
 
 
 def not_stored(change: str, reason: str) -> str:

@@ -150,8 +150,6 @@ class SpeedMetrics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PipelineMetrics(msgspec.Struct, frozen=True, kw_only=True):
-    predicted: None = None
-    """Only for scripts that still look for it."""
     measured: SpeedMetrics | None = None
 
 
@@ -269,6 +267,8 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
     capabilities: list[str] = []
     max_context: int = 0
     complete: bool = False
+    is_outdated: bool = False
+    """Whether all of them have other files than were last pulled or chosen."""
     copies: list[StoredCopy] = []
     files_digest: str = ""
     """Changes whenever its files do."""

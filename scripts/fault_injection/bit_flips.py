@@ -185,7 +185,7 @@ class _Flips:
         return lambda: not any(map(psutil.Process.is_running, hit))
 
     async def _kv_file(self) -> Repaired:
-        [file] = (self._victim.env.data_dir / "kv-tier").iterdir()
+        [file] = (self._victim.env.data_dir / "kv-offload").iterdir()
 
         async def has_entry() -> bool:
             return any(file.read_bytes()[:64])

@@ -210,7 +210,7 @@ class Cluster:
         await first.start(model=self.served.name)
         # The machine is the same for all of them, so only the first one measures it.
         hardware = (first.env.data_dir / "hardware.json").read_bytes()
-        device = msgspec.convert(json.loads(hardware)["figures"]["devices"][0], Device)
+        device = msgspec.convert(json.loads(hardware)["value"]["devices"][0], Device)
         for node in self._tight:
             node.options = [*node.options, "--memory", str(self.served.min_memory_gib(device))]
         ticket = await first.command("ticket")

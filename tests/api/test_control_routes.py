@@ -102,7 +102,7 @@ def test_rotation(server: LiveServer) -> None:
     assert response.json() == {
         "generation": 1,
         "grace": 3600.0,
-        "told": {
+        "confirmations": {
             "confirmed": [{"id": PEERS["ben"], "name": "ben"}],
             "unconfirmed": [{"id": PEERS["carl"], "name": "carl"}],
         },

@@ -35,7 +35,7 @@ def test_rotation_at_once(server: LiveServer) -> None:
 def test_rotation_for_programs() -> None:
     content = json.loads(pxd("cluster-key", "rotate", "--json", "--grace", "2m").stdout)
     assert (content["generation"], content["grace"]) == (1, 120)
-    assert content["told"]["unconfirmed"] == [{"id": PEERS["carl"], "name": "carl"}]
+    assert content["confirmations"]["unconfirmed"] == [{"id": PEERS["carl"], "name": "carl"}]
 
 
 def test_rotation_refused() -> None:

@@ -60,7 +60,7 @@ def test_values_are_shown_with_their_origins_until_they_are_unset(tmp_path: Path
 def test_bad_input_changes_nothing(server: LiveServer, line: str, words: str) -> None:
     done = pxd("models", *line.split())
     assert (done.exit_code > 0, words in done.stderr) == (True, True), done.stderr
-    assert not server.daemon.model_settings.table.digest
+    assert not server.daemon.model_settings.table.all_entries
 
 
 def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> None:

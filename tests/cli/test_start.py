@@ -61,7 +61,7 @@ def test_every_option_becomes_a_setting(
         *("start", "--model", str(tmp_path), "--join", TICKET, "--data-dir", str(tmp_path)),
         *("--http", "127.0.0.1:0", "--listen", "[::]:9000", "--name", "ben", "--memory", "7.5"),
         *("--max-layers", "4", "--kv-offload", "20", "--priority", "-5", "--no-mdns", "--relay"),
-        *("--leave-timeout", "5", "--admission", "preempt", "--request-timeout", "90.5"),
+        *("--leave-timeout", "5", "--request-timeout", "90.5"),
         *("--speculate", "off", "--wire-dtype", "auto", "--executor", "sglang", "--tp", "2"),
         *("--log-format", "json", "--log-requests", "--prefer", "latency"),
         *("--open", "--known-hosts", "pxd", "--cors", "*", "--fetch-images"),
@@ -103,19 +103,6 @@ def test_every_option_becomes_a_setting(
     monkeypatch.setenv("PXD_JOIN", TICKET)
     assert pxd(*command[1:]).exit_code == 0
     assert node.settings == given, "a service gets the same settings"
-
-
-def test_admission_by_reservation_is_refused_until_it_is_unset(
-    node: FakeNode, tmp_path: Path
-) -> None:
-    assert "--admission" not in pxd("start", "--help").output
-    (tmp_path / "config.toml").write_text('admission = "reserve"\n')
-    for options in (("--admission", "reserve"), ("--data-dir", str(tmp_path))):
-        result = pxd("start", *options)
-        assert result.exit_code == 2
-        assert "--admission reserve was removed" in result.output
-    assert pxd("config", "admission", "--unset", "--data-dir", str(tmp_path)).exit_code == 0
-    assert pxd("start", "--data-dir", str(tmp_path)).exit_code == 0
 
 
 def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:

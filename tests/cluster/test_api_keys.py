@@ -5,6 +5,7 @@ from itertools import permutations
 import msgspec
 
 from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, ApiKeyTable, hash_of
+from pxd.cluster.replicated import next_stamp
 
 
 def key(number: int, **more: object) -> ApiKey:
@@ -39,7 +40,7 @@ def test_a_revoked_key_that_was_pushed_out_stays_out() -> None:
 
 
 def test_stamps_cannot_be_used_up() -> None:
-    table = ApiKeyTable().merge([key(5000), key(5001)], ceiling=5000)
+    table = ApiKeyTable().merge([key(5000), key(5001)], max_stamp=5000)
     assert table.entries == (key(5000),)
-    assert table.next_stamp(1.0) == 5001
-    assert table.next_stamp(6.0) == 6000
+    assert next_stamp(1.0, table.entries) == 5001
+    assert next_stamp(6.0, table.entries) == 6000

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from pxd.cluster import model_settings
-from pxd.cluster.model_settings import ModelSettings, SettingsTable, migrated
+from pxd.cluster.model_settings import ModelSettings, SettingsTable
 from pxd.wire import ModelOptions
 
 EMPTY = SettingsTable()
@@ -35,7 +35,7 @@ def test_changes_made_at_once_survive_in_any_order() -> None:
 def test_a_tie_has_one_winner_and_a_stamp_from_the_future_none() -> None:
     one, other = (EMPTY.changed(10, "a", {"top_k": k}, {"x": "a"}) for k in (1, 2))
     assert one.merge(other) == other.merge(one)
-    assert EMPTY.merge(one, ceiling=9_999) == EMPTY
+    assert EMPTY.merge(one, max_stamp=9_999) == EMPTY
 
 
 def test_a_newcomer_changes_no_model_of_its_cluster() -> None:
@@ -45,13 +45,6 @@ def test_a_newcomer_changes_no_model_of_its_cluster() -> None:
     table = cluster.merge(alone.as_newcomer()).changed(30, "own", {"min_p": 0.1}, {})
     assert table.models == {"served": ModelSettings(), "own": ModelSettings(top_k=3, min_p=0.1)}
     assert table.targets == {"coder": "served", "mine": "own"}
-
-
-def test_options_of_an_earlier_release_count_until_they_are_changed() -> None:
-    options = ModelOptions(context=4096, kv_bits=8)
-    old = migrated([("a", options)])
-    assert EMPTY.changed(10, "a", {}, {}).merge(old).of("a").options == options
-    assert old.changed(10, "a", {"context": None}, {}).merge(old).of("a").context is None
 
 
 def test_a_full_table_refuses_rather_than_forgets(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from pxd.cluster.causes import Support
 from pxd.cluster.demand import DemandTracker
 from pxd.cluster.member_list import Member
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
+from pxd.cluster.model_spec import NO_LAYERS, ModelSpec, Revision
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import overcommitted, planned_context, planned_tokens
@@ -56,10 +56,8 @@ def _spec(query: SpecQuery) -> ModelSpec:
         hidden_size=64,
         context=CONTEXT,
     )
-    files, support = query.files_digest, (Support(query.software),)
-    return ModelSpec(
-        fingerprint=files, files_digest=files, context=CONTEXT, cost=cost, support=support
-    )
+    support = (Support(query.software),)
+    return ModelSpec(revision=query.revision, context=CONTEXT, cost=cost, support=support)
 
 
 class History:
@@ -71,7 +69,6 @@ class History:
         self.plan: Plan | None = None
         self.memory, self.wake_at = Memory(), math.inf
         self.choice, self.settings = ModelChoice(0, "", ()), SettingsTable()
-        self.revisions = dict.fromkeys(SIZES, "first")
         self.specs: dict[SpecQuery, ModelSpec] = {}
         self.requests: list[Request] = []
         self.demands: dict[str, ModelDemand] = {}
@@ -155,7 +152,8 @@ class History:
 
     def pull(self) -> object:
         name = self.disturb([*SIZES])
-        self.revisions[name] = f"{self.now}"
+        files = f"{self.now}"
+        self.settings = self.settings.with_revision(self.now, name, Revision(files, "", files))
         return name
 
     def elect(self) -> object:
@@ -210,7 +208,6 @@ class History:
             choice=self.choice,
             settings=self.settings,
             uses=self.tracker.observe([self.members["leader"].record], self.now),
-            revisions=dict(self.revisions),
             specs=self.specs,
         )
         decision = reconcile(snapshot, self.memory, self.now)
@@ -320,7 +317,7 @@ class History:
         for model in plan.models:
             assert model.state != "failed", model.cause
             if model.pipelines:
-                assert model.spec.files_digest == self.revisions[model.name], "rule 2"
+                assert model.spec.revision == self.settings.revision_of(model.name), "rule 2"
         for old in before.models:
             if old.pipelines and self.now > self.disturbed_at:
                 self.check_change(before, old, plan.model(old.name))

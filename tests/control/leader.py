@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import overcommitted
@@ -60,16 +60,14 @@ class Models:
     def holders(self, name: str) -> list[str]:
         return self.with_files
 
-    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+    async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         self.calls += 1
         await trio.sleep(self.takes_s.get(name, 0))
         described = self.others.get(name, self.answer)()
         context = options.variant(described.context).scaled_context or described.context
         cost = merged_cost(msgspec.structs.replace(described, context=context), None)
         spec = ModelSpec(
-            fingerprint=described.fingerprint,
-            files_digest="m",
-            revision="c0ffee" if "/" in name else "",
+            revision=Revision(described.fingerprint, "c0ffee" * ("/" in name), "m"),
             context=described.context,
             cost=cost,
             why_unsplit=described.unsupported,

@@ -128,7 +128,7 @@ async def test_an_encoder_runs_once_and_leaves_the_rest_to_others(clock: MockClo
     config = {"model_type": "bert", "vocab_size": 30_000, "hidden_size": 384, "n_layers": 6}
 
     class WithEncoder(Models):
-        async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+        async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
             spec = await super().spec(name, options)
             cost = encoder_cost(config, 23_000_000, 512)
             return msgspec.structs.replace(spec, cost=cost) if name == "bert" else spec

@@ -66,7 +66,7 @@ async def test_the_plan_pins_the_revision_of_the_hub(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16)
     leader.choose("acme/sums", "sums")
     await leader.run_for(10)
-    revisions = {model.name: model.spec.revision for model in leader.plan.models}
+    revisions = {model.name: model.spec.revision.commit for model in leader.plan.models}
     assert revisions == {"acme/sums": "c0ffee", "sums": ""}
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import Device, ModelDemand
 from pxd.control.inputs import inputs_of
@@ -32,7 +32,7 @@ def serving(*chains: Chain, spares: Chain = (), gib: float = 7) -> Leader:
     lines = [tuple(StagePlan(*link, int(gib * GIB) // 5) for link in chain) for chain in chains]
     model = ModelPlan(
         name="sums",
-        spec=ModelSpec(fingerprint="f", context=512, cost=COST),
+        spec=ModelSpec(revision=Revision("f"), context=512, cost=COST),
         pipelines=tuple(PipelinePlan(pipeline_id("sums", "f", line), line) for line in lines),
         spares=tuple(StagePlan(*link) for link in spares),
         basis=Basis(inputs=inputs_of("sums", COST, leader.cluster.members)),

@@ -77,7 +77,7 @@ class Daemon:
         if Daemon._hardware:
             measured = json.loads(Daemon._hardware)
             for metric in ("tflops", "bandwidth"):
-                measured["figures"]["devices"][0][metric] /= slower
+                measured["value"]["devices"][0][metric] /= slower
             (self.data_dir / "hardware.json").write_text(json.dumps(measured))
         # Only this once: after a restart, the cluster remembers what is pinned.
         self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", "demo")))

@@ -82,7 +82,7 @@ def test_a_cluster_gets_a_new_key_and_kicks_a_node(three: list[Daemon], tmp_path
     carl.end()
     rotated = control(anna, "cluster-key", "rotate")
     assert (rotated["generation"], rotated["grace"]) == (1, 86400)
-    assert names(rotated["told"]["confirmed"]) == ["ben"]
+    assert names(rotated["confirmations"]["confirmed"]) == ["ben"]
     second = key_of(anna)
     assert second == key_of(ben) != Ticket.parse(first).key
     carl.start()
@@ -92,7 +92,7 @@ def test_a_cluster_gets_a_new_key_and_kicks_a_node(three: list[Daemon], tmp_path
     # Without grace the old key and its tickets end at once, and one who comes late hears so.
     stale = anna.ticket()
     rotated = control(ben, "cluster-key", "rotate", "--grace", "0")
-    assert names(rotated["told"]["confirmed"]) == ["anna", "carl"]
+    assert names(rotated["confirmations"]["confirmed"]) == ["anna", "carl"]
     late = Daemon(tmp_path, "late", *IDLE, join=stale)
     try:
         wait_for(lambda: "the cluster's key was replaced" in late.log, "late is told why")
@@ -105,7 +105,7 @@ def test_a_cluster_gets_a_new_key_and_kicks_a_node(three: list[Daemon], tmp_path
     # The kicked one is gone everywhere, at once, and gets neither in nor hold of the key.
     kicked = control(anna, "kick", "--rotate", "carl")
     assert kicked["node"]["id"] == carl.id
-    assert names(kicked["rotation"]["told"]["confirmed"]) == ["ben"]
+    assert names(kicked["rotation"]["confirmations"]["confirmed"]) == ["ben"]
     for daemon in (anna, ben):
         daemon.wait_status(lambda status: len(status["nodes"]) == 2, "carl is gone")
     assert key_of(anna) == key_of(ben) != key_of(carl)

@@ -29,6 +29,7 @@ from pxd.cluster.messages import Claim, GossipDelta, GossipMessage, Updates
 from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
+from pxd.cluster.replicated import next_stamp
 from pxd.cluster.signing import Signer, evidence, is_proven, seal, unseal
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.mlx.tensors import from_wire
@@ -205,7 +206,7 @@ def _access(data: bytes) -> None:
         if (PEER in after.banned) is not banned:
             raise AssertionError("a ban that does not count")
     keys = ApiKeyTable().merge(state.api_keys, max_count(_NOW))
-    new = ApiKey(False, keys.next_stamp(_NOW), hash_of("new"), "new", PEER)
+    new = ApiKey(False, next_stamp(_NOW, keys.entries), hash_of("new"), "new", PEER)
     if keys.merge((new,), max_count(_NOW + 1)).find("new", _NOW) is None:
         raise AssertionError("an API key that does not count")
     ring = Keyring(key=state.key, generation=state.generation, previous=state.previous)
@@ -237,7 +238,7 @@ def _files() -> Iterator[Target]:
         (NoDaemon, NotRunning),
         [json.dumps(daemon).encode()],
     )
-    device = {"key": "k", "figures": msgspec.to_builtins(Device())}
+    device = {"key": "k", "value": msgspec.to_builtins(Device())}
     yield Target(
         "hardware file",
         in_file(lambda path: hardware.load_cached(path, "k", Device)),

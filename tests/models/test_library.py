@@ -83,5 +83,5 @@ def test_a_copy_whose_making_was_killed_can_be_removed(tmp_path: Path) -> None:
 
 def test_a_label_of_an_earlier_release_is_read(tmp_path: Path) -> None:
     (tmp_path / LABEL).parent.mkdir()
-    (tmp_path / LABEL).write_text('{"name": "m", "fingerprint": "f", "mark": "d"}')
+    (tmp_path / LABEL).write_text('{"name": "m", "fingerprint": "f", "files_digest": "d"}')
     assert read_label(tmp_path) == ModelLabel("m", "f", files_digest="d")

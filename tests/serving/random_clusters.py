@@ -17,7 +17,7 @@ import msgspec
 import pytest
 import trio
 
-from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, ModelChoice
 from pxd.executors.backends import Backend
@@ -92,10 +92,10 @@ class Models:
             self._described[name, variant] = found
         return self._described[name, variant]
 
-    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+    async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         own = await self.describe(name)
         cost = merged_cost(await self.describe(name, options.variant(own.context)), None)
-        return ModelSpec(fingerprint=own.fingerprint, context=own.context, cost=cost)
+        return ModelSpec(revision=Revision(own.fingerprint), context=own.context, cost=cost)
 
     def holders(self, name: str) -> list[str]:
         return []

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.plans import Plan, StagePlan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_of
@@ -63,7 +63,7 @@ def test_what_only_the_other_executor_gets_right(changes: dict[str, Any], words:
 class Float8(Models):
     """6 GiB on SGLang, and 12 GiB on PyTorch."""
 
-    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+    async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         spec = await super().spec(name, options)
         cost = replace(spec.cost, float8=True, expansion=2.0, packed_expansion=2.0)
         return replace(spec, cost=cost)
@@ -118,7 +118,8 @@ def test_what_sglang_lacks() -> None:
     assert [each.model for each in selector.downgrades] == ["sums"]
     selector.planned(
         replace(
-            plan, models=(replace(model, spec=replace(model.spec, fingerprint="other weights")),)
+            plan,
+            models=(replace(model, spec=replace(model.spec, revision=Revision("other weights"))),),
         )
     )
     assert not selector.downgrades

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord
 from pxd.identity import NodeState
 from pxd.serving.cluster import Cluster
@@ -81,3 +82,11 @@ def view(
 def configure(cluster: Cluster, model: str, values: Mapping[str, Any]) -> None:
     """Change a model's settings in one node's view."""
     cluster.model_settings = cluster.model_settings.changed(NOW, model, values, {})
+
+
+async def set_revision(
+    cluster: Cluster, model: str, revision: Revision, offline: tuple[str, ...] = ()
+) -> None:
+    """In place of `AccessControl.set_revision`."""
+    cluster.model_settings = cluster.model_settings.with_revision(NOW, model, revision, offline)
+    cluster.changed.notify()

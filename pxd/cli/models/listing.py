@@ -18,7 +18,6 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cli.output import screen_width, show
-from pxd.old_names import with_old_fields
 from pxd.views.chat_models import vision_models
 from pxd.views.formats import clean, gib, listed
 from pxd.views.groups import group_notes
@@ -69,7 +68,7 @@ def list_models(
     if as_json:
         print_json(
             {
-                "models": with_old_fields(status.models),
+                "models": status.models,
                 "stored": status.stored,
                 "downloads": status.downloads,
                 "aliases": status.aliases,
@@ -151,7 +150,7 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
     status = Client(node, data_dir).status()
     models, names = [each for each in listed_models(status) if each.planned], machine_names(status)
     if as_json:
-        print_json({"models": with_old_fields(status.models)})
+        print_json({"models": status.models})
         return
     if not models:
         print("No model is loaded. `pxd list` shows those on disk.")

@@ -1,12 +1,14 @@
 """Downloads the models that users add to this node, even if the cluster does not serve them."""
 
 import logging
+from collections.abc import Awaitable, Callable
 
 import msgspec
 import trio
 
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import name_for
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import DRAFT_PREFIX
 from pxd.cluster.records import MAX_MODELS
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -15,6 +17,7 @@ from pxd.models.library import Deleted, ModelLibrary
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.name_resolution import known_sources, named
+from pxd.serving.models.peers.fetch_chunks import Progress
 from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe
 from pxd.serving.models.source import ModelSource
 from pxd.views.status_types import AddedView
@@ -28,6 +31,9 @@ QUANTIZE_AGAIN_S = 600.0
 MAX_ADDED = MAX_MODELS - 8
 """The node's record must also hold the models that are served."""
 
+SetRevision = Callable[[str, Revision], Awaitable[None]]
+"""Has a name mean a revision in the whole cluster."""
+
 
 class Downloads:
     """Keeps the models that users added. `quantize` is None on nodes that can serve no copy."""
@@ -39,7 +45,11 @@ class Downloads:
         library: ModelLibrary,
         inventory: Inventory,
         quantize: Quantize | None,
+        set_revision: SetRevision,
     ) -> None:
+        self._set_revision = set_revision
+        self._pulling: dict[str, Revision] = {}
+        """A name keeps its old revision until all of the new one is here."""
         self._cluster = cluster
         self._models = models
         self._library = library
@@ -82,13 +92,21 @@ class Downloads:
             source = await self._models.located(asked, hub_only=hub_only, notes=notes)
             async with named(self._cluster, source, wanted) as name:
                 recipe = QuantRecipe(name, bits) if bits is not None else None
-                await self._models.check(name, asked=True)
+                revision = await self._models.choose(name, update=recipe is None)
+                await self._models.check(name, revision)
+                current = self._cluster.model_settings.revision_of(name)
+                if current.commit and revision.commit and revision != current:
+                    notes.append(
+                        f"The hub has a newer revision of {name}, which replaces this one."
+                    )
+                    self._pulling[name] = revision
+                else:
+                    await self._set_revision(name, revision)
                 if recipe is not None:
                     await self._quantizer.check(recipe)
                     known = known_sources(self._cluster)
                     other = known.get(recipe.name, recipe.name)
-                    # Older releases called a copy by its model's source.
-                    if other not in (recipe.name, f"{known.get(name)}-{bits}bit"):
+                    if other != recipe.name:
                         raise ModelError(f"{recipe.name} is already the name of {other}")
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             message = f"{name_for(asked)} is not available: {error}"
@@ -142,6 +160,7 @@ class Downloads:
             self.refuse_in_use(name)
             self._views.pop(name, None)
             self._recipes.pop(name, None)
+            self._pulling.pop(name, None)
             self._shown.notify()
             if name in self._fetching:
                 scope, ended = self._fetching[name]
@@ -188,7 +207,7 @@ class Downloads:
             if recipe := self._recipes.get(name):
                 await self._quantizer.ensure(recipe, progress)
             else:
-                await self._models.directory(name, "", 0, None, progress)
+                await self._fetch_revision(name, progress)
         except (ModelError, OSError) as error:
             log.error("%s cannot be fetched: %s", name, error)
             self._show(name, state="failed", reason=str(error))
@@ -196,6 +215,20 @@ class Downloads:
         self._show(name, state="here", progress=1.0, reason="")
         self._inventory.invalidate(name)
         return 0.0
+
+    async def _fetch_revision(self, name: str, progress: Progress) -> None:
+        """Another pull may ask for another revision meanwhile."""
+        fetched, cluster = None, self._cluster
+        while (
+            wanted := self._pulling.get(name, cluster.model_settings.revision_of(name))
+        ) != fetched:
+            await self._models.directory(
+                name, wanted.fingerprint, 0, None, progress, commit=wanted.commit
+            )
+            fetched = wanted
+        if self._pulling.pop(name, None):
+            await self._set_revision(name, wanted)
+        await self._inventory.refresh(name)
 
     def _show(self, name: str, **changes: object) -> None:
         if name in self._views:

@@ -11,6 +11,7 @@ import trio
 
 from pxd.cluster.model_choice import AUTO
 from pxd.cluster.model_names import is_same_source, name_for, split_adapter
+from pxd.cluster.model_settings import RevisionEntry
 from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, HeldModel
 from pxd.models.describe import describe_checkpoint
 from pxd.models.disk_usage import free_bytes, freeable_bytes, used_bytes
@@ -54,7 +55,7 @@ class Inventory:
         self._library = library
         self._found: dict[str, _Found] = {}
         self._scanned: dict[str, float] = {}
-        self._chosen: dict[str, str] = {}
+        self._revisions: set[RevisionEntry] = set()
         self._stored: list[str] = []
         self._listed = -math.inf
         self._stale: set[str] = set()
@@ -64,11 +65,6 @@ class Inventory:
         """Scan the disk again, because files of a model were added or deleted."""
         self._stale.add(name)
         self._cluster.changed.notify()
-
-    def choose(self, name: str, files_digest: str) -> None:
-        """Record that a user asked for a model whose files `files_digest` identifies now."""
-        self._chosen[name] = files_digest
-        self.invalidate(name)
 
     async def refresh(self, name: str) -> None:
         """Like `invalidate`, but returns when the record is up to date."""
@@ -80,7 +76,6 @@ class Inventory:
         # A scan that began earlier would name its download again.
         async with self._scanning:
             self._cluster.local_sources.pop(name, None)
-            self._chosen.pop(name, None)
         await self.refresh(name)
 
     async def run(self) -> None:
@@ -105,7 +100,9 @@ class Inventory:
 
     async def _scan(self) -> None:
         async with self._scanning:
-            stale, self._stale = self._stale, set()
+            revisions = {*self._cluster.model_settings.revisions}
+            stale = self._stale | {each.model for each in revisions - self._revisions}
+            self._stale, self._revisions = set(), revisions
             for name in stale:
                 self._scanned.pop(name, None)
                 if name in self._found:
@@ -181,11 +178,8 @@ class Inventory:
 
     def _record_of(self, name: str, here: _Found) -> HeldModel:
         [source, *_] = self._cluster.sources_of(name)
-        held = msgspec.structs.replace(here.held, source=source if source != name else "")
-        if not here.own:
-            return held
-        chosen = self._chosen.setdefault(name, held.fingerprint) == held.fingerprint
-        return msgspec.structs.replace(held, origin="chosen" if chosen else "changed")
+        source = source if source != name else ""
+        return msgspec.structs.replace(here.held, source=source, is_original=here.own)
 
     def _read(self, name: str, before: _Found | None) -> _Found | None:
         """None if there are no files."""
@@ -213,7 +207,7 @@ class Inventory:
     def _describe(self, name: str, before: _Found | None) -> _Found | None:
         if before and before.directory and stamp_of(before.directory) == before.stamp:
             return before
-        directory = self._library.find(name)
+        directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
         if directory is None:
             return None
         stamp, checkpoint = stamp_of(directory), describe_checkpoint(directory)

@@ -5,15 +5,17 @@ from pathlib import Path
 
 import trio
 
+from pxd.cluster.model_spec import Revision
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.models.library import ModelLibrary
+from pxd.models.rope_scaling import yarn_for
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.download_progress import publish_downloads
-from pxd.serving.models.downloads import Downloads
-from pxd.serving.models.inventory import RESCAN_S, Inventory
+from pxd.serving.models.downloads import Downloads, SetRevision
+from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.serving.models.peers.serve_files import FileServer
 from pxd.serving.models.source import ModelSource
@@ -37,11 +39,12 @@ class ModelManager:
         cache: Path,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
         converter: Converter,
+        set_revision: SetRevision,
         nursery: trio.Nursery,
         *,
         quantizes: bool,
     ) -> None:
-        self._cluster = cluster
+        self._cluster, self._set_revision = cluster, set_revision
         self._library = library = ModelLibrary(
             cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
         )
@@ -52,7 +55,9 @@ class ModelManager:
         self.receiver = self._fetcher.receiver
         self.models = ModelSource(cluster, library, self._fetcher, converter, describe, nursery)
         quantize = converter.quantize if quantizes else None
-        self.downloads = Downloads(cluster, self.models, library, self._inventory, quantize)
+        self.downloads = Downloads(
+            cluster, self.models, library, self._inventory, quantize, set_revision
+        )
 
     @property
     def sharing(self) -> bool:
@@ -70,16 +75,20 @@ class ModelManager:
             nursery.start_soon(self.models.run)
             nursery.start_soon(publish_downloads, self._cluster)
 
-    async def check_options(self, name: str, options: ModelOptions, *, asked: bool = False) -> None:
+    async def check_options(
+        self, name: str, options: ModelOptions, revision: Revision | None = None
+    ) -> None:
         """Raises what `ModelSource.check` raises, also if a model cannot have `options`."""
-        description = await self.models.check(name, asked=asked)
-        await self.models.check_context(name, options.context)
-        if description is None:
-            return
+        model = await self.models.check(name, revision)
+        if options.context > (longest := model.description.context if model else 0):
+            if model and model.cost.encoder:
+                raise ModelError(
+                    f"--context {options.context} is too long: it reads {longest:,} tokens"
+                )
+            yarn_for(await self.models.config(name, revision), options.context)
         try:
-            if options.vision != "on":
-                await self.models.cost(name, options.variant(description.context))
-            elif (spec := await self.models.spec(name, options)).why_no_images:
+            spec = model and await self.models.spec(name, options, revision)
+            if spec and spec.why_no_images and options.vision == "on":
                 refusal = ExecutorError if spec.has_vision_encoder else ModelError
                 raise refusal(f"--vision is not possible: {explain(spec.why_no_images, name, {})}")
         except ExecutorError:
@@ -87,29 +96,27 @@ class ModelManager:
                 raise
 
     async def choose(self, name: str, options: ModelOptions) -> None:
-        """Check that a model can be served with `options` and the files that the user has now, even
-        if they were replaced. Raises `ModelError`, and what `ModelSource.check` raises."""
-        await self.check_options(name, options, asked=True)
-        await self.models.check_code(name)
-        files_digest = self.models.files_digest(name)
-        others = [
-            self._cluster.name_of(peer)
-            for peer, model in self._fetcher.user_directories(name).items()
-            if model.fingerprint != files_digest
-        ]
-        if others:
-            raise ModelError(
-                f"its files on {', '.join(others)} differ from those here: copy the same to all "
-                f"nodes that have this directory, and ask again {RESCAN_S:g} s later"
-            )
-        self._inventory.choose(name, files_digest)
-        if not await trio.to_thread.run_sync(self._library.own, name):
-            return
-        cluster = self._cluster
+        """Check that a model can be served with `options` and the files that the user has now, and
+        have the name mean these. Raises `ModelError`, and what `ModelSource.check` raises."""
+        revision = await self.models.choose(name)
+        await self.check_options(name, options, revision)
+        await self.models.check_code(name, revision)
+        await self._use(name, revision)
+
+    async def choose_at_start(self, name: str) -> None:
+        """For `--model`: the same without checks, which the leader makes. A restart with an old
+        copy of a directory does not replace what another machine has. Raises `ModelError`."""
+        current = self._cluster.model_settings.revision_of(name).files_digest
+        if all(
+            each.fingerprint != current for each in self._fetcher.user_directories(name).values()
+        ):
+            await self._use(name, await self.models.choose(name))
+
+    async def _use(self, name: str, revision: Revision) -> None:
+        await self._inventory.refresh(name)
+        await self._set_revision(name, revision)
         with trio.move_on_after(REPLACED_WITHIN_S):
-            while (
-                (served := cluster.planned(name))
-                and served.all_pipelines
-                and served.spec.files_digest != files_digest
-            ):
-                await cluster.changed.event.wait()
+            while (served := self._cluster.planned(name)) and served.all_pipelines:
+                if revision.matches(served.spec.revision):
+                    return
+                await self._cluster.changed.event.wait()

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -18,7 +18,7 @@ from pxd.chat.tokenizer_process import TokenizerProcess
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_choice import served
 from pxd.cluster.model_names import called, is_gguf_source, may_be_gguf, split_adapter, with_adapter
-from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
@@ -34,13 +34,11 @@ from pxd.models.errors import (
     ModelError,
     NoSuchModel,
 )
-from pxd.models.files_digest import digest_files
 from pxd.models.integrity import verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.local_models import find_local
 from pxd.models.manifest import METADATA
 from pxd.models.read_cost import read_cost
-from pxd.models.rope_scaling import yarn_for
 from pxd.models.template_files import read_templates
 from pxd.models.vision import Vision, read_image_processor, read_vision, read_vision_cost, vision_of
 from pxd.planning.model import ModelCost
@@ -63,13 +61,14 @@ FROM_HUB = "fetching from the hub"
 NOBODY = "no other node offers it (`pxd models add` on a node that has it makes it offer it)"
 
 
-class PinnedFiles(msgspec.Struct, frozen=True):
-    """Identifies the files that a name stands for: fingerprint and files digest from the plan in
-    force, and the hub's commit. Empty fields match any files."""
+class DescribedModel(NamedTuple):
+    """A model's files, and what this node's executor says of them."""
 
-    fingerprint: str = ""
-    revision: str = ""
-    files_digest: str = ""
+    path: Path
+    revision: Revision
+    description: ModelDescription
+    cost: ModelCost
+    vision: Vision | None
 
 
 class ModelSource:
@@ -94,13 +93,9 @@ class ModelSource:
         self._fetcher = fetcher
         self._converter = converter
         self._cluster = cluster
-        self._descriptions: dict[str, ModelDescription] = {}
-        self._described: dict[str, tuple[Path, str]] = {}
+        self._described: dict[str, DescribedModel] = {}
         self._completed: set[Path] = set()
-        self._revisions: dict[str, str] = {}
-        self._costs: dict[str, ModelCost] = {}
-        self._visions: dict[str, Vision | None] = {}
-        self._tokenizers: dict[tuple[str, PinnedFiles], TokenizerProcess] = {}
+        self._tokenizers: dict[tuple[str, Revision], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._tokenizing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._fetching: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
@@ -109,11 +104,11 @@ class ModelSource:
         self._inspections: list[_Inspection] = []
 
     async def run(self) -> None:
-        """Stop a model's tokenizer process when the plan uses other files for that name."""
+        """Stop a model's tokenizer process when the plan no longer has these files."""
         while True:
             change = self._cluster.changed.event
             for name, pin in list(self._tokenizers):
-                if self._pin(name) != pin:
+                if self._pin(name) != pin or self._cluster.planned(name) is None:
                     self._tokenizers.pop((name, pin)).stop()
             await change.wait()
 
@@ -144,50 +139,82 @@ class ModelSource:
             for name, own in loaded
         }
 
-    def _pin(self, name: str) -> PinnedFiles:
-        """The files that the plan in force means by a model's name."""
+    def _pin(self, name: str) -> Revision:
+        """The files that a name means: those of the plan in force, or else the cluster's."""
         model = self._cluster.planned(name)
-        return (
-            PinnedFiles(model.spec.fingerprint, model.spec.revision, model.spec.files_digest)
-            if model
-            else PinnedFiles()
-        )
+        if model and model.spec.fingerprint:
+            return model.spec.revision
+        return self._cluster.model_settings.revision_of(name)
 
-    async def describe(self, name: str, *, asked: bool = False) -> ModelDescription:
-        """Describe a model, and check that its tokenizer and template can handle chats; otherwise
-        it cannot be served. If a user `asked` for it now, also check that a copy made here is
-        still like its original."""
-        store = self._library.store
-        copied = None
-        if asked or await _in_thread(store.find, name) is None:
-            copied = await self._converted(name) or await self._adapted(name)
+    async def choose(self, name: str, *, update: bool = False) -> Revision:
+        """Return the files that a user means by a name now, and fetch or make what describes them.
+
+        These are the present files of a user's directory, on any node. Otherwise they are the
+        cluster's revision, unless there is none or the hub has an `update`. This also checks that a
+        copy made here is still like its original.
+        """
+        wanted = await self._copied(name)
+        async with self._fetching[name]:
+            with self._inspecting(name) as inspection:
+                wanted = wanted or await self._meant(name, update=update)
+                path = await self._metadata(name, inspection, wanted, asked=True)
+        return await _in_thread(self._library.identify, name, path)
+
+    async def _meant(self, name: str, *, update: bool) -> Revision:
+        if await _in_thread(self._library.own, name):
+            return Revision()
+        current = self._cluster.model_settings.revision_of(name)
+        if digests := {each.fingerprint for each in self._fetcher.user_directories(name).values()}:
+            return current if current.files_digest in digests else Revision("", "", min(digests))
+        source = await _in_thread(self._library.source, name)
+        if not (update and current.commit and hugging_face.is_hub_id(source)):
+            return current
+        try:
+            commit = await _in_thread(hugging_face.latest_commit, source)
+        except ModelError as error:
+            log.warning("%s stays as it is, as the hub cannot be asked: %s", name, error)
+            return current
+        if commit == current.commit:
+            return current
+        path = await _in_thread(hugging_face.fetch_metadata, source, lambda _: None, commit)
+        return await _in_thread(self._library.identify, name, path)
+
+    async def _files(self, name: str, revision: Revision | None) -> tuple[Path, Revision]:
+        """Everything but the weights of a `revision`, or of the cluster's."""
+        wanted = revision or self._pin(name)
+        if await _in_thread(self._library.store.find, name) is None:
+            await self._copied(name)
         # Weights without an index come with the metadata. Other models must not wait for those.
         async with self._fetching[name]:
             with self._inspecting(name) as inspection:
-                path = await self._metadata(
-                    name, inspection, copied or await self._meant(name), asked=asked
-                )
-        async with self._describing:
-            with self._inspecting(name) as inspection:
-                # Once a model is no longer served, users may put other files at the same path.
-                files = path, await _in_thread(digest_files, path)
-                if self._described.get(name) != files or name not in self._descriptions:
-                    try:
-                        self._descriptions[name] = await self._inspect(name, path, inspection)
-                    except ExecutorError:
-                        # Other nodes may run these files, and this one tokenizes for them.
-                        self._descriptions.pop(name, None)
-                        self._described[name] = files
-                        raise
-                    self._described[name] = files
-            return self._descriptions[name]
+                path = await self._metadata(name, inspection, wanted)
+        found = await _in_thread(self._library.identify, name, path)
+        if not wanted.matches(found):
+            raise ModelError(
+                f"{path} has other files than were last pulled or chosen, and no online machine "
+                f"has those; `pxd pull {self._cluster.sources_of(name)[0]}` takes these"
+            )
+        return path, found
 
-    async def check(self, name: str, *, asked: bool = False) -> ModelDescription | None:
+    async def describe(self, name: str, revision: Revision | None = None) -> DescribedModel:
+        """Describe a `revision` of a model, or the cluster's. Check that its tokenizer and template
+        can handle chats; otherwise it cannot be served. Raises `ExecutorError`, too."""
+        path, found = await self._files(name, revision)
+        async with self._describing:
+            known = self._described.get(name)
+            if known is None or (known.path, known.revision) != (path, found):
+                with self._inspecting(name) as inspection:
+                    known = self._described[name] = await self._inspect(
+                        name, path, found, inspection
+                    )
+            return known
+
+    async def check(self, name: str, revision: Revision | None = None) -> DescribedModel | None:
         """Like `describe`, but None for a model that only other nodes may run."""
         try:
-            return await self.describe(name, asked=asked)
+            return await self.describe(name, revision)
         except ExecutorError:
-            if name not in self._described or not self.has_other_executors:
+            if not self.has_other_executors:
                 raise
             return None
 
@@ -246,7 +273,11 @@ class ModelSource:
         )
         return here is not None or bool(self.holders(name))
 
-    async def _converted(self, name: str) -> PinnedFiles | None:
+    async def _copied(self, name: str) -> Revision | None:
+        """Make the copy that a name stands for here, if any, and if it is not made yet."""
+        return await self._converted(name) or await self._adapted(name)
+
+    async def _converted(self, name: str) -> Revision | None:
         """Convert the GGUF file that the user gave for a model here, if any. That may take long, so
         other models can be described meanwhile."""
         file = await _in_thread(self._library.gguf, name)
@@ -256,11 +287,11 @@ class ModelSource:
         async with self._converting:
             with self._inspecting(name) as inspection:
                 store = self._library.store
-                return PinnedFiles(
+                return Revision(
                     files_digest=await converted(store, self._converter, name, file, inspection)
                 )
 
-    async def _adapted(self, name: str) -> PinnedFiles | None:
+    async def _adapted(self, name: str) -> Revision | None:
         """Merge the adapter that the user gave for a model here, if any, into a copy of it."""
         model, adapter = split_adapter(self._cluster.local_sources.get(name, ""))
         if not adapter or model == name:
@@ -273,8 +304,8 @@ class ModelSource:
             try:
                 inspection(f"looking for the adapter {adapter}")
                 directory = await _in_thread(find_adapter, adapter)
-                await self.check(model)
-                described = await _in_thread(describe_checkpoint, self._described[model][0])
+                base = await self.choose(model)
+                await self.check(model, base)
             except (ModelError, ExecutorError) as error:
                 if await _in_thread(store.find, name) is None:
                     raise
@@ -285,102 +316,78 @@ class ModelSource:
                 inspection(f"{model} {done:.0%} here{words and f', {words}'}")
 
             async def fetch() -> Path:
-                return await self.verified(model, "", 0, None, report)
+                return await self.verified(model, base.fingerprint, 0, None, report)
 
             async with self._converting:
                 files_digest = await adapted(
                     store,
                     self._converter,
                     name,
-                    described.fingerprint,
+                    base.fingerprint,
                     directory,
                     fetch,
                     inspection,
                 )
-                return PinnedFiles(files_digest=files_digest)
+                return Revision(files_digest=files_digest)
 
-    async def _inspect(self, name: str, path: Path, inspection: "_Inspection") -> ModelDescription:
+    async def _inspect(
+        self, name: str, path: Path, revision: Revision, inspection: "_Inspection"
+    ) -> DescribedModel:
         await _in_thread(check_tokenizer, path)
         inspection("testing whether it runs here")
-        self._visions[name] = await _in_thread(read_vision, path)
-        description = await self._describe(path, self._as_text(name, DEFAULT_VARIANT))
+        vision = await _in_thread(read_vision, path)
+        description = await self._describe(path, _as_text(DEFAULT_VARIANT, vision))
         if left_out := (await _in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd leaves out: %s", name, ", ".join(left_out))
-        self._revisions[name] = await _in_thread(self._library.revision, name, path)
-        self._costs[name] = merged_cost(description, await _in_thread(_read_cost, path))
-        return description
+        cost = merged_cost(description, await _in_thread(_read_cost, path))
+        return DescribedModel(path, revision, description, cost, vision)
 
-    async def _meant(self, name: str) -> PinnedFiles:
-        """The files that a name means now, whatever is served: the user's directory here, else
-        those on other nodes. Copies fetched from there may be old."""
-        if await _in_thread(self._library.own, name):
-            return PinnedFiles()
-        digests = {model_.fingerprint for model_ in self._fetcher.user_directories(name).values()}
-        if digests:
-            return PinnedFiles(files_digest=min(digests))
-        return self._pin(name)
-
-    async def spec(self, name: str, options: ModelOptions) -> ModelSpec:
+    async def spec(
+        self, name: str, options: ModelOptions, revision: Revision | None = None
+    ) -> ModelSpec:
         """Describe a model with `options`: sizes as the executor sees them, arithmetic from the
         files. Raises `ExecutorError` if the executor refuses it, but not for its vision encoder."""
-        description = await self.describe(name)
-        variant = options.variant(description.context)
+        model = await self.describe(name, revision)
+        variant, cost = options.variant(model.description.context), model.cost
+        if variant != DEFAULT_VARIANT:
+            text, step = _as_text(variant, model.vision), "testing it with its options"
+            cost = merged_cost(await self._describe_variant(name, model, text, step), cost)
         spec = ModelSpec(
-            fingerprint=description.fingerprint,
-            files_digest=self.files_digest(name),
-            revision=self._revisions[name],
-            context=description.context,
-            cost=await self.cost(name, variant),
-            why_unsplit=description.unsupported[:MAX_REASON],
+            revision=model.revision,
+            context=model.description.context,
+            cost=cost,
+            why_unsplit=model.description.unsupported[:MAX_REASON],
         )
-        with_vision = await self._cost_with_vision(name, variant)
+        with_vision = await self._cost_with_vision(name, model, variant)
         if isinstance(with_vision, Cause):
             return msgspec.structs.replace(spec, why_no_images=with_vision)
         return msgspec.structs.replace(spec, cost_with_vision=with_vision, why_no_images=None)
 
-    async def cost(self, name: str, variant: ModelVariant = DEFAULT_VARIANT) -> ModelCost:
-        """Only the `cost` of `spec`."""
-        await self.describe(name)
-        path, cost = self._described[name][0], self._costs[name]
-        if variant == DEFAULT_VARIANT:
-            return cost
+    async def _describe_variant(
+        self, name: str, model: DescribedModel, variant: ModelVariant, step: str
+    ) -> ModelDescription:
         async with self._describing:
             with self._inspecting(name) as inspection:
-                inspection("testing it with its options")
-                return merged_cost(await self._describe(path, self._as_text(name, variant)), cost)
+                inspection(step)
+                return await self._describe(model.path, variant)
 
-    def _as_text(self, name: str, variant: ModelVariant) -> ModelVariant:
-        return msgspec.structs.replace(variant, vision=self._visions[name] is None)
-
-    async def _cost_with_vision(self, name: str, variant: ModelVariant) -> ModelCost | Cause:
-        path, vision = self._described[name][0], self._visions[name]
-        if vision is None:
+    async def _cost_with_vision(
+        self, name: str, model: DescribedModel, variant: ModelVariant
+    ) -> ModelCost | Cause:
+        if model.vision is None:
             is_gguf = any(map(is_gguf_source, self._cluster.sources_of(name)))
             return Cause("gguf" if is_gguf else "text-model")
         try:
-            if not (why := vision.refusal):
-                async with self._describing:
-                    with self._inspecting(name) as inspection:
-                        inspection("testing its vision encoder")
-                        description = await self._describe(path, variant)
+            if not (why := model.vision.refusal):
+                step = "testing its vision encoder"
+                description = await self._describe_variant(name, model, variant, step)
                 why = description.why_no_images
             if not why:
-                encoder = await _in_thread(read_vision_cost, path, vision)
-                cost = merged_cost(description, self._costs[name])
-                return msgspec.structs.replace(cost, vision=encoder)
+                encoder = await _in_thread(read_vision_cost, model.path, model.vision)
+                return msgspec.structs.replace(merged_cost(description, model.cost), vision=encoder)
         except (ExecutorError, ModelError) as error:
             why = f"its vision encoder cannot be loaded: {error}"
         return Cause("vision-refused", detail=why[:MAX_REASON])
-
-    async def check_context(self, name: str, context: int) -> None:
-        """Raises `ModelError` if a described model cannot have that context on any executor."""
-        described = self._descriptions.get(name)
-        if described and context > described.context and self._costs[name].encoder:
-            raise ModelError(
-                f"--context {context} is too long: it reads {described.context:,} tokens"
-            )
-        if context > (described.context if described else 0):
-            yarn_for(await _in_thread(ModelConfig.read, self._described[name][0]), context)
 
     async def shares_vocabulary(self, name: str, draft: str) -> bool:
         """Whether `draft` can be a draft model for `name`."""
@@ -388,22 +395,10 @@ class ModelSource:
         other = await self._metadata(draft, _Inspection(draft), self._pin(draft))
         return await _in_thread(shares_vocabulary, own, other)
 
-    def revision(self, name: str) -> str:
-        """The hub's commit of a described model; empty if it does not come from the hub."""
-        return self._revisions.get(name, "")
-
-    def files_digest(self, name: str) -> str:
-        """Identifies the files of a described model, including its tokenizer."""
-        return self._described[name][1] if name in self._described else ""
-
-    async def left_out(self, name: str) -> tuple[str, ...]:
-        """The settings of a described model that pxd does not apply."""
-        return (await _in_thread(ModelConfig.read, self._described[name][0])).left_out
-
-    async def config(self, name: str) -> ModelConfig:
+    async def config(self, name: str, revision: Revision | None = None) -> ModelConfig:
         """The configuration of a model of which some node has files. This never asks the hub."""
-        pin, find = self._pin(name), self._library.find
-        path = await _in_thread(find, name, pin.fingerprint, pin.revision, pin.files_digest)
+        pin, find = revision or self._pin(name), self._library.find
+        path = await _in_thread(find, name, pin.fingerprint, pin.commit, pin.files_digest)
         if path is None and not self.holders(name):
             raise ModelError("no online machine has its files")
         path = path or await self._fetcher.metadata(name, pin.fingerprint, pin.files_digest)
@@ -416,42 +411,49 @@ class ModelSource:
     async def tokenizer(self, name: str) -> TokenizerProcess:
         async with self._tokenizing[name]:
             pin = self._pin(name)
-            key = name, pin
-            if key not in self._tokenizers:
+            if (name, pin) not in self._tokenizers:
                 path = await self._metadata(name, _Inspection(name), pin)
-                is_code = await _in_thread(has_code, path)
-                allowed = await self._allowed_code(name, path, pin) if is_code else None
-                process = TokenizerProcess(name, allowed or path, run_code=allowed is not None)
-                try:
-                    self._tokenizers[key] = await self._nursery.start(process.run)
-                except ModelError as error:
-                    if not is_code or allowed:
-                        raise
-                    source = self._cluster.sources_of(name)[0]
-                    raise CodeRefused(
-                        f"the tokenizer of {name} is code of its makers, which can do anything on "
-                        "this machine; if you trust it, allow it on this node: "
-                        f"`pxd models use {source} --trust-remote-code`"
-                    ) from error
-            return self._tokenizers[key]
+                self._tokenizers[name, pin] = await self._start_tokenizer(name, path, pin)
+            return self._tokenizers[name, pin]
 
-    async def check_code(self, name: str) -> None:
-        """Try out the tokenizer of a described model if it is remote code: no other
-        process runs it."""
-        if await _in_thread(has_code, self._described[name][0]):
+    async def _start_tokenizer(self, name: str, path: Path, pin: Revision) -> TokenizerProcess:
+        is_code = await _in_thread(has_code, path)
+        allowed = await self._allowed_code(name, path, pin) if is_code else None
+        process = TokenizerProcess(name, allowed or path, run_code=allowed is not None)
+        try:
+            await self._nursery.start(process.run)
+        except ModelError as error:
+            if not is_code or allowed:
+                raise
+            raise CodeRefused(
+                f"the tokenizer of {name} is code of its makers, which can do anything on this "
+                "machine; if you trust it, allow it on this node: "
+                f"`pxd models use {self._cluster.sources_of(name)[0]} --trust-remote-code`"
+            ) from error
+        return process
+
+    async def check_code(self, name: str, revision: Revision | None = None) -> None:
+        """Try out a model's tokenizer if it is remote code: no other process runs it."""
+        path, revision = await self._files(name, revision)
+        if await _in_thread(has_code, path):
+            # Its user may have just withdrawn their trust.
             for key in [key for key in self._tokenizers if key[0] == name]:
                 self._tokenizers.pop(key).stop()
-            await (await self.tokenizer(name)).probes()
+            process = await self._start_tokenizer(name, path, revision)
+            try:
+                await process.probes()
+            finally:
+                process.stop()
 
-    async def _allowed_code(self, name: str, path: Path, pin: PinnedFiles) -> Path | None:
+    async def _allowed_code(self, name: str, path: Path, pin: Revision) -> Path | None:
         """A directory with the files of `path` and its remote code, if this node's user trusts
         its source. Other nodes' code is never used."""
         trusted = self._cluster.state.trusted
         for source in self._cluster.sources_of(name):
             if source not in trusted:
                 continue
-            if hugging_face.is_hub_id(source) and (pin.revision or not pin.files_digest):
-                fetch = partial(hugging_face.fetch_metadata, source, revision=pin.revision)
+            if hugging_face.is_hub_id(source) and (pin.commit or not pin.files_digest):
+                fetch = partial(hugging_face.fetch_metadata, source, revision=pin.commit)
                 return await _in_thread(partial(fetch, code=True))
             # Another node may have named another directory here for the same model.
             own, there = await _in_thread(self._library.own, name), Path(source)
@@ -460,11 +462,11 @@ class ModelSource:
         return None
 
     async def _metadata(
-        self, name: str, inspection: "_Inspection", pin: PinnedFiles, *, asked: bool = False
+        self, name: str, inspection: "_Inspection", pin: Revision, *, asked: bool = False
     ) -> Path:
         """Return a directory with everything but the weights. A user may have `asked` for it."""
         find = self._library.find
-        found = await _in_thread(find, name, pin.fingerprint, pin.revision, pin.files_digest)
+        found = await _in_thread(find, name, pin.fingerprint, pin.commit, pin.files_digest)
         if found is not None:
             if asked or not self._cluster.is_on_demand(name):
                 await self._complete(name, found)
@@ -480,7 +482,7 @@ class ModelSource:
         try:
             source = await self._source(name, hub=asked or not self._cluster.is_on_demand(name))
             return await _in_thread(
-                hugging_face.fetch_metadata, source, inspection.downloaded, pin.revision
+                hugging_face.fetch_metadata, source, inspection.downloaded, pin.commit
             )
         except DownloadCancelled:
             raise
@@ -545,29 +547,30 @@ class ModelSource:
         progress: FetchProgress,
         *,
         hub: bool = True,
+        commit: str = "",
     ) -> Path:
         """Return a local directory with what layers [start, end) need; None means to the last.
-        Without `hub`, only other nodes are asked."""
+        Without `hub`, only other nodes are asked. `fingerprint` and `commit` are the cluster's
+        unless they are given."""
         own = await _in_thread(self._library.own, name)
-        if not fingerprint and own is None and name in self._descriptions:
-            fingerprint = self._descriptions[name].fingerprint
-        find, revision = self._library.find_layers, self._pin(name).revision
+        pin, find = self._pin(name), self._library.find_layers
+        fingerprint, revision = fingerprint or pin.fingerprint, commit or pin.commit
         vision = self._needs_vision(name, end)
         found = await _in_thread(find, name, fingerprint, start, end, revision, vision)
         if found is not None:
             progress(1.0)
             return found
-        if own is not None and await _in_thread(_is_whole, own):
-            raise ModelError(
-                f"{own} has other weights than the cluster serves: copy the same files to "
-                f"all nodes that have this directory, then `pxd models use {name}`"
-            )
         from_peers = NOBODY
         if self._fetcher.holders(name):
             try:
                 return await self._fetcher.layers(name, fingerprint, start, end, progress, vision)
             except ModelError as error:
                 from_peers = await self._instead_of(name, error)
+        if own is not None and await _in_thread(_is_whole, own):
+            raise ModelError(
+                f"{own} has other weights than were last pulled or chosen, and {from_peers}; "
+                f"`pxd pull {own}` takes these"
+            )
         try:
             return await self._elsewhere(
                 name, await self._source(name, hub=hub), start, end, revision, progress
@@ -659,6 +662,10 @@ class _Inspection:
     def downloaded(self, done: float) -> None:
         """Note the progress of weights without an index. May be called from any thread."""
         self.words = f"fetching its weights, which have no index; {done:.0%} are here"
+
+
+def _as_text(variant: ModelVariant, vision: Vision | None) -> ModelVariant:
+    return msgspec.structs.replace(variant, vision=vision is None)
 
 
 def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelCost:

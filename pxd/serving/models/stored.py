@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from pxd.cluster.held_models import is_complete, lack_vision
 from pxd.cluster.model_names import is_same_source
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import HeldModel, NodeRecord
 from pxd.views.status_types import StoredCopy, StoredModel
 
@@ -17,14 +18,17 @@ def stored_models(
     records: Iterable[NodeRecord], settings: SettingsTable | None = None
 ) -> list[StoredModel]:
     """The models of which any of `records`, those of live nodes, has files; in order of name.
-    Their `settings` may switch off vision."""
+    Their `settings` say which revision counts, and may switch off vision."""
     own = settings or SettingsTable()
     by_name: defaultdict[str, dict[str, HeldModel]] = defaultdict(dict)
     for record in sorted(records, key=lambda record: (record.name, record.id)):
         for held in record.models:
             by_name[held.name][record.id] = held
     names = sorted(by_name, key=lambda name: name.lower())
-    return [_joined(by_name[name], vision=own.of(name).vision != "off") for name in names]
+    return [
+        _joined(by_name[name], own.revision_of(name), vision=own.of(name).vision != "off")
+        for name in names
+    ]
 
 
 def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
@@ -35,7 +39,7 @@ def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
     given = {
         (each.source, each.fingerprint)
         for each in held
-        if each.fingerprint and (each.origin != "copy" or each.source[:1] not in ("", "/"))
+        if each.fingerprint and (each.is_original or each.source[:1] not in ("", "/"))
     }
     rivals = (
         source or name
@@ -45,9 +49,10 @@ def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
     return sorted({*rivals})
 
 
-def _joined(copies: dict[str, HeldModel], *, vision: bool) -> StoredModel:
-    complete = [held for held in copies.values() if is_complete(held, copies.values())]
-    best = max(complete or copies.values(), key=lambda held: (held.readable, held.whole))
+def _joined(copies: dict[str, HeldModel], revision: Revision, *, vision: bool) -> StoredModel:
+    current = [held for held in copies.values() if revision.files_digest in ("", held.fingerprint)]
+    complete = [held for held in current if is_complete(held, current)]
+    best = max(complete or current or copies.values(), key=lambda held: (held.readable, held.whole))
     # Nodes that fetch it later have not modified it.
     same = [held for held in copies.values() if held.fingerprint == best.fingerprint]
     modified = min((each.details.modified for each in same if each.details.modified), default=0)
@@ -59,6 +64,7 @@ def _joined(copies: dict[str, HeldModel], *, vision: bool) -> StoredModel:
         capabilities=[each for each in best.capabilities if vision or each != "vision"],
         max_context=best.context,
         complete=bool(complete),
+        is_outdated=not current and best.readable,
         copies=[
             StoredCopy(
                 node=node, size=held.own + held.external, whole=held.whole, external=held.external

@@ -17,9 +17,11 @@ import msgspec
 import trio
 
 from pxd import identity
+from pxd.cluster import replicated
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.token_bucket import TokenBucket
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
@@ -111,7 +113,11 @@ class AccessControl:
     def digest(self) -> str:
         """A digest of keys and bans that reveals neither."""
         ring = self.ring.generation.to_bytes(6, "big") + self.ring.digest
-        lists = self.bans.digest + self.api_keys.digest + self._cluster.model_settings.digest
+        lists = (
+            self.bans.digest
+            + replicated.digest(self.api_keys)
+            + self._cluster.model_settings.digest
+        )
         return hashlib.sha256(b"pxd access 1" + ring + lists).hexdigest()[:32]
 
     async def rotate(self, grace: float) -> KeyRotation:
@@ -193,6 +199,16 @@ class AccessControl:
         confirmations = await self._publish()
         self._check_stored("the model's settings are changed")
         return confirmations
+
+    async def set_revision(
+        self, model: str, revision: Revision, offline: tuple[str, ...] = ()
+    ) -> None:
+        """See `SettingsTable.with_revision`. It counts even if it cannot be stored yet."""
+        if offline or self._cluster.model_settings.revision_of(model) != revision:
+            async with self._changing:
+                table, now = self._cluster.model_settings, self._cluster.now()
+                await self._use_settings(table.with_revision(now, model, revision, offline))
+            await self._publish()
 
     def on_change(self) -> None:
         """Check whether a member's record shows different keys or bans."""
@@ -384,8 +400,9 @@ class AccessControl:
             if ring.generation <= max_stamp and self.ring.accepts(ring):
                 await self._use(ring)
                 log.warning("the cluster key was replaced by %s", peer)
-        stamps = [ban.stamp for ban in state.bans] + [key.created for key in state.api_keys]
-        return max(ring.generation, state.model_settings.latest_stamp, *stamps) <= max_stamp
+        entries = *state.api_keys, *state.model_settings.all_entries
+        stamps = [ban.stamp for ban in state.bans] + [each.stamp for each in entries]
+        return max([ring.generation, *stamps]) <= max_stamp
 
     async def _learn(
         self,
@@ -402,7 +419,7 @@ class AccessControl:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):
                 if merged_keys != self.api_keys:
-                    log.warning("the API keys changed, on the word of %s", source)
+                    log.info("%s has changed the API keys", source)
                 before, self.bans, self.api_keys = self.bans.banned, merged, merged_keys
                 await self._store()
                 self._log_change(before, source)
@@ -420,7 +437,7 @@ class AccessControl:
         try:
             await trio.to_thread.run_sync(write_bans, self._files.bans, self.bans)
             await trio.to_thread.run_sync(write_api_keys, self._files.api_keys, self.api_keys)
-            if (table := self._cluster.model_settings).digest:
+            if (table := self._cluster.model_settings).all_entries:
                 await trio.to_thread.run_sync(
                     write_model_settings, self._files.model_settings, table
                 )
@@ -493,7 +510,7 @@ def write_bans(path: Path, bans: BanTable) -> None:
 def read_api_keys(path: Path) -> ApiKeyTable:
     """Read the stored API keys. Raises `IdentityError` if damaged, rather than forget that some
     were revoked."""
-    return ApiKeyTable(_read(path, ApiKeyList, "API keys count"))
+    return ApiKeyTable().merge(_read(path, ApiKeyList, "API keys count"))
 
 
 def write_api_keys(path: Path, keys: ApiKeyTable) -> None:

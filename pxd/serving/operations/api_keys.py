@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, hash_of
+from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
@@ -102,7 +103,7 @@ class ApiKeys:
         secret = f"pxd-{secrets.token_urlsafe(32)}"
         key = ApiKey(
             revoked=False,
-            created=table.next_stamp(now),
+            created=next_stamp(now, table.entries),
             hash=hash_of(secret),
             name=name,
             by=self._cluster.me,

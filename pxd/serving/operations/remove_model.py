@@ -4,7 +4,6 @@ A node is only told a model's name, and deletes only what pxd itself has stored 
 """
 
 import logging
-import secrets
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 
@@ -13,15 +12,18 @@ import trio
 
 from pxd.cluster.model_choice import ChoiceError, served
 from pxd.cluster.model_names import others
+from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import DRAFT_PREFIX
 from pxd.cluster.token_bucket import TokenBucket
-from pxd.identity import MAX_OFFLINE, Removal
 from pxd.models.catalogue import asked_for
+from pxd.models.library import Deleted
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.models.name_resolution import resolve_alias
 from pxd.serving.operations.served_models import ServedModels
+from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import Removed, RemovedCopy
 from pxd.wire import Count, Name
 
@@ -32,10 +34,13 @@ UNLOAD_TIMEOUT_S = 90.0
 CHECK_TIMEOUT_S, DELETE_TIMEOUT_S = 10.0, 120.0
 SHOWN_WITHIN_S = 3.0
 RETRY_S = 10.0
-MAX_REMEMBERED = 64
 MAX_LEFT = 4
 CALLS_PER_S, CALLS_AT_ONCE = 2.0, 100.0
 """How often members may make this node write to its disk."""
+
+
+class Removal(msgspec.Struct, frozen=True):
+    model: Name
 
 
 class _Deleted(msgspec.Struct, frozen=True):
@@ -56,15 +61,16 @@ class ModelRemover:
         downloads: Downloads,
         choices: ServedModels,
         unload: Callable[[str], Awaitable[object]],
+        set_revision: Callable[[str, Revision, tuple[str, ...]], Awaitable[None]],
     ) -> None:
-        """`unload` has a model on demand unloaded once it is idle."""
-        self._ask_to_unload = unload
+        """`unload` has a model on demand unloaded once it is idle. `set_revision` is that of
+        `AccessControl`."""
+        self._ask_to_unload, self._set_revision = unload, set_revision
         self._network = network
         self._cluster = cluster
         self._downloads = downloads
         self._choices = choices
         self._allowance = TokenBucket(CALLS_PER_S, CALLS_AT_ONCE)
-        self._deleting = trio.Lock()
         network.serve(CHECK, self._check)
         network.serve(DELETE, self._delete)
 
@@ -72,9 +78,11 @@ class ModelRemover:
         """Remove a model once its running answers have ended. Raises `ChoiceError`, and then
         nothing is deleted."""
         cluster, name = self._cluster, self._name_of(asked)
+        if name == DEMO_MODEL:
+            raise ChoiceError("bad_model", f"{name} comes with pxd, and takes 2 MiB")
         self._refuse_chosen(name)
         await self._unload(name)
-        removal = Removal(secrets.token_hex(8), name)
+        removal = Removal(name)
         live = [peer for peer, member in cluster.members.items() if member.live]
         checked = await self._ask_all(live, CHECK, removal, CHECK_TIMEOUT_S)
         for peer, answer in checked.items():
@@ -87,11 +95,11 @@ class ModelRemover:
         # Membership soon drops a machine that is offline, and then nobody knows what it stores.
         unknown = [peer for peer in cluster.node_names() if peer not in cluster.members]
         offline = tuple(peer for peer in (*holders, *unknown) if peer not in online)[:MAX_OFFLINE]
-        removal = msgspec.structs.replace(removal, offline=offline)
         # Half a removal would be worse than none, so it goes on if the client leaves.
         with trio.CancelScope(shield=True):
             answers = await self._ask_all(online, DELETE, removal, DELETE_TIMEOUT_S)
             self._choices.forget_source(name)
+            await self._set_revision(name, Revision(), offline)
         done = {peer for peer, answer in answers.items() if isinstance(answer, _Deleted)}
         with trio.move_on_after(SHOWN_WITHIN_S):
             while done & {*self._holders(name)}:
@@ -195,66 +203,32 @@ class ModelRemover:
     async def _delete(self, peer: str, removal: Removal) -> _Deleted:
         if not self._allowance.take(trio.current_time()):
             raise CallFailed("too-often", "it was asked too often just now")
-        cluster, name = self._cluster, removal.model
-        async with self._deleting:
-            # Several members tell a node that returns, perhaps after the model was pulled again.
-            if any(each.id == removal.id for each in cluster.state.removals):
-                return _Deleted()
-            try:
-                self._refuse_chosen(name)
-                self._choices.stop_preparing(name)
-                freed, left = await self._downloads.remove(name)
-                if removal.offline:
-                    kept = (*cluster.state.removals, removal)[-MAX_REMEMBERED:]
-                    await cluster.save(removals=kept)
-            except ChoiceError as error:
-                raise CallFailed(error.code, str(error)) from error
-            except OSError as error:
-                raise CallFailed("storage", f"it cannot save that: {error}") from error
+        try:
+            freed, left = await self._delete_here(removal.model)
+        except ChoiceError as error:
+            raise CallFailed(error.code, str(error)) from error
         if freed:
-            log.warning("%s is deleted here, on the word of %s", name, cluster.name_of(peer))
+            log.warning("%s has removed %s here", self._cluster.name_of(peer), removal.model)
         return _Deleted(freed, tuple(path[:512] for path in left[:MAX_LEFT]))
 
+    async def _delete_here(self, name: str) -> Deleted:
+        self._refuse_chosen(name)
+        self._choices.stop_preparing(name)
+        return await self._downloads.remove(name)
+
     async def run(self) -> None:
-        """Pass removals on to the nodes that missed them, until cancelled."""
+        """Carry out the removals that this node has missed, until cancelled."""
+        cluster, done = self._cluster, set[RevisionEntry]()
         while True:
-            event, done = self._cluster.changed.event, True
-            for removal in self._cluster.state.removals:
-                done &= await self._pass_on(removal)
-            await (event.wait() if done else trio.sleep(RETRY_S))
-
-    async def _pass_on(self, removal: Removal) -> bool:
-        """Tell the nodes that have returned. Returns False if that has to be tried again."""
-        members, me = self._cluster.members, self._cluster.me
-        back = [p for p in removal.offline if p != me and p in members and members[p].live]
-        if not back:
-            return True
-        files = {
-            peer: held.fingerprint
-            for peer, member in members.items()
-            for held in member.record.models
-            if held.name == removal.model
-        }
-        # People may have fetched it again, or have given its name to another model.
-        again = {files[peer] for peer in files if peer not in removal.offline}
-        if again:
-            # Neither a node nor a download that has just started tells its files at once.
-            back = [peer for peer in back if peer in files and "" not in again]
-        asked = [peer for peer in back if files.get(peer) not in again]
-        answers = await self._ask_all(asked, DELETE, removal, DELETE_TIMEOUT_S)
-        told = {peer for peer in back if not isinstance(answers.get(peer), NetworkError)}
-        try:
-            await self._note_told(removal, told)
-        except OSError as error:
-            log.error("cannot note where %s is removed: %s", removal.model, error)
-            return False
-        return len(told) == len(back)
-
-    async def _note_told(self, removal: Removal, told: set[str]) -> None:
-        """The removal itself is kept, so that it is never carried out twice. Raises `OSError`."""
-        if told:
-            offline = tuple(peer for peer in removal.offline if peer not in told)
-            rest = msgspec.structs.replace(removal, offline=offline)
-            async with self._deleting:
-                kept = (rest if each == removal else each for each in self._cluster.state.removals)
-                await self._cluster.save(removals=tuple(kept))
+            changed = cluster.changed.event
+            missed = {
+                each for each in cluster.model_settings.revisions if cluster.me in each.offline
+            }
+            for removal in missed - done:
+                try:
+                    await self._delete_here(removal.model)
+                    done.add(removal)
+                except ChoiceError as error:
+                    log.info("%s is not removed here yet: %s", removal.model, error)
+            done &= missed
+            await (changed.wait() if done == missed else trio.sleep(RETRY_S))

@@ -17,7 +17,6 @@ from pxd.cluster.model_choice import (
     served,
     stop,
     use,
-    with_names,
     without_source,
 )
 from pxd.cluster.model_names import may_be_gguf, name_for, split_adapter
@@ -76,8 +75,8 @@ class ServedModels:
             self._settled.set()
             self._announce()
             name = known_name(self._cluster, asked)
-            # Other nodes need the copy first.
-            is_plain = not self._asked_settings and not _is_copied(asked)
+            # Of all other models, the revision has to be settled first.
+            is_plain = "/" not in asked and not self._asked_settings and not _is_copied(asked)
             if name is not None and is_plain and not may_be_gguf(asked):
                 self._cluster.update(choice=self._with_asked(name, asked))
                 self._forget_asked()
@@ -154,7 +153,7 @@ class ServedModels:
                 async with named(cluster, source, wanted) as name:
                     own = msgspec.structs.replace(cluster.model_settings.of(name), **changes or {})
                     await manager.choose(name, own.options)
-                    left_out = await manager.models.left_out(name)
+                    left_out = (await manager.models.config(name)).left_out
                     if drafter not in ("", AUTO, OFF):
                         drafter = await self._drafter(name, drafter)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
@@ -283,6 +282,10 @@ class ServedModels:
         vision = self._asked_settings.get("vision") == "on"
         if _is_copied(source) or vision:
             await self._model_manager.choose(name, ModelOptions(vision="on" if vision else "auto"))
+        elif "/" in source:
+            # The plan says why a model cannot be loaded, and the leader tries again.
+            with suppress(ModelError):
+                await self._model_manager.choose_at_start(name)
         if self._asked_settings:
             # If the disk is full, the setting counts anyway, and `run` reports it.
             with suppress(AccessError):
@@ -295,7 +298,7 @@ class ServedModels:
             "last_used": (last.stamp, last.name),
         }
         if choice := self._cluster.record.choice:
-            changes["choice"], changes["models"] = None, to_state(choice)
+            changes["models"] = to_state(choice)
             changes["sources"], changes["drafts"] = choice.sources, choice.drafts
             changes["local_sources"] = dict(self._cluster.local_sources)
         await self._cluster.save(**changes)
@@ -328,33 +331,4 @@ def to_state(choice: ModelChoice) -> identity.Models:
 
 
 def from_state(state: identity.NodeState) -> ModelChoice | None:
-    if state.models is not None:
-        return with_names(ModelChoice(*state.models, state.sources, state.drafts))
-    if state.choice is None:
-        return None
-    stamp, by, name = state.choice
-    return with_names(ModelChoice(stamp, by, (name,)))
-
-
-def with_given_names(state: identity.NodeState) -> identity.NodeState:
-    """Name the added models of a release of pxd that called them by their sources."""
-    choice, local_sources = from_state(state), dict(state.local_sources)
-    names = {
-        source: name
-        for name, source in (*(choice.sources if choice else ()), *local_sources.items())
-    }
-
-    def name_of(source: str) -> str:
-        if "/" not in source or source in local_sources:
-            return source
-        name = names.setdefault(source, name_for(source, names.values()))
-        local_sources[name] = source
-        return name
-
-    quantized = {
-        name_of(name): (name_of(source), bits) for name, (source, bits) in state.quantized.items()
-    }
-    added = tuple(map(name_of, state.added))
-    return msgspec.structs.replace(
-        state, added=added, quantized=quantized, local_sources=local_sources
-    )
+    return state.models and ModelChoice(*state.models, state.sources, state.drafts)

@@ -120,13 +120,13 @@ class DraftModelChooser:
 
     async def _best(self, model: ModelPlan, names: tuple[str, ...]) -> ModelPlan | None:
         """The largest model here with the same vocabulary that is small enough."""
-        max_bytes = MAX_SIZE_RATIO * (await self._models.cost(model.name)).total_bytes
+        max_bytes = MAX_SIZE_RATIO * (await self._models.describe(model.name)).cost.total_bytes
         fitting: list[tuple[int, str]] = []
         problem: ModelError | ExecutorError | None = None
         for name in names:
             try:
                 if name != model.name and await self._models.shares_vocabulary(model.name, name):
-                    size = (await self._models.cost(name)).total_bytes
+                    size = (await self._models.describe(name)).cost.total_bytes
                     fitting += [(size, name)] if size <= max_bytes else []
             except (ModelError, ExecutorError) as error:
                 problem = error
@@ -135,14 +135,12 @@ class DraftModelChooser:
         return await self._describe(max(fitting)[1]) if fitting else None
 
     async def _describe(self, name: str) -> ModelPlan:
-        description, cost = await self._models.describe(name), await self._models.cost(name)
+        _, revision, description, cost, _ = await self._models.describe(name)
         own = {self._cluster.me: self._cluster.members[self._cluster.me]}
         inputs = for_tokens(inputs_of(name, cost, own), min(KV_TOKENS, description.context))
         return ModelPlan(
             name=name,
-            spec=ModelSpec(
-                fingerprint=description.fingerprint, context=description.context, cost=cost
-            ),
+            spec=ModelSpec(revision=revision, context=description.context, cost=cost),
             variant=ModelVariant(vision=False),
             basis=Basis(inputs=inputs),
             resumes=True,

@@ -6,7 +6,7 @@ from pxd.cluster.demand import ModelUse
 from pxd.models.catalogue import asked_for, unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.stored import rival_sources, stored_models
-from pxd.serving.requests.generation import NotReady, UnknownModel
+from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 
 
@@ -14,7 +14,7 @@ def find_model(
     cluster: Cluster, asked: str | None, capability: str = "completion", *, may_load: bool = True
 ) -> str:
     """The full name of the model that a client calls `asked`, or of the default one with that
-    `capability`. Raises `UnknownModel`, and `NotReady` while this node cannot know."""
+    `capability`. Raises `UnknownModel`, `CannotLoad`, and `NotReady` if it cannot know yet."""
     if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still being formed")
     if asked is None:
@@ -26,7 +26,7 @@ def find_model(
     wanted |= {model.name: model.source or model.name for model in cluster.plan.models}
     if asked in wanted:
         return asked
-    stored = stored_models(records)
+    stored = stored_models(records, cluster.model_settings)
     partly = {model.name: model.source or model.name for model in stored}
     on_disk = {model.name: partly[model.name] for model in stored if model.complete}
     on_disk.setdefault(DEMO_MODEL, DEMO_MODEL)
@@ -42,6 +42,12 @@ def find_model(
         return name
     if not wanted and _is_preparing(cluster):
         raise _preparing()
+    for outdated in (model for model in stored if model.name == name and model.is_outdated):
+        raise CannotLoad(
+            f"no machine that is online has {name} as it was last pulled or chosen, only other "
+            f"files by that name. Start the machine that has it, or take the files that are there "
+            f"now: `pxd pull {partly[outdated.name]}`"
+        )
     if name is not None and name in partly:
         raise UnknownModel(
             f"the machines that are online have only a part of {name}, and a request downloads "
@@ -59,7 +65,7 @@ def default_model(
     the first pinned one. Otherwise it is the one that was used last, and else `demo`.
     """
     records, uses = cluster.live_records(), cluster.model_uses()
-    stored = {model.name: model for model in stored_models(records)}
+    stored = {model.name: model for model in stored_models(records, cluster.model_settings)}
     planned = cluster.plan.models if cluster.plan else ()
     capabilities = {name: model.capabilities for name, model in stored.items()}
     capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}

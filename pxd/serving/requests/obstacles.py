@@ -66,6 +66,9 @@ class Obstacles:
         that `has_begun` may still use a model that is stopping."""
         cluster = self._cluster
         model, status = cluster.planned(name), cluster.status(name)
+        revision = cluster.model_settings.revision_of(name)
+        if model and status.ready and not (has_begun or revision.matches(model.spec.revision)):
+            return _waiting(f"{name} is being replaced by its new files", is_turn=False)
         if model and status.ready and (status.state == "serving" or has_begun):
             limits = context_limits(model, cluster.members)
             if not limits.available < tokens <= limits.advertised:

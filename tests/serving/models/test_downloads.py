@@ -3,6 +3,7 @@
 import errno
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -12,6 +13,8 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_names import name_for
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import StageReport
 from pxd.identity import NodeState
 from pxd.models.describe import describe_checkpoint
@@ -21,9 +24,8 @@ from pxd.models.library import ModelLibrary
 from pxd.serving.models.downloads import MAX_ADDED, QUANTIZE_AGAIN_S, RETRY_S, Downloads
 from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.quantized_copies import Quantize
-from pxd.serving.operations.served_models import with_given_names
 from tests.models.files import write_random
-from tests.serving.views import Described, Remembered, view
+from tests.serving.views import Described, Remembered, set_revision, view
 
 pytestmark = pytest.mark.usefixtures("hub_cache")
 
@@ -37,23 +39,28 @@ class Models:
         self.on_peers: set[str] = set()
         self.refuses: dict[str, str] = {}
         self.fetched: list[str] = []
+        self.latest = Revision()
 
     async def located(self, asked: str, **_: object) -> str:
         return asked
 
-    async def check(self, name: str, *, asked: bool) -> None:
+    async def choose(self, name: str, *, update: bool) -> Revision:
         if name == "nonsense":
             raise ModelError("there is no model 'nonsense'")
+        return self.latest
+
+    async def check(self, name: str, revision: Revision) -> None:
+        pass
 
     async def directory(
-        self, name: str, fingerprint: str, start: int, end: int | None, progress: object
+        self, name: str, fingerprint: str, start: int, end: int | None, progress: object, **_: str
     ) -> Path:
         await trio.sleep(1)
         if name in self.directories:
             return self.directories[name]
         if name in self.refuses:
             raise ModelError(self.refuses[name])
-        assert (fingerprint, start, end) == ("", 0, None)
+        assert (fingerprint, start, end) == (self.latest.fingerprint, 0, None)
         self.fetched.append(name)
         return Path("/models") / name
 
@@ -72,7 +79,10 @@ class Node:
         recipes: Mapping[str, tuple[str, int]] = MappingProxyType({}),
     ) -> None:
         self.models = Models()
-        self.disk = Remembered(with_given_names(NodeState(added=names, quantized=recipes)))
+        added = {name_for(source): source for source in names}
+        sources = {name: source for name, source in added.items() if name != source}
+        state = NodeState(added=tuple(added), quantized=recipes, local_sources=sources)
+        self.disk = Remembered(state)
         self.described = Described("a")
         self.view = view("a", gossip=self.described, saved=self.disk)
         self.library = ModelLibrary(root, self.view.sources_of)
@@ -83,6 +93,7 @@ class Node:
             self.library,
             self.inventory,
             quantize,
+            partial(set_revision, self.view),
         )
 
     @property
@@ -238,14 +249,15 @@ async def test_a_copy_of_weights_that_were_replaced_is_refused(
 async def test_after_a_restart_a_copy_is_still_made(
     clock: MockClock, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
-    node = Making(tmp_path, COPY, recipes={COPY: (str(tmp_path / "source"), 4)})
+    node = Making(tmp_path, COPY, recipes={COPY: ("source", 4)})
     half = node.library.store.staging_directory(COPY)
     write_random(half, layers=1)
     await nursery.start(node.added.run)
     await trio.sleep(3)
     assert node.states() == {COPY: "here"}
     assert len(node.left()) == 1
-    again = Downloads(node.view, node.models, node.library, node.inventory, None)  # type: ignore[arg-type]
+    parts = node.view, node.models, node.library, node.inventory
+    again = Downloads(*parts, None, partial(set_revision, node.view))  # type: ignore[arg-type]
     await nursery.start(again.run)
     await trio.testing.wait_all_tasks_blocked()
     await trio.sleep(1)
@@ -333,3 +345,16 @@ async def test_what_cannot_be_quantised(clock: MockClock, tmp_path: Path) -> Non
     with pytest.raises(ChoiceError, match="executor cannot serve MLX's quantisation"):
         await other.added.add("acme/other", 4)
     assert (node.states(), node.saved, other.saved) == ({}, ((), {}), ((), {}))
+
+
+async def test_pulling_again_updates_once_the_new_revision_is_here(
+    clock: MockClock, tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    node, (old, new) = Node(tmp_path), (Revision(each, each, each) for each in "ab")
+    await nursery.start(node.added.run)
+    for latest, notes in ((old, 0), (old, 0), (new, 1)):
+        node.models.latest = latest
+        assert len((await node.added.add("acme/tiny")).notes) == notes
+        assert node.view.model_settings.revision_of("tiny") == old
+        await node.added.completed("tiny")
+    assert node.view.model_settings.revision_of("tiny") == new

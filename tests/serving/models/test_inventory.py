@@ -2,22 +2,19 @@
 
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.model_choice import with_names
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
 from pxd.models.files_digest import digest_files
 from pxd.models.hub_cache import RECEIPTS, repository_directory
 from pxd.models.library import ModelLibrary
 from pxd.serving.models.inventory import RESCAN_S, Inventory
-from pxd.serving.models.replaced_files import revisions
 from pxd.serving.models.stored import stored_models
 from tests.models.files import du, flip, keep_part, write_model
-from tests.serving.views import Member, view
+from tests.serving.views import view
 
 pytestmark = pytest.mark.usefixtures("hub_cache")
 
@@ -36,8 +33,8 @@ class Record:
         return {model.name: model for model in self.view.record.models if model.name != "demo"}
 
     async def now(self, *names: str) -> dict[str, HeldModel]:
-        wanted = tuple(str(self.root / name) for name in names)
-        self.view.update(choice=with_names(ModelChoice(1, "a", wanted)))
+        sources = tuple((name, str(self.root / name)) for name in names)
+        self.view.update(choice=ModelChoice(1, "a", names, sources=sources))
         self.view.changed.notify()
         await trio.sleep(1)
         return self.published
@@ -51,7 +48,7 @@ async def test_the_record_follows_what_is_here(
     tiny.with_name("broken").mkdir()
     [held] = (await record.now("tiny", "tiny", "broken", "absent")).values()
     assert (held.name, held.fingerprint, held.source) == ("tiny", digest_files(tiny), str(tiny))
-    assert (held.origin, held.whole, held.own) == ("chosen", True, 0)
+    assert (held.is_original, held.whole, held.own) == (True, True, 0)
     assert held.external == du(*tiny.iterdir())
     write_model(tmp_path / "absent")
     await trio.sleep(RESCAN_S)
@@ -89,21 +86,16 @@ async def test_weights_that_are_replaced_are_published(
     before = (await record.now("tiny"))["tiny"]
     flip(tiny / "model.safetensors", 1200, secretly=True)
     await trio.sleep(RESCAN_S)
-    after = record.published["tiny"]
-    assert after.origin == "changed"
-    assert after.fingerprint == digest_files(tiny) != before.fingerprint
-    record.inventory.choose("tiny", after.fingerprint)
-    assert (await record.now("tiny"))["tiny"].origin == "chosen"
+    assert record.published["tiny"].fingerprint == digest_files(tiny) != before.fingerprint
 
 
 async def test_what_came_from_other_nodes_is_a_copy(
     clock: MockClock, nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     source = write_model(tmp_path / "elsewhere")
-    name = str(tmp_path / "tiny")  # as earlier releases called it
-    keep_part(name, source, tmp_path / "cache", frozenset())
+    keep_part("tiny", source, tmp_path / "cache", frozenset())
     held = (await Record(tmp_path, nursery).now("tiny"))["tiny"]
-    assert (held.fingerprint, held.origin, held.source) == (digest_files(source), "copy", name)
+    assert (held.fingerprint, held.is_original) == (digest_files(source), False)
     assert (held.runs, held.external) == ((), 0)
     assert held.own == du(*(path for path in tmp_path.glob("cache/**/*") if path.is_file()))
 
@@ -121,30 +113,6 @@ def test_a_model_is_complete_if_copies_of_one_revision_have_all_layers_together(
     assert complete(("x", 3, 8), ("y", 0, 1), ("x", 0, 4))
     assert not complete(("x", 4, 8), ("x", 0, 3))
     assert not complete(("x", 4, 8), ("y", 0, 4))
-
-
-@pytest.mark.parametrize(
-    ("held", "replaced"),
-    [
-        ([("new", "chosen")], True),
-        ([("new", "changed")], False),
-        ([("new", "chosen"), ("new", "changed"), ("old", "copy")], True),
-        ([("new", "chosen"), ("old", "chosen")], False),
-        ([("new", "chosen"), ("newer", "chosen")], False),
-        ([("old", "chosen")], False),
-        ([("new", "copy")], False),
-    ],
-)
-def test_when_the_files_that_are_served_are_replaced(
-    held: list[tuple[str, Any]], replaced: bool
-) -> None:
-    members = {
-        f"{i}": Member(
-            NodeRecord(id=f"{i}", name="n", models=(HeldModel("m", files_digest, origin),))
-        )
-        for i, (files_digest, origin) in enumerate(held)
-    }
-    assert (revisions(members).get("m", "old") != "old") is replaced
 
 
 async def test_a_node_says_so_if_it_cannot_list_all_its_models(

@@ -24,7 +24,7 @@ def anna(tmp_path: Path) -> Cluster:
     anna, ben = view("anna", members), view("ben", members)
     source = write_random(tmp_path / "anna" / "tiny")
     choice = use(anna.choice, "anna", "tiny", str(source))
-    anna.update(choice=choice, models=(HeldModel("tiny", digest_files(source), "chosen"),))
+    anna.update(choice=choice, models=(HeldModel("tiny", digest_files(source), True),))
     ben.update(choice=choice)
     return anna
 

@@ -11,6 +11,7 @@ import trio
 
 from pxd.cluster.member_list import Member
 from pxd.cluster.model_names import with_adapter
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
 from pxd.executors.protocol import ExecutorError, ModelDescription
@@ -22,7 +23,7 @@ from pxd.models.files_digest import digest_files
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import METADATA
 from pxd.serving.models.converter import Converter
-from pxd.serving.models.source import ModelSource, PinnedFiles
+from pxd.serving.models.source import ModelSource
 from tests.control.leader import description
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
@@ -106,7 +107,7 @@ class Source:
         nursery: trio.Nursery,
         root: Path,
         fetcher: FakeFetcher,
-        pin: PinnedFiles = PinnedFiles(),  # noqa: B008
+        pin: Revision = Revision(),  # noqa: B008
         trusted: tuple[str, ...] = (),
     ) -> None:
         self.described: list[Path] = []
@@ -114,9 +115,7 @@ class Source:
         self.library = ModelLibrary(root / "cache", seen.sources_of)
         planned = ModelPlan(
             name=HUB,
-            spec=spec(
-                fingerprint=pin.fingerprint, revision=pin.revision, files_digest=pin.files_digest
-            ),
+            spec=msgspec.structs.replace(spec(), revision=pin),
         )
         seen.plan = Plan(Epoch(1, "a", 1), (planned,))
         self.cluster = seen
@@ -155,7 +154,7 @@ async def test_what_is_here_needs_nobody(
     hub.cached = there
     source = Source(nursery, tmp_path, fetcher)
     await source.models.describe(HUB)
-    await source.models.cost(HUB)
+    await source.models.describe(HUB)
     assert source.described == [there]
     assert await source.directory(0, 4) == there
     assert (fetcher.asked, hub.asked) == ([], [])
@@ -165,7 +164,7 @@ async def test_other_nodes_are_asked_before_the_hub(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
     fetcher = FakeFetcher(there)
-    source = Source(nursery, tmp_path, fetcher, PinnedFiles("f", "c0ffee"))
+    source = Source(nursery, tmp_path, fetcher, Revision("f", "c0ffee"))
     await source.models.describe(HUB)
     assert await source.directory(1, 3, "f") == there
     assert fetcher.asked == [(HUB, "f"), (HUB, "f", 1, 3)]
@@ -182,20 +181,20 @@ async def test_the_hub_is_not_asked_for_a_model_on_demand(
     with pytest.raises(ModelError, match="a request downloads nothing"):
         await source.models.verified(HUB, "f", 1, 3, lambda done, words="": None, hub=False)
     assert hub.asked == []
-    await source.models.describe(HUB, asked=True)
+    await source.models.choose(HUB)
     assert hub.asked
 
 
 async def test_the_hub_is_asked_for_the_revision_of_the_plan(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
-    source = Source(nursery, tmp_path, FakeFetcher(None), PinnedFiles("f", "c0ffee"))
+    source = Source(nursery, tmp_path, FakeFetcher(None), Revision("f", "c0ffee"))
     await source.models.describe(HUB)
     assert await source.directory(1, 3, "f") == there
     fetcher = FakeFetcher(there)
     fetcher.refuses = ModelError("nobody can")
     assert (
-        await Source(nursery, tmp_path, fetcher, PinnedFiles("f", "c0ffee")).directory(1, 3, "f")
+        await Source(nursery, tmp_path, fetcher, Revision("f", "c0ffee")).directory(1, 3, "f")
         == there
     )
     assert hub.asked == [(HUB, "c0ffee"), (HUB, 1, 3, "c0ffee"), (HUB, 1, 3, "c0ffee")]
@@ -285,7 +284,7 @@ async def test_a_model_without_a_tokenizer_is_refused_until_it_has_one(
         await source.models.describe(str(path))
     save_tokenizer(path)
     for _ in range(2):
-        assert (await source.models.describe(str(path))).layers == 6
+        assert (await source.models.describe(str(path))).cost.layers == 6
     assert source.described == [path]
 
 
@@ -318,7 +317,7 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
     assert (hub.directory / "ran").exists()
     # What the cluster serves is a directory of another node, though it has the name.
     source = Source(
-        nursery, tmp_path, FakeFetcher(fetched), PinnedFiles("f", files_digest="m"), (HUB,)
+        nursery, tmp_path, FakeFetcher(fetched), Revision("f", files_digest="m"), (HUB,)
     )
     with pytest.raises(CodeRefused):
         await source.models.tokenizer(HUB)
@@ -387,7 +386,7 @@ async def test_what_was_put_in_the_place_of_a_model_is_described_anew(
     save_tokenizer(path)
     await source.models.describe(str(path))
     write_model(path, model_shapes(layers=5), {"num_hidden_layers": 5})
-    await source.models.cost(str(path))
+    await source.models.describe(str(path))
     assert source.described == [path] * 2
 
 
@@ -408,13 +407,24 @@ async def test_the_directory_of_another_node_counts_more_than_what_came_from_it(
     fetcher = FakeFetcher(there)
     source = Source(nursery, tmp_path, fetcher)
     await source.models.describe(name)
-    fetcher.own = {"anna": HeldModel(name, digest_files(there), "chosen")}
-    found = await source.models.describe(name)
-    assert source.described == [old, there]
-    assert fetcher.asked == [(name, "", digest_files(there))]
-    layers = await source.models.directory(name, "", 0, 2, lambda done, words="": None)
-    assert layers == there
-    assert fetcher.asked[1:] == [(name, found.fingerprint, 0, 2)]
+    fetcher.own = {"anna": HeldModel(name, digest_files(there), True)}
+    assert await source.models.choose(name) == source.library.identify(name, there)
+    assert (source.described, fetcher.asked) == ([old], [(name, "", digest_files(there))])
+
+
+async def test_a_name_means_the_files_that_were_chosen_last(
+    nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    source, name = Source(nursery, tmp_path, FakeFetcher(None)), str(tmp_path / "model")
+    save_tokenizer(write_random(tmp_path / "model"))
+    cluster = source.cluster
+    cluster.model_settings = cluster.model_settings.with_revision(
+        0, name, await source.models.choose(name)
+    )
+    write_random(tmp_path / "model", seed=1)
+    with pytest.raises(ModelError, match="pxd pull"):
+        await source.models.describe(name)
+    assert await source.models.describe(name, await source.models.choose(name))
 
 
 async def test_a_directory_with_other_weights_than_are_served_is_refused(
@@ -422,8 +432,8 @@ async def test_a_directory_with_other_weights_than_are_served_is_refused(
 ) -> None:
     own = write_random(tmp_path / "own", seed=1)
     served = describe_checkpoint(there).fingerprint
-    source = Source(nursery, tmp_path, FakeFetcher(there))
-    with pytest.raises(ModelError, match="own has other weights than the cluster serves"):
+    source = Source(nursery, tmp_path, FakeFetcher(None))
+    with pytest.raises(ModelError, match="own has other weights than were last pulled"):
         await source.models.directory(str(own), served, 0, 2, lambda done, words="": None)
 
 
@@ -440,10 +450,10 @@ async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.local_sources["sql"] = with_adapter("demo", str(tmp_path / "sql"))
     with pytest.raises(ExecutorError, match="not with this executor"):
-        await source.models.check("sql", asked=True)
+        await source.models.check("sql")
     other = Member(NodeRecord(id="b", name="b", seniority=2, software="other"), "alive", 0, 0)
     monkeypatch.setitem(source.cluster.members, "b", other)  # type: ignore[arg-type]
-    await source.models.check("sql", asked=True)
+    await source.models.check("sql")
     assert source.library.store.find("sql") is not None
 
 
@@ -456,16 +466,17 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     write_peft(adapter, names)
     source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.local_sources["sql"] = with_adapter("demo", str(adapter))
-    made = await source.models.describe("sql", asked=True)
+    made = await source.models.choose("sql")
+    await source.models.describe("sql")
     [_, copy] = source.described
     assert made.fingerprint == describe_checkpoint(copy).fingerprint
     write_peft(adapter, names, lora_alpha=1)
     # A user who asks gets an error; a node that only restarts goes on with what it has.
     with pytest.raises(ModelError, match="pxd models remove sql"):
-        await source.models.describe("sql", asked=True)
-    assert await source.models.describe("sql") == made
+        await source.models.choose("sql")
+    assert (await source.models.describe("sql")).revision == made
     shutil.rmtree(adapter)
-    assert await source.models.describe("sql", asked=True) == made
+    assert await source.models.choose("sql") == made
     source.cluster.local_sources["own"] = with_adapter("own", str(adapter))
     with pytest.raises(ModelError, match="there is no model 'own'"):
-        await source.models.describe("own", asked=True)
+        await source.models.choose("own")

@@ -9,17 +9,16 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.records import FormerMember, ModelChoice, StageReport
-from pxd.identity import Removal
 from pxd.models.library import ModelLibrary
 from pxd.p2p.network import NetworkError
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.models.inventory import RESCAN_S, Inventory
 from pxd.serving.models.stored import stored_models
-from pxd.serving.operations.remove_model import DELETE, UNLOAD_TIMEOUT_S, ModelRemover
+from pxd.serving.operations.remove_model import DELETE, UNLOAD_TIMEOUT_S, ModelRemover, Removal
 from pxd.serving.operations.served_models import ServedModels
 from pxd.views.stored import removal_sentences
 from tests.models.files import du, flip, keep_part, write_model
-from tests.serving.views import Described, view
+from tests.serving.views import Described, set_revision, view
 
 pytestmark = pytest.mark.usefixtures("hub_cache")
 
@@ -37,14 +36,20 @@ class Nodes:
             cluster = self.views[name] = view(name, gossip=self.gossips[name])
             library = ModelLibrary(root / name, cluster.sources_of)
             inventory = Inventory(cluster, library)
-            downloads = Downloads(cluster, None, library, inventory, None)  # type: ignore[arg-type]
+            downloads = Downloads(cluster, None, library, inventory, None, None)  # type: ignore[arg-type]
             choices = ServedModels(cluster, None, None, None)  # type: ignore[arg-type]
             self.serving = name
-            self.removers[name] = ModelRemover(self, cluster, downloads, choices, None)  # type: ignore[arg-type]
+            self.removers[name] = ModelRemover(
+                self, cluster, downloads, choices, None, self.set_revision
+            )  # type: ignore[arg-type]
             nursery.start_soon(inventory.run)
             nursery.start_soon(self.removers[name].run)
         self.views["anna"].local_sources["tiny"] = str(self.own)
         self.fetch("ben", "carl")
+
+    async def set_revision(self, *change: Any) -> None:
+        """Nodes that are offline hear of it when they return."""
+        await set_revision(self.views["anna"], *change)
 
     def fetch(self, *names: str) -> None:
         for name in names:
@@ -67,6 +72,8 @@ class Nodes:
 
     async def become(self, name: str, state: str) -> None:
         self.members[name].state = state
+        if state == "alive":
+            self.views[name].model_settings = self.views["anna"].model_settings
         self.told()
         await trio.sleep(2 * RESCAN_S)
 
@@ -93,7 +100,7 @@ async def test_all_nodes_delete_their_copies_once_even_those_that_were_offline(
     assert [each.name for each in listed] == ["demo"]
 
     nodes.fetch("carl")
-    await nodes.call("carl", DELETE, nodes.views["carl"].state.removals[0], timeout=1)
+    await nodes.become("carl", "alive")
     assert nodes.files("carl"), "it was pulled again after that removal"
 
 
@@ -147,5 +154,5 @@ async def test_a_peer_cannot_have_other_paths_deleted(
     for path in (str(nodes.own), str(tmp_path), "..", "../tiny", "a/b", "a/../..", str(gguf), ""):
         nodes.views["ben"].update(choice=ModelChoice(1, "carl", (), sources=(("x", path),)))
         for name in (path, "x"):
-            await nodes.call("ben", DELETE, Removal("id", name), timeout=1)
+            await nodes.call("ben", DELETE, Removal(name), timeout=1)
     assert sorted(tmp_path.rglob("*")) == before

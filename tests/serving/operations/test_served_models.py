@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -20,7 +21,6 @@ from pxd.serving.operations.served_models import (
     ServedModels,
     from_state,
     to_state,
-    with_given_names,
 )
 from pxd.serving.requests.find_model import default_model
 from pxd.wire import MAX_COUNT, ModelOptions, max_count
@@ -92,35 +92,12 @@ def test_a_model_keeps_its_draft_until_it_ends() -> None:
     assert draft(later, "a", "large", OFF).drafts == ()
 
 
-def test_what_is_remembered_and_what_older_releases_wrote() -> None:
+def test_what_is_remembered() -> None:
     choice = ModelChoice(4, "a", ("one", "two"), ("zero",), (), (("one", "two"),))
     state = identity.NodeState(models=to_state(choice), drafts=choice.drafts)
     raw = msgspec.json.encode(state)
     assert from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
-    old = b'{"incarnation": 3, "term": 2, "choice": [7, "b", "demo"]}'
-    read = msgspec.json.decode(old, type=identity.NodeState)
-    assert from_state(read) == ModelChoice(7, "b", ("demo",))
-    assert read.drained is False
     assert from_state(identity.NodeState()) is None
-
-
-def test_an_older_release_called_models_by_their_sources() -> None:
-    sources = ("/home/ann/tiny", "Qwen/Qwen3-8B", "/home/ben/tiny")
-    old = identity.NodeState(
-        models=(4, "a", sources, ("demo",)),
-        added=("/home/ben/tiny", "Qwen/Qwen3-8B-4bit"),
-        quantized={"Qwen/Qwen3-8B-4bit": ("Qwen/Qwen3-8B", 4)},
-    )
-    names = ("tiny", "Qwen3-8B", "ben/tiny")
-    choice = from_state(old)
-    assert choice is not None
-    assert (choice.names, choice.outgoing) == (names, ("demo",))
-    assert [choice.source_of(name) for name in names] == list(sources)
-    new = with_given_names(old)
-    assert new.added == ("ben/tiny", "Qwen3-8B-4bit")
-    assert new.quantized == {"Qwen3-8B-4bit": ("Qwen3-8B", 4)}
-    assert new.local_sources["Qwen3-8B-4bit"] == "Qwen/Qwen3-8B-4bit"
-    assert with_given_names(new) == new
 
 
 class Models:
@@ -144,9 +121,11 @@ class Models:
         if options.context > 8192:
             raise ModelError("its maximum is 8192 tokens")
 
-    async def left_out(self, name: str) -> tuple[str, ...]:
+    async def choose_at_start(self, name: str) -> None:
         await trio.lowlevel.checkpoint()
-        return ()
+
+    async def config(self, name: str) -> SimpleNamespace:
+        return SimpleNamespace(left_out=())
 
     async def shares_vocabulary(self, name: str, draft: str) -> bool:
         await trio.lowlevel.checkpoint()

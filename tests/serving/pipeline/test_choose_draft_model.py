@@ -1,16 +1,19 @@
 """Which draft model is chosen, and whether there is memory for it."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import DRAFT_PREFIX, Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import Device, HeldModel, ModelChoice
 from pxd.executors.protocol import ModelDescription
 from pxd.models.errors import ModelError
 from pxd.planning.model import ModelCost
+from pxd.serving.models.source import DescribedModel
 from pxd.serving.pipeline.choose_draft_model import DraftModelChooser
 from tests.serving.views import Described, view
 
@@ -29,9 +32,9 @@ class Models:
             raise ModelError("it has no vocabulary")
         return draft != "foreign"
 
-    async def describe(self, name: str) -> ModelDescription:
+    async def describe(self, name: str) -> DescribedModel:
         cost = await self.cost(name)
-        return ModelDescription(
+        description = ModelDescription(
             layers=2,
             hidden_size=8,
             context=100,
@@ -43,6 +46,7 @@ class Models:
             splits=(1,),
             fingerprint=name,
         )
+        return DescribedModel(Path(name), Revision(name), description, cost, None)
 
     async def cost(self, name: str) -> ModelCost:
         await trio.lowlevel.checkpoint()

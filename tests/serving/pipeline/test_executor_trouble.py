@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.member_list import Member
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelRefused
 from pxd.serving.pipeline import step_limits
@@ -229,7 +230,12 @@ async def test_a_refused_model_is_quarantined_at_once_until_its_files_change(
         for digest, quarantined in ((model.spec.files_digest, True), ("other", False)):
             node.stages.apply(
                 replace(
-                    plan, models=(replace(model, spec=replace(model.spec, files_digest=digest)),)
+                    plan,
+                    models=(
+                        replace(
+                            model, spec=replace(model.spec, revision=Revision(files_digest=digest))
+                        ),
+                    ),
                 )
             )
             await trio.sleep(2 * PAUSES_S[0] if quarantined else 0)

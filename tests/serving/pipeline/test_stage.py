@@ -7,6 +7,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
+from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.pipeline.stage import MAX_IN_FLIGHT
@@ -112,7 +113,9 @@ async def test_another_variant_is_loaded_again_from_the_same_files(
         for variant in wanted:
             plan = cluster.make_plan("a")
             model = replace(
-                plan.models[0], spec=replace(plan.models[0].spec, fingerprint="f"), variant=variant
+                plan.models[0],
+                spec=replace(plan.models[0].spec, revision=Revision("f")),
+                variant=variant,
             )
             line = replace(model.pipelines[0], id=model.variant_id)
             plan = replace(plan, models=(replace(model, pipelines=(line,)),))

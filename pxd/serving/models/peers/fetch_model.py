@@ -74,7 +74,7 @@ class PeerFetcher:
             peer: model
             for peer in self.holders(name)
             for model in self._cluster.members[peer].record.models
-            if model.name == name and model.origin != "copy"
+            if model.name == name and model.is_original
         }
 
     async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:

@@ -73,7 +73,7 @@ class FileServer:
             return files
 
     def _open(self, name: str) -> ModelFiles:
-        directory = self._library.find(name)
+        directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
         if directory is None:
             raise ModelError("this node does not have that model any more")
         known = self._opened.get(name)

@@ -1,0 +1,58 @@
+"""Merges last-writer-wins maps: of API keys, model settings, aliases and revisions.
+
+Members exchange whole maps, and the order of merging does not matter (a state-based CRDT: Shapiro
+et al., 2011). To delete an entry, a later one says that it is gone.
+"""
+
+import hashlib
+from collections.abc import Hashable, Iterable
+from typing import Protocol, Self, TypeVar
+
+import msgspec
+
+from pxd.wire import MAX_COUNT
+
+JOINED, UNTOUCHED = 0, 1
+"""The stamps below those of changes: of what a node brought into the cluster, and of what nobody
+has set."""
+
+
+class Entry(Protocol):
+    @property
+    def key(self) -> Hashable: ...
+
+    @property
+    def stamp(self) -> int:
+        """When it last changed, in milliseconds since the epoch."""
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        """If there are too many entries, the lowest go."""
+
+    def later(self, other: Self) -> Self:
+        """Merge two entries with the same key."""
+
+
+EntryT = TypeVar("EntryT", bound=Entry)
+
+
+def merge(
+    ours: Iterable[EntryT], theirs: Iterable[EntryT], limit: int, max_stamp: int = MAX_COUNT
+) -> tuple[EntryT, ...]:
+    """At most `limit` entries, in the order of their ranks. Ignores those of `theirs` that changed
+    after `max_stamp`, for which see `max_count`."""
+    merged = {entry.key: entry for entry in ours}
+    for entry in theirs:
+        if entry.stamp <= max_stamp:
+            merged[entry.key] = entry.later(merged.get(entry.key, entry))
+    return tuple(sorted(merged.values(), key=lambda entry: (entry.rank, entry.key))[-limit:])
+
+
+def next_stamp(now: float, entries: Iterable[Entry]) -> int:
+    """For a change at `now`, in seconds since the epoch, that wins over all `entries`."""
+    latest = max((entry.stamp for entry in entries), default=UNTOUCHED)
+    return min(max(int(now * 1000), latest + 1, UNTOUCHED + 1), MAX_COUNT)
+
+
+def digest(entries: object) -> bytes:
+    return hashlib.sha256(msgspec.msgpack.encode(entries)).digest()
