@@ -35,7 +35,6 @@ from pxd.chat.tokenizer_settings import safe_options
 from pxd.chat.tool_calls import format_of
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
-from pxd.models.go_template import GoTemplate
 from pxd.models.infill_templates import infill_template
 from pxd.models.manifest import TOKENIZERS
 from pxd.models.pooling import read_embedding
@@ -124,7 +123,7 @@ class ChatTokenizer:
             tuple(token for token, each in added.items() if each.special),
             *more,
         )
-        if self._is_plain:
+        if self._is_plain and not self._modelfile.has_template:
             self.vocabulary = msgspec.structs.replace(self.vocabulary, has_chat_template=False)
         self._infill = InfillEncoder(tokenizer, infill, self.vocabulary.piece) if infill else None
         if self._infill:
@@ -142,8 +141,6 @@ class ChatTokenizer:
         own = tokenizer.eos_token_id
         eos = dict.fromkeys([*config.eos, *([own] if isinstance(own, int) else [])])
         render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
-        if (modelfile := config.modelfile).template:
-            render = GoTemplate(modelfile.template, tokenizer.decode(tokenizer.encode("")))
         embedding = read_embedding(path)
         more = (*config.sampling, *config.penalties, embedding, config.defaults)
         # Some tokenizers add FIM tokens for which their models have no embeddings.
@@ -156,11 +153,11 @@ class ChatTokenizer:
             tuple(eos),
             *more,
             render=render,
-            modelfile=modelfile,
+            modelfile=config.modelfile,
             infill=infill,
             image_template="" if seeing == templates else seeing.get(DEFAULT, ""),
         )
-        if ours._is_plain and not embedding.encoder:
+        if not ours.vocabulary.has_chat_template and not embedding.encoder:
             log.warning(
                 "%s has no chat template: chats are written as plain dialogues; if it is a chat "
                 "model, put its chat_template.jinja beside config.json",
@@ -172,7 +169,7 @@ class ChatTokenizer:
         """Prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
         if self.vocabulary.embedding.encoder:
             return ProbePrompts((), ())
-        return probes_of(self._tokenizer, self.encode_chat)
+        return probes_of(self._tokenizer, self._encode_chat)
 
     def encode_input(self, text: str | TextPair, max_tokens: int, *, truncate: bool) -> InputTokens:
         """Token ids of a text to embed, or of a pair to rerank. Raises `ModelError`."""
@@ -198,6 +195,20 @@ class ChatTokenizer:
         allowed, `PromptTooLong` for more than `max_tokens` tokens, and `ModelError` if the template
         refuses the messages.
         """
+        if self._is_plain and self._modelfile.has_template:
+            raise ModelError(
+                "this model's only chat template is the TEMPLATE of its Modelfile, which pxd does "
+                "not run; send a raw prompt, or pull a GGUF file that has a Jinja chat template"
+            )
+        return self._encode_chat(messages, options, max_tokens, tools)
+
+    def _encode_chat(
+        self,
+        messages: Sequence[Message],
+        options: Mapping[str, Any] | None = None,
+        max_tokens: int = MAX_TOKENS,
+        tools: Sequence[Tool] = (),
+    ) -> list[int]:
         text = self._write(self._template, messages, options or {}, tools)
         # Templates write special tokens at the beginning themselves.
         return (

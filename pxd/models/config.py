@@ -54,12 +54,12 @@ class ModelfileMessage(msgspec.Struct, frozen=True):
 
 
 class Modelfile(msgspec.Struct, frozen=True):
-    """What an Ollama model has beside its sampling settings. `template` is in Go's notation, and
-    `left_out` names the parts that could not be converted."""
+    """What an Ollama model has beside its sampling settings. pxd does not run its template,
+    which is in Go's notation. `left_out` names the parts that could not be converted."""
 
     system: str = ""
     messages: tuple[ModelfileMessage, ...] = ()
-    template: str = ""
+    has_template: bool = False
     num_predict: int = -1
     seed: int = -1
     left_out: tuple[str, ...] = ()

@@ -12,7 +12,7 @@ from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
 from pxd.models.infill_templates import infill_template
 from pxd.serving.models.capabilities import read_capabilities
-from tests.models.gguf_files import TOKENS, write_gguf, write_ollama
+from tests.models.gguf_files import TOKENS, write_gguf
 
 QWEN = "<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|>"
 DEEPSEEK = " ".join(f"<\uff5cfim▁{word}\uff5c>" for word in ("begin", "hole", "end"))
@@ -76,10 +76,7 @@ def test_a_clients_text_stays_text_and_is_never_cut() -> None:
         tokenizer_with("<|fim_prefix|>").encode_infill("a", "z")
 
 
-@pytest.mark.parametrize(
-    "template", ["", "{{ if .Suffix }}<2>{{ .Suffix }}<1>{{ .Prompt }}{{ end }}"]
-)
-def test_a_gguf_files_ids_count_and_a_modelfile_comes_first(tmp_path: Path, template: str) -> None:
+def test_a_gguf_files_ids_count(tmp_path: Path) -> None:
     def change(writer: Any) -> None:
         del writer.kv_data[0]["tokenizer.ggml.tokens"]
         writer.add_token_list(["<1>", "<2>", "<3>", *TOKENS[3:]])
@@ -87,8 +84,6 @@ def test_a_gguf_files_ids_count_and_a_modelfile_comes_first(tmp_path: Path, temp
             writer.add_uint32(f"tokenizer.ggml.fim_{key}_token_id", token)
 
     write_gguf(file := tmp_path / "a.gguf", change=change)
-    source = write_ollama(tmp_path, file, template=template) if template else file
-    list(convert(source, tmp_path / "copy"))
-    expected = "<2> z <1> a" if template else "<1> a <2> z <3>"
-    assert written(ChatTokenizer.load(tmp_path / "copy")) == expected.split()
+    list(convert(file, tmp_path / "copy"))
+    assert written(ChatTokenizer.load(tmp_path / "copy")) == ["<1>", "a", "<2>", "z", "<3>"]
     assert "insert" in read_capabilities(tmp_path / "copy")

@@ -48,30 +48,25 @@ def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
     assert config.left_out == ("mirostat", "the Modelfile's layer tomorrow")
 
 
-@pytest.mark.parametrize(
-    ("jinja", "go", "written", "is_named"),
-    [
-        ("", "<{{ .Prompt }}>", "<c>", False),
-        (JINJA, "<{{ .Prompt }}>", "<c>", False),
-        (JINJA, "{{ .Prompt }}", "u:c;", False),
-        (JINJA, "{{ html .Prompt }}", "u:c;", True),
-        (JINJA + "{{ tools or '' }}", "<{{ .Prompt }}>", "u:c;", True),
-        ("", "{{ if .Tools }}{{ html .Tools }}{{ end }}<{{ .Prompt }}>", "<c>", True),
-    ],
-)
-def test_a_template_is_used_or_named(
-    tmp_path: Path, jinja: str, go: str, written: str, is_named: bool
-) -> None:
-    copy = converted(tmp_path, jinja, template=go)
-    assert prompt(copy, Message("user", "c")) == written
+@pytest.mark.parametrize(("go", "is_named"), [("<{{ .Prompt }}>", True), ("{{ .Prompt }}", False)])
+def test_the_files_own_template_is_used(tmp_path: Path, go: str, is_named: bool) -> None:
+    copy = converted(tmp_path, template=go)
+    assert prompt(copy, Message("user", "c")) == "u:c;"
     assert ("TEMPLATE" in str(ModelConfig.read(copy).left_out)) == is_named
+
+
+def test_a_model_with_only_a_go_template_takes_raw_prompts_and_no_chats(tmp_path: Path) -> None:
+    tokenizer = ChatTokenizer.load(converted(tmp_path, "", template="<{{ .Prompt }}>"))
+    assert tokenizer.probes()
+    assert tokenizer.encode_text("c", 10)
+    with pytest.raises(ModelError, match="TEMPLATE of its Modelfile"):
+        tokenizer.encode_chat([Message("user", "c")])
 
 
 @pytest.mark.parametrize(
     ("layers", "words"),
     [
         ({"adapter": "x"}, "ADAPTER"),
-        ({"template": "{{ html .Prompt }}"}, "TEMPLATE cannot be used"),
         ({"params": "[]"}, "Modelfile cannot be read"),
     ],
 )

@@ -141,7 +141,7 @@ def _write_for_generation(
     config = translate(name, settings, tensors)
     if quantization := _quantization(tensors.named):
         config["quantization"] = quantization
-    generation, templates = generation_config(file, values, chat_templates(values))
+    generation, templates = generation_config(file, values), chat_templates(values)
     generation["eos_token_id"] = eos_tokens(values, f"{templates} {generation}")
     generation = infill_settings(values) | generation
     if suppressed := values.get("tokenizer.ggml.suppress_tokens"):

@@ -9,8 +9,6 @@ import msgspec
 
 from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile, ModelfileMessage
 from pxd.models.errors import ModelError
-from pxd.models.go_template import GoTemplate
-from pxd.models.infill_templates import PREFIX, SUFFIX, is_template
 from pxd.models.local_models import layers_of
 
 _LLAMA_CPP = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05, "repeat_last_n": 64}
@@ -28,16 +26,14 @@ _NO_EFFECT = {"model", "license", "projector", "draft", "embed"}
 """Layers that do not change what a converted copy says."""
 
 
-def generation_config(
-    file: Path, values: Mapping[str, Any], templates: dict[str, str]
-) -> tuple[Config, dict[str, str]]:
-    """The settings of `file`, which is a GGUF file with those `values` or Ollama's manifest of one,
-    and those of its Jinja `templates` that are to be used. Raises `ModelError`."""
+def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
+    """The settings of `file`, which is a GGUF file with those `values` or Ollama's manifest of one.
+    Raises `ModelError`."""
     prefix = "general.sampling."
     own = {key.removeprefix(prefix): v for key, v in values.items() if key.startswith(prefix)}
     layers = layers_of(file)
     if not layers:
-        return (_LLAMA_CPP | _renamed(own) if own else {}), templates
+        return _LLAMA_CPP | _renamed(own) if own else {}
     if "adapter" in layers:
         raise ModelError(
             "its Modelfile has an ADAPTER, which pxd cannot convert: use the original model and "
@@ -50,54 +46,19 @@ def generation_config(
             texts.pop("messages", "[]"), type=tuple[ModelfileMessage, ...]
         )
         template = texts.pop("template", texts.pop("prompt", ""))
-        infill, without_infill = _infill_template(template)
-        template, left_out = _choose_template(template, templates)
-        left_out += without_infill
+        # `{{ .Prompt }}` is Ollama's placeholder for a model without a template.
+        has_template = "".join(template.split()) not in ("", "{{.Prompt}}")
+        left_out = ["the Modelfile's TEMPLATE"] if has_template else []
         modelfile = {
             "system": texts.pop("system", ""),
             "messages": msgspec.to_builtins(messages),
-            "template": template,
+            "has_template": has_template,
             "left_out": [*left_out, *(f"the Modelfile's layer {kind[:40]}" for kind in texts)],
         } | {key: parameters.pop(key) for key in ("num_predict", "seed") if key in parameters}
         msgspec.convert(modelfile, Modelfile)
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
-    settings: Config = _OLLAMA | _renamed(own) | _renamed(parameters) | {"modelfile": modelfile}
-    settings |= {"infill_template": infill} if infill else {}
-    return settings, {} if template else templates
-
-
-def _infill_template(template: str) -> tuple[str, list[str]]:
-    """What a Go `template` makes of a prompt with a suffix, and what is left out if that fails."""
-    if ".Suffix" not in template:
-        return "", []
-    try:
-        infill = GoTemplate(template).infill(PREFIX, SUFFIX)
-    except Exception as error:  # noqa: BLE001 - whatever a template contains
-        return "", [f".Suffix in the Modelfile's TEMPLATE ({str(error)[:100]})"]
-    return (infill, []) if is_template(infill) else ("", [".Suffix in the Modelfile's TEMPLATE"])
-
-
-def _choose_template(template: str, templates: dict[str, str]) -> tuple[str, list[str]]:
-    """Return the Go `template`, or none if the Jinja `templates` are to be used; and what is left
-    out then. Like Ollama, prefer the latter if they know tools or reasoning."""
-    if "".join(template.split()) in ("", "{{.Prompt}}"):
-        return "", []  # Ollama's placeholder for a model without one
-    instead = ["the Modelfile's TEMPLATE (the GGUF file's own chat template is used)"]
-    if any("tools" in text or "<think>" in text for text in templates.values()):
-        return "", instead
-    try:
-        roles = ("system", "user", "assistant", "user")
-        GoTemplate(template)([{"role": role, "content": "Hi"} for role in roles])
-    except Exception as error:
-        if templates:
-            return "", instead
-        raise ModelError(
-            f"its Modelfile's TEMPLATE cannot be used ({error}), and its GGUF file has no chat "
-            "template: use the original model"
-        ) from error
-    parts = [part for part in (".Tools", ".Think") if part in template]
-    return template, [f"{part} in the Modelfile's TEMPLATE" for part in parts]
+    return _OLLAMA | _renamed(own) | _renamed(parameters) | {"modelfile": modelfile}
 
 
 def _renamed(settings: Mapping[str, Any]) -> Config:
