@@ -15,8 +15,15 @@ from pxd.api.response_format import (
     one_of,
 )
 from pxd.api.unsupported_fields import refused
-from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, Penalty, Probability, Repetition
-from pxd.serving.requests.generation import Constraint, Generation, InvalidRequest
+from pxd.cluster.model_settings import (
+    MAX_STOP_LENGTH,
+    MAX_STOPS,
+    Penalty,
+    Probability,
+    Repetition,
+    Temperature,
+)
+from pxd.serving.requests.generation import Constraint, Generation, InvalidRequest, Sampling
 from pxd.wire import MAX_BIASES, MAX_CONTEXT, Name, Priority, Timeout, TokenId
 
 _SEED_BITS = 63
@@ -37,8 +44,8 @@ REPEAT_LAST_N = 64
 class SamplingFields(KeepAliveFields, kw_only=True):
     """What OpenAI, vLLM, SGLang and llama.cpp send alike. As in vLLM, -1 means no limit."""
 
-    temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
-    default_temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
+    temperature: Temperature | None = None
+    default_temperature: Temperature | None = None
     top_p: Probability | None = None
     top_k: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
     min_p: Probability | None = None
@@ -99,19 +106,21 @@ class SamplingFields(KeepAliveFields, kw_only=True):
         seed = self.seed
         return Generation(
             max_tokens=MAX_CONTEXT if limit == -1 else limit,
-            temperature=self.temperature,
-            default_temperature=1.0
-            if self.default_temperature is None
-            else self.default_temperature,
-            top_p=self.top_p,
-            top_k=None if self.top_k is None else max(self.top_k, 0),
-            min_p=self.min_p,
-            repetition_penalty=self.repetition_penalty or self.repeat_penalty,
-            penalty_window=self.repeat_last_n,
-            default_penalty_window=REPEAT_LAST_N if self.repeat_penalty else None,
-            presence_penalty=self.presence_penalty,
-            frequency_penalty=self.frequency_penalty,
-            logit_bias=_logit_bias(self.logit_bias or {}),
+            sampling=Sampling(
+                temperature=self.temperature,
+                default_temperature=1.0
+                if self.default_temperature is None
+                else self.default_temperature,
+                top_p=self.top_p,
+                top_k=None if self.top_k is None else max(self.top_k, 0),
+                min_p=self.min_p,
+                repetition_penalty=self.repetition_penalty or self.repeat_penalty,
+                repeat_last_n=self.repeat_last_n,
+                default_repeat_last_n=REPEAT_LAST_N if self.repeat_penalty else None,
+                presence_penalty=self.presence_penalty,
+                frequency_penalty=self.frequency_penalty,
+                logit_bias=_logit_bias(self.logit_bias or {}),
+            ),
             min_tokens=min_tokens,
             stop=stop_strings(self.stop),
             stop_token_ids=tuple(self.stop_token_ids or ()),

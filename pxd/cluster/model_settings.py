@@ -7,9 +7,10 @@ so changes that were made at once on different nodes all survive, unless they co
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from itertools import accumulate
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args, get_type_hints
 
 import msgspec
+import msgspec.inspect
 from msgspec import Meta
 
 from pxd.cluster import replicated
@@ -44,31 +45,59 @@ Penalty = Annotated[float, Meta(ge=-2, le=2)]
 Repetition = Annotated[float, Meta(ge=0.01, le=100)]
 Probability = Annotated[float, Meta(ge=0, le=1)]
 Reasoning = Literal["off", "on", "low", "medium", "high"]
+Temperature = Annotated[float, Meta(ge=0, le=2)]
+_System = Annotated[str, Meta(max_length=MAX_SYSTEM_PROMPT)]
+_TopK = Annotated[int, Meta(ge=0, lt=1 << 31)]
+_Window = Annotated[int, Meta(ge=-1, le=MAX_CONTEXT)]
+_Tokens = Annotated[int, Meta(ge=1, le=MAX_CONTEXT)]
+_Context = Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)]
 _Stop = Annotated[str, Meta(min_length=1, max_length=MAX_STOP_LENGTH)]
+_Stops = Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)]
+
+
+class Setting(msgspec.Struct, frozen=True):
+    """How the CLI and the page offer a model's setting. `default` says what counts if neither it
+    nor the model's files have a value. `note` adds to what the field's type says of its values."""
+
+    label: str
+    default: str
+    note: str = ""
 
 
 class ModelSettings(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """What people have set for a model. None leaves a value to the model's files."""
+    """What people have set for a model. None leaves a value to the model's files.
 
-    system: Annotated[str, Meta(max_length=MAX_SYSTEM_PROMPT)] | None = None
-    temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
-    top_p: Probability | None = None
-    top_k: Annotated[int, Meta(ge=0, lt=1 << 31)] | None = None
-    min_p: Probability | None = None
-    repetition_penalty: Repetition | None = None
-    repeat_last_n: Annotated[int, Meta(ge=-1, le=MAX_CONTEXT)] | None = None
-    presence_penalty: Penalty | None = None
-    frequency_penalty: Penalty | None = None
-    max_tokens: Annotated[int, Meta(ge=1, le=MAX_CONTEXT)] | None = None
-    stop: Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)] | None = None
-    reasoning: Reasoning | None = None
-    truncate: Literal["on"] | None = None
-    context: Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)] | None = None
-    kv_bits: KvBits | None = None
-    vision: Literal["on", "off"] | None = None
-    prefer: Preference | None = None
+    The options of `pxd models set`, the rows of `show` and the page's form are derived from these
+    fields. One that `Sampling` has too is the default of requests.
+    """
+
+    system: Annotated[_System | None, Setting("System prompt", "none")] = None
+    temperature: Annotated[Temperature | None, Setting("Temperature", "1", "0 is greedy")] = None
+    top_p: Annotated[Probability | None, Setting("Top-p", "1")] = None
+    top_k: Annotated[_TopK | None, Setting("Top-k", "all tokens", "0 for all")] = None
+    min_p: Annotated[Probability | None, Setting("Min-p", "0")] = None
+    repetition_penalty: Annotated[
+        Repetition | None, Setting("Repetition penalty", "1", "1 for none")
+    ] = None
+    repeat_last_n: Annotated[
+        _Window | None, Setting("Penalty window in tokens", "all tokens", "-1 for all")
+    ] = None
+    presence_penalty: Annotated[Penalty | None, Setting("Presence penalty", "0")] = None
+    frequency_penalty: Annotated[Penalty | None, Setting("Frequency penalty", "0")] = None
+    max_tokens: Annotated[_Tokens | None, Setting("Max tokens", "no limit")] = None
+    stop: Annotated[_Stops | None, Setting("Stop strings", "none")] = None
+    reasoning: Annotated[Reasoning | None, Setting("Reasoning", "as its template has it")] = None
+    truncate: Annotated[
+        Literal["on"] | None, Setting("Truncate texts to embed", "if a request asks for it")
+    ] = None
+    context: Annotated[_Context | None, Setting("Context in tokens", "as much as fits")] = None
+    kv_bits: Annotated[KvBits | None, Setting("KV cache bits", "16")] = None
+    vision: Annotated[
+        Literal["on", "off"] | None, Setting("Vision encoder", "on if it has one and memory allows")
+    ] = None
+    prefer: Annotated[Preference | None, Setting("Plan for", "throughput")] = None
 
     @property
     def options(self) -> ModelOptions:
@@ -81,24 +110,38 @@ class ModelSettings(
         )
 
 
-FIELDS = ModelSettings.__struct_fields__
+class SettingField(msgspec.Struct, frozen=True):
+    """A field of `ModelSettings`: its annotation, and the type and range of its values."""
 
-_ALLOWED = {
-    "system": f"a text of at most {MAX_SYSTEM_PROMPT:,} characters",
-    "temperature": "a number from 0 to 2",
-    "top_k": "a number of tokens, or 0 for all",
-    "repetition_penalty": "a number from 0.01 to 100",
-    "repeat_last_n": "a number of tokens, or -1 for all",
-    "max_tokens": f"1 to {MAX_CONTEXT} tokens",
-    "stop": f"at most {MAX_STOPS} texts of 1 to {MAX_STOP_LENGTH} characters",
-    "reasoning": "off, on, low, medium or high",
-    "context": f"{MIN_CONTEXT} to {MAX_CONTEXT} tokens",
-    "truncate": "on",
-    "kv_bits": "8 or 16",
-    "vision": "on or off",
-    "prefer": "latency or throughput",
-    **dict.fromkeys(("top_p", "min_p"), "a number from 0 to 1"),
-    **dict.fromkeys(("presence_penalty", "frequency_penalty"), "a number from -2 to 2"),
+    setting: Setting
+    type: msgspec.inspect.Type
+
+    @property
+    def is_integer(self) -> bool:
+        return isinstance(self.type, msgspec.inspect.IntType)
+
+    @property
+    def allowed(self) -> str:
+        """Its values, for help and errors."""
+        match self.type:
+            case msgspec.inspect.LiteralType(values=values):
+                *others, last = map(str, values)
+                allowed = f"{', '.join(others)} or {last}" if others else last
+            case msgspec.inspect.StrType(max_length=length):
+                allowed = f"a text of at most {length:,} characters"
+            case msgspec.inspect.IntType(ge=low, le=high):
+                allowed = f"{low} to {high}" if high else f"{low} or more"
+            case msgspec.inspect.FloatType(ge=low, le=high):
+                allowed = f"{low:g} to {high:g}"
+            case _:
+                allowed = f"at most {MAX_STOPS} texts of 1 to {MAX_STOP_LENGTH} characters"
+        return f"{allowed}; {self.setting.note}" if self.setting.note else allowed
+
+
+FIELDS = {
+    name: SettingField(setting, msgspec.inspect.type_info(get_args(optional)[0]))
+    for name, hint in get_type_hints(ModelSettings, include_extras=True).items()
+    for optional, setting in [get_args(hint)]
 }
 
 
@@ -113,7 +156,7 @@ def checked_values(values: Mapping[str, Any], label: Callable[[str], str] = str)
             settings = msgspec.convert({field: value}, ModelSettings)
             msgspec.msgpack.encode(settings)
         except (msgspec.ValidationError, UnicodeError) as error:
-            raise ValueError(f"{label(field)}: give {_ALLOWED[field]}") from error
+            raise ValueError(f"{label(field)}: give {FIELDS[field].allowed}") from error
         checked[field] = getattr(settings, field)
     return checked
 

@@ -29,7 +29,7 @@ from pxd.api.request_body import MAX_BODY, read_json_body
 from pxd.api.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.sign_in import SignIn, cookie_name, is_encrypted
 from pxd.chat.image_limits import MAX_FILE_BYTES, MAX_PIXELS
-from pxd.cluster.model_settings import MIN_CONTEXT
+from pxd.cluster.model_settings import FIELDS
 from pxd.page.advice import advice
 from pxd.page.agents import AgentsQuery, agent_cards
 from pxd.page.dashboard import build_dashboard
@@ -40,7 +40,7 @@ from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
 from pxd.views.operation_types import NewApiKey
 from pxd.views.sharing import sharing_sentences
 from pxd.views.status_types import ClusterStatus
-from pxd.wire import MAX_CONTEXT, MAX_IMAGES
+from pxd.wire import MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
@@ -154,8 +154,7 @@ class Page:
             view=view,
             rows=setting_rows(view),
             note=f"{PRECEDENCE} {unread_note(view)}",
-            min_context=MIN_CONTEXT,
-            max_context=MAX_CONTEXT,
+            fields=FIELDS,
         )
 
     async def markdown(self, request: Request) -> Response:

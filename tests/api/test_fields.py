@@ -251,7 +251,10 @@ def test_any_json_is_either_understood_or_refused(fields: dict[str, Any]) -> Non
     except InvalidRequest:
         return
     assert call.prompts
-    assert call.generation.temperature is None or 0 <= call.generation.temperature <= 2
+    assert (
+        call.generation.sampling.temperature is None
+        or 0 <= call.generation.sampling.temperature <= 2
+    )
     assert call.generation.seed is None or 0 <= call.generation.seed < 1 << 63
 
 

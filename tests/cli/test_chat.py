@@ -40,8 +40,8 @@ def test_options_reach_the_model(server: LiveServer) -> None:
     [(model, messages, generation)] = server.daemon.ingress.calls
     assert model == "demo"
     assert messages == (Message("system", "Be kind."), Message("user", "hi"))
-    assert (generation.max_tokens, generation.temperature, generation.seed) == (9, 0, 4)
-    assert generation.default_temperature == 0.7
+    assert (generation.max_tokens, generation.sampling.temperature, generation.seed) == (9, 0, 4)
+    assert generation.sampling.default_temperature == 0.7
 
 
 def test_a_question_on_the_standard_input(server: LiveServer) -> None:

@@ -9,7 +9,7 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.drained_nodes import blocking_drain
 from pxd.planning.model import PlanSettings
 from pxd.planning.result import Basis, PlanInputs
-from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady
+from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady, Sampling
 from tests.planning.clusters import model_of
 from tests.serving.harness import LAYERS, ServingCluster
 from tests.serving.test_serving import ask, expected, prompt
@@ -27,7 +27,10 @@ async def test_an_answer_moves_away_from_a_node_that_is_drained_by_force(clock: 
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         cluster.nodes["a"].pace, text = 0.1, ""
-        ingress, generation = cluster.nodes["b"].ingress, Generation(max_tokens=20, temperature=0)
+        ingress, generation = (
+            cluster.nodes["b"].ingress,
+            Generation(max_tokens=20, sampling=Sampling(temperature=0)),
+        )
         async with await ingress.generate("sums", prompt("hello"), generation) as answer:
             async for delta in answer:
                 if not text:
@@ -56,7 +59,7 @@ async def test_requests_do_not_wait_for_a_model_that_a_drain_has_stopped(clock: 
         assert blocking_drain("b", moves, cluster.members) == []
 
         a.pace = 0.1
-        generation = Generation(max_tokens=20, temperature=0)
+        generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))
         async with await a.ingress.generate("sums", prompt("hello"), generation) as answer:
             deltas = aiter(answer)
             await anext(deltas)

@@ -34,7 +34,7 @@ from pxd.planning.working_memory import working_bytes
 from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as Planner
 from pxd.serving.models.source import merged_cost
-from pxd.serving.requests.generation import ContextExceeded, Generation
+from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
 from pxd.views.status_types import ModelView
 from pxd.wire import DEFAULT_VARIANT, Buffer, ModelOptions, ModelVariant, Nack, Sampled, Step
@@ -148,7 +148,7 @@ class RandomCluster(ServingCluster):
 
 async def _output_tokens(node: ServingNode, model: str, length: int) -> int:
     prompt = tuple(random.Random(length).choices(range(VOCABULARY - 1), k=length))
-    generation = Generation(max_tokens=16, temperature=0, ignore_eos=True)
+    generation = Generation(max_tokens=16, sampling=Sampling(temperature=0), ignore_eos=True)
     async with await node.ingress.generate(model, prompt, generation) as stream:
         count = sum([delta.tokens async for delta in stream])
     assert not stream.recoveries

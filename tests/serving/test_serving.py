@@ -18,6 +18,7 @@ from pxd.serving.requests.generation import (
     InvalidRequest,
     Message,
     NotReady,
+    Sampling,
     UnknownModel,
 )
 from pxd.serving.requests.notice import WaitNotice
@@ -41,7 +42,7 @@ def expected(text: str, count: int, stages: int) -> str:
 async def ask(
     node: ServingNode, text: str, count: int | None = 20, **options: object
 ) -> tuple[str, str | None]:
-    generation = Generation(max_tokens=count, temperature=0, **options)
+    generation = Generation(max_tokens=count, sampling=Sampling(temperature=0), **options)
     async with await node.ingress.generate("sums", prompt(text), generation) as answer:
         pieces, finish = [], None
         async for delta in answer:
@@ -101,7 +102,7 @@ async def test_a_client_that_leaves_frees_its_request_on_every_stage(
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
-        generation = Generation(max_tokens=400, temperature=0)
+        generation = Generation(max_tokens=400, sampling=Sampling(temperature=0))
         async with await cluster.nodes["b"].ingress.generate(
             None, prompt("x"), generation
         ) as answer:
@@ -126,7 +127,7 @@ async def test_the_cluster_hears_of_kv_blocks_held_and_given_back(clock: MockClo
             return kv is not None and kv.total - kv.free == held and same
 
         await cluster.until(lambda: told(0))
-        generation = Generation(max_tokens=400, temperature=0)
+        generation = Generation(max_tokens=400, sampling=Sampling(temperature=0))
         async with await cluster.nodes["b"].ingress.generate(
             None, prompt("x"), generation
         ) as answer:
@@ -140,7 +141,7 @@ async def test_the_cluster_hears_of_kv_blocks_held_and_given_back(clock: MockClo
 
 
 async def leave_amid_an_answer(node: ServingNode) -> None:
-    generation = Generation(max_tokens=400, temperature=0)
+    generation = Generation(max_tokens=400, sampling=Sampling(temperature=0))
     async with await node.ingress.generate(None, prompt("x"), generation) as answer:
         async for delta in answer:
             if delta.tokens:
@@ -168,7 +169,7 @@ async def test_a_stage_that_becomes_a_spare_forgets_its_requests(clock: MockCloc
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
         [executor] = node.executors
-        generation = Generation(max_tokens=400, temperature=0)
+        generation = Generation(max_tokens=400, sampling=Sampling(temperature=0))
         async with await cluster.nodes["b"].ingress.generate(
             None, prompt("x"), generation
         ) as answer:
@@ -192,7 +193,7 @@ async def test_an_executor_that_dies_costs_a_pause(clock: MockClock) -> None:
         await cluster.ready(cluster.publish(*NAMES))
         for victim in NAMES:
             node = cluster.nodes["c"]
-            generation = Generation(max_tokens=30, temperature=0)
+            generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
             async with await node.ingress.generate(None, prompt("bang"), generation) as answer:
                 text = ""
                 async for delta in answer:
@@ -235,7 +236,7 @@ async def test_a_dead_node_costs_a_pause(victim: str, clock: MockClock) -> None:
     """The head or a stage dies; the next plan does without it and the answer goes on."""
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
-        generation = Generation(max_tokens=30, temperature=0)
+        generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         node = cluster.nodes["c"]
         notice, said = WaitNotice(), []
         notice.changed.notify = lambda: said.append(notice.text)  # type: ignore[method-assign]
@@ -262,7 +263,7 @@ async def test_a_plan_that_keeps_a_pipeline_leaves_its_requests_alone(
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
-        generation = Generation(max_tokens=30, temperature=0)
+        generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         node = cluster.nodes["b"]
         async with await node.ingress.generate(None, prompt("same"), generation) as answer:
             text = ""
@@ -411,7 +412,7 @@ async def test_requests_ride_a_retiring_pipeline_until_another_one_is_ready(
         plan = cluster.make_plan("c")
         [model] = plan.models
         plan = replace(plan, models=(replace(model, retiring=old),))
-        generation = Generation(max_tokens=300, temperature=0)
+        generation = Generation(max_tokens=300, sampling=Sampling(temperature=0))
         async with await cluster.nodes["b"].ingress.generate(
             None, prompt("x"), generation
         ) as answer:
@@ -447,7 +448,7 @@ async def test_a_retiring_head_tells_how_many_requests_it_has(clock: MockClock) 
         [model] = plan.models
         retiring = first.models[0].pipelines
         node.take(replace(plan, models=(replace(model, retiring=retiring),)))
-        generation = Generation(max_tokens=300, temperature=0)
+        generation = Generation(max_tokens=300, sampling=Sampling(temperature=0))
         node.pace = 0.1
         async with await node.ingress.generate(None, prompt("x"), generation):
             await trio.sleep(REPORT_EVERY_S)
@@ -461,7 +462,7 @@ async def test_a_stopped_model_takes_no_new_requests(clock: MockClock) -> None:
         await cluster.ready(first)
         node = cluster.nodes["a"]
         [model] = first.models
-        generation = Generation(max_tokens=200, temperature=0)
+        generation = Generation(max_tokens=200, sampling=Sampling(temperature=0))
         async with await node.ingress.generate(None, prompt("x"), generation) as answer:
             stopped = replace(model, state="stopped", pipelines=(), retiring=model.pipelines)
             node.take(replace(first, epoch=replace(first.epoch, version=9), models=(stopped,)))

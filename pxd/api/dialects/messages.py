@@ -24,6 +24,7 @@ from pxd.serving.requests.generation import (
     Generation,
     InvalidRequest,
     Message,
+    Sampling,
     Tool,
     ToolCall,
 )
@@ -162,9 +163,9 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     tools, must_call = _tools(request)
     generation = Generation(
         max_tokens=request.max_tokens,
-        temperature=request.temperature,
-        top_p=request.top_p,
-        top_k=request.top_k,
+        sampling=Sampling(
+            temperature=request.temperature, top_p=request.top_p, top_k=request.top_k
+        ),
         stop=stop_strings(request.stop_sequences),
         tools=tools,
         must_call=must_call,

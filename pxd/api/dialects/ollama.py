@@ -28,7 +28,7 @@ from pxd.api.sampling_params import (
 from pxd.api.tool_choice import MAX_TOOLS, Arguments, FunctionTool, arguments_text, offered
 from pxd.api.unsupported_fields import refused
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
-from pxd.serving.requests.generation import Delta, Generation, Message, ToolCall
+from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
 from pxd.serving.requests.reasoning_effort import thinking_options
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name
 
@@ -92,15 +92,17 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
         generation = Generation(
             # -1 means no limit, and -2 until the context is full.
             max_tokens=MAX_CONTEXT if limit is not None and limit < 0 else limit or None,
-            temperature=options.temperature,
-            top_p=options.top_p,
-            top_k=options.top_k,
-            min_p=options.min_p,
-            repetition_penalty=options.repeat_penalty,
-            penalty_window=options.repeat_last_n,
-            default_penalty_window=REPEAT_LAST_N if penalises else None,
-            presence_penalty=options.presence_penalty,
-            frequency_penalty=options.frequency_penalty,
+            sampling=Sampling(
+                temperature=options.temperature,
+                top_p=options.top_p,
+                top_k=options.top_k,
+                min_p=options.min_p,
+                repetition_penalty=options.repeat_penalty,
+                repeat_last_n=options.repeat_last_n,
+                default_repeat_last_n=REPEAT_LAST_N if penalises else None,
+                presence_penalty=options.presence_penalty,
+                frequency_penalty=options.frequency_penalty,
+            ),
             seed=None if options.seed is None or options.seed < 0 else options.seed % (1 << 63),
             stop=stop_strings(options.stop),
             logprobs=self.top_logprobs or 0 if self.logprobs else None,

@@ -1,11 +1,13 @@
 """`pxd models set`, `unset` and `show`: a model's system prompt, sampling, context and aliases."""
 
+import inspect
 import shlex
 import sys
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from msgspec.inspect import FloatType, IntType, LiteralType
 
 from pxd.cli.access import confirmed_by
 from pxd.cli.context_option import context_tokens
@@ -48,11 +50,9 @@ SHOW_HELP = with_examples(
     ("pxd models show qwen3:8b --system", "only its system prompt, in full"),
 )
 
+_NUMBERS: dict[type, type] = {IntType: int, FloatType: float}
+
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A model's name, or an alias.")]
-
-
-def _number(help: str) -> Any:
-    return typer.Option(metavar="N", help=help)
 
 
 def set_settings(
@@ -63,29 +63,9 @@ def set_settings(
     system_file: Annotated[
         str | None, typer.Option(metavar="FILE", help="The same from a file; - for stdin.")
     ] = None,
-    temperature: Annotated[float | None, _number("0 to 2; 0 is greedy.")] = None,
-    top_p: Annotated[float | None, _number("0 to 1.")] = None,
-    top_k: Annotated[int | None, _number("0 for all tokens.")] = None,
-    min_p: Annotated[float | None, _number("0 to 1.")] = None,
-    repetition_penalty: Annotated[
-        float | None,
-        typer.Option("--repetition-penalty", "--repeat-penalty", metavar="N", help="1 for none."),
-    ] = None,
-    repeat_last_n: Annotated[
-        int | None, _number("Penalties count this many last tokens; -1 for all.")
-    ] = None,
-    presence_penalty: Annotated[float | None, _number("-2 to 2.")] = None,
-    frequency_penalty: Annotated[float | None, _number("-2 to 2.")] = None,
-    max_tokens: Annotated[int | None, _number("The max length of a completion.")] = None,
     stop: Annotated[
         list[str] | None,
         typer.Option(metavar="TEXT", help="Ends a completion. Repeat the option for several."),
-    ] = None,
-    reasoning: Annotated[
-        str | None,
-        typer.Option(
-            metavar="LEVEL", help="off, on, low, medium or high, as far as its template can."
-        ),
     ] = None,
     truncate: Annotated[
         bool, typer.Option("--truncate", help="Shorten texts that are too long to embed or rerank.")
@@ -93,9 +73,6 @@ def set_settings(
     context: Annotated[
         str | None,
         typer.Option(metavar="TOKENS|auto", help="Such as 32k. auto takes as much as fits."),
-    ] = None,
-    kv_bits: Annotated[
-        int | None, typer.Option(metavar="8|16", help="Bits per value in the KV cache.")
     ] = None,
     vision: WithVision = None,
     prefer: Prefer = None,
@@ -106,24 +83,14 @@ def set_settings(
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
+    **derived: Any,
 ) -> None:
     if system is not None and system_file is not None:
         raise UsageError("give --system or --system-file, not both")
-    given = {
+    given = derived | {
         "system": system if system_file is None else _read_prompt(system_file),
-        "temperature": temperature,
-        "top_p": top_p,
-        "top_k": top_k,
-        "min_p": min_p,
-        "repetition_penalty": repetition_penalty,
-        "repeat_last_n": repeat_last_n,
-        "presence_penalty": presence_penalty,
-        "frequency_penalty": frequency_penalty,
-        "max_tokens": max_tokens,
         "stop": stop or None,
-        "reasoning": reasoning,
         "truncate": "on" if truncate else None,
-        "kv_bits": kv_bits,
         "vision": vision_setting(vision),
         "prefer": prefer,
     }
@@ -138,6 +105,25 @@ def set_settings(
         raise UsageError(str(error)) from error
     body = {"model": name, "settings": values, "add_aliases": alias or []}
     _change(Client(node, data_dir), body, as_json=as_json)
+
+
+def _signature() -> inspect.Signature:
+    """That of `set_settings`, with an option for each setting that has none there."""
+    *written, _ = inspect.signature(set_settings).parameters.values()
+    derived = []
+    for name, field in FIELDS.items():
+        if all(name != each.name for each in written):
+            is_choice = isinstance(field.type, LiteralType)
+            kind = type(field.type.values[0]) if is_choice else _NUMBERS[type(field.type)]  # type: ignore[attr-defined]
+            help = f"{field.setting.label}: {field.allowed}."
+            option = typer.Option(metavar="VALUE" if is_choice else "N", help=help)
+            hint = Annotated[kind | None, option]  # type: ignore[valid-type]
+            derived.append(written[1].replace(name=name, annotation=hint))
+    return inspect.Signature([*written[:3], *derived, *written[3:]])
+
+
+# Typer reads the options from the signature.
+set_settings.__signature__ = _signature()  # type: ignore[attr-defined]
 
 
 def unset_settings(
@@ -184,7 +170,7 @@ def show_settings(
         rows = setting_rows(view)
         columns = (
             Column("setting", [_word(field) for field in rows]),
-            Column("value", [_short(row.words) for row in rows.values()], min_width=16),
+            Column("value", [_short(row.shown) for row in rows.values()], min_width=16),
             Column("from", [row.origin or "-" for row in rows.values()]),
         )
         print_wrapped(clean(view.model) + _aliases(view.aliases, ", also called "))
@@ -232,8 +218,8 @@ def _word(field: str) -> str:
     return field.replace("_", "-")
 
 
-def _short(words: str) -> str:
-    return words if len(words) <= 60 else f"{words[:59]}…"
+def _short(text: str) -> str:
+    return text if len(text) <= 60 else f"{text[:59]}…"
 
 
 def _aliases(aliases: list[str], before: str) -> str:

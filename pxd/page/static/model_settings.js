@@ -14,7 +14,7 @@ function valueOf(name, text) {
   if (!text.trim()) return null
   if (name === 'stop')
     return text.split(/\r?\n/).filter(Boolean).map(line => line.replace(/\\([nr\\])/g, (_, letter) => ESCAPES[letter]))
-  return ['system', 'reasoning', 'truncate', 'vision', 'prefer'].includes(name) ? text : Number(text)
+  return name === 'system' || Number.isNaN(Number(text)) ? text : Number(text)
 }
 
 async function open(model) {
@@ -36,7 +36,7 @@ async function save(form) {
   })).json()
   dialog.close()
   const moved = Object.entries(result.moved).map(([alias, model]) => `${alias} no longer means ${model}.`)
-  const late = result.told.unconfirmed.map(node => `${node.name} gets them when it reconnects.`)
+  const late = result.confirmations.unconfirmed.map(node => `${node.name} gets them when it reconnects.`)
   toast([`The settings of ${result.model} are saved.`, ...moved, ...late].join(' '))
 }
 

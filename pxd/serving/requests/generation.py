@@ -95,6 +95,26 @@ def as_chat(prompt: Prompt) -> tuple[Message, ...]:
     return cast("tuple[Message, ...]", prompt) if is_chat else ()
 
 
+class Sampling(msgspec.Struct, frozen=True, kw_only=True):
+    """How a request wants its tokens sampled; see `pxd.wire.SamplingParams`. None leaves a value to
+    the model's setting of that name, and then to its files."""
+
+    temperature: float | None = None
+    default_temperature: float = 1.0
+    """The temperature if neither request, settings nor the model's files say how to sample."""
+    top_p: float | None = None
+    top_k: int | None = None
+    min_p: float | None = None
+    repetition_penalty: float | None = None
+    repeat_last_n: int | None = None
+    """How many last tokens the penalties count, as in llama.cpp: -1 for all, 0 for none."""
+    default_repeat_last_n: int | None = None
+    """The window if neither the request nor the model has one; None counts as in vLLM."""
+    presence_penalty: float | None = None
+    frequency_penalty: float | None = None
+    logit_bias: tuple[tuple[int, float], ...] = ()
+
+
 class Generation(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of a request. None leaves a value to the model's settings, and then to its
     files; see `sampling_defaults`. Without any `max_tokens`, the context ends the output, and
@@ -105,26 +125,11 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     still ends the output. Requests with a lower `priority` go first. The output must be complete
     within `timeout` seconds; None, or a longer time, means the daemon's own limit.
     `template_options` are variables for the model's chat template. With `ignore_eos`, the
-    model's own end-of-sequence tokens do not end the output. For the rest see
-    `pxd.wire.SamplingParams`.
+    model's own end-of-sequence tokens do not end the output.
     """
 
     max_tokens: int | None = None
-    temperature: float | None = None
-    default_temperature: float = 1.0
-    """The temperature if neither request, settings nor the model's files say how to sample."""
-    top_p: float | None = None
-    top_k: int | None = None
-    min_p: float | None = None
-    repetition_penalty: float | None = None
-    penalty_window: int | None = None
-    """How many last tokens the penalties count, as llama.cpp's `repeat_last_n`: -1 for all, 0 for
-    none. None means the model's own window."""
-    default_penalty_window: int | None = None
-    """The window if neither the request nor the model has one; None counts as in vLLM."""
-    presence_penalty: float | None = None
-    frequency_penalty: float | None = None
-    logit_bias: tuple[tuple[int, float], ...] = ()
+    sampling: Sampling = Sampling()
     logprobs: int | None = None
     min_tokens: int = 0
     stop: tuple[str, ...] | None = None

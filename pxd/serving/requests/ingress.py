@@ -45,7 +45,7 @@ from pxd.serving.requests.model_loader import ModelHold, ModelLoader
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.omitted_images import images_of, omit, omit_all
 from pxd.serving.requests.output_validation import Validation
-from pxd.serving.requests.recovery import RequestStream
+from pxd.serving.requests.recovery import PreparedRequest, RequestStream
 from pxd.serving.requests.sampling_defaults import sampling_params, with_defaults, with_settings
 from pxd.serving.requests.truncated_chat import encode_newest
 from pxd.serving.requests.unresponsive_nodes import Failover
@@ -213,7 +213,7 @@ class ChatIngress:
             vocabulary = _for_infill(planned.name, vocabulary)
         generation = with_defaults(generation, vocabulary.defaults)
         _check_tokens(planned.name, vocabulary, "stop_token_ids", generation.stop_token_ids)
-        biased = [token for token, _ in generation.logit_bias]
+        biased = [token for token, _ in generation.sampling.logit_bias]
         _check_tokens(planned.name, vocabulary, "logit_bias", biased)
         if generation.embeds:
             check_embedding(planned.name, vocabulary.embedding, generation)
@@ -239,24 +239,19 @@ class ChatIngress:
         endless = generation.ignore_eos or (generation.score_prompt and generation.max_tokens == 1)
         ends = () if generation.embeds or (endless and not grammar) else vocabulary.eos
         eos = tuple(dict.fromkeys((*ends, *generation.stop_token_ids)))
-        sampling = sampling_params(generation, vocabulary, tokens, eos, grammar)
-        text = prompt if isinstance(prompt, str) else None
-        stream = RequestStream(
-            self.dispatch,
-            self.loader,
-            hold,
-            planned,
-            vocabulary,
-            tokens,
-            generation,
-            sampling,
-            task,
-            eos,
-            request,
-            text,
-            encoded.images,
-            encoded.files,
+        prepared = PreparedRequest(
+            model=planned,
+            vocabulary=vocabulary,
+            tokens=tokens,
+            text=prompt if isinstance(prompt, str) else None,
+            images=encoded.images,
+            files=encoded.files,
+            generation=generation,
+            sampling=sampling_params(generation, vocabulary, tokens, eos, grammar),
+            task=task,
+            eos=eos,
         )
+        stream = RequestStream(self.dispatch, self.loader, hold, prepared, request)
         stream.may_reason = vocabulary.thinks(tokens) or bool(
             chat.vocabulary.markers and generation.template_options.get("enable_thinking", True)
         )

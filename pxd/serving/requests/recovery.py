@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
+import msgspec
 import trio
 
 from pxd.chat.detokenizer import Vocabulary
@@ -80,6 +81,44 @@ INTERRUPTED = "the answer was interrupted"
 REPLAYING = f"{INTERRUPTED}, and resumes once the conversation has been read again"
 
 
+class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A checked and tokenised request: all that is the same in each attempt."""
+
+    model: ModelPlan
+    vocabulary: Vocabulary
+    tokens: list[int]
+    text: str | None
+    """The prompt as its client wrote it, if it is neither a chat nor token ids."""
+    images: tuple[ImageSpan, ...]
+    files: Mapping[bytes, bytes]
+    """Those of the images, by digest."""
+    generation: Generation
+    sampling: SamplingParams
+    task: Task
+    eos: tuple[int, ...]
+
+    @property
+    def output_start(self) -> int:
+        """Where the head's output begins. It returns scored prompt tokens as output, too."""
+        return len(self.tokens) - len(scored_tokens(self.task))
+
+    @property
+    def free_tokens(self) -> int:
+        """An encoder's result comes as a token, but takes no position of its context."""
+        return int(isinstance(self.task, EncoderPass))
+
+
+class _Failures(msgspec.Struct):
+    """What has happened to a request since its last token."""
+
+    is_interrupted: bool = False
+    attempts: int = 0
+    moves: int = 0
+    """How often it has left a silent node."""
+    deaths: set[tuple[str, Incarnations]] = set()
+    """The executors that died before its first token there."""
+
+
 class RequestStream:
     """An accepted request. Iterate to its end, or leave the context to cancel it everywhere.
 
@@ -94,21 +133,12 @@ class RequestStream:
         dispatch: Dispatch,
         loader: ModelLoader,
         hold: ModelHold,
-        model: ModelPlan,
-        vocabulary: Vocabulary,
-        prompt: list[int],
-        generation: Generation,
-        sampling: SamplingParams,
-        task: Task,
-        eos: tuple[int, ...],
+        prepared: PreparedRequest,
         request: RequestContext,
-        text: str | None = None,
-        images: tuple[ImageSpan, ...] = (),
-        files: Mapping[bytes, bytes] = {},
     ) -> None:
-        """`text` is the prompt as its client wrote it, if it is neither a chat nor token ids.
-        `files` has those of `images`, by digest. It releases the `hold` on its model. Raises
-        `InvalidRequest`."""
+        """It releases the `hold` on its model. Raises `InvalidRequest`."""
+        model, prompt, images = prepared.model, prepared.tokens, prepared.images
+        vocabulary, generation, task = prepared.vocabulary, prepared.generation, prepared.task
         if images and (scored_tokens(task) or images[-1].end >= len(prompt)):
             raise InvalidRequest("a prompt cannot end in an image, or be scored if it has one")
         self.id = secrets.token_hex(12)
@@ -128,28 +158,19 @@ class RequestStream:
         """Sees each delta before the client does, and may raise `GenerationFailed`."""
         self._dispatch, self._loader, self._hold = dispatch, loader, hold
         self._router = dispatch.router(model.name)
-        # Where the head's output begins. It returns scored prompt tokens as output, too.
-        self._begin = len(prompt) - len(scored_tokens(task))
-        self._tokens = prompt[: self._begin]
+        self._prepared = prepared
+        self._tokens = prompt[: prepared.output_start]
         if generation.score_prompt:
             first = ScoredPiece(vocabulary.piece(prompt[0]), None)
             self.prompt_logprobs.append(TokenLogprobs(first, ()))
         self._holder, self._held = request.tenant.id or self.id, 0
         salt = request.tenant.cache_salt
         self._hashes = BlockHashes(model.spec.fingerprint.encode(), BLOCK_TOKENS, salt, images)
-        self._images, self._files = images, files
-        self._fingerprint = model.spec.fingerprint
         self._request = request
         self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), request.began)
-        # An encoder's result comes as a token, but takes no position of its context.
-        self._beyond = int(isinstance(task, EncoderPass))
-        left = model.max_context + self._beyond - len(prompt)
+        left = model.max_context + prepared.free_tokens - len(prompt)
         self._limit = min(generation.max_tokens or left, left)
         self._limit += len(scored_tokens(task))
-        self._dimensions = generation.dimensions
-        self._eos = eos
-        self._sampling, self._task = sampling, task
-        self._vocabulary, self._prompt = vocabulary, text
         self._text = OutputText(
             vocabulary,
             (*(generation.stop or ()), *vocabulary.stops),
@@ -159,26 +180,22 @@ class RequestStream:
         )
         self._attempt: RequestAttempt | None = None
         self._attempts = 0
-        self._is_interrupted = False
-        """Whether the cluster has failed it since its last token."""
         self._pipeline = ""
-        self._failures: Counter[str] = Counter()
-        # Both count since its last token.
-        self._attempts_without_progress = self._moves = 0
-        self._deaths: set[tuple[str, Incarnations]] = set()
+        self._pipeline_failures: Counter[str] = Counter()
+        self._failed = _Failures()
 
     @property
     def prompt(self) -> str:
         """The prompt's text."""
-        if self._prompt is not None:
-            return self._prompt
-        detokenizer = self._vocabulary.detokenizer()
+        if self._prepared.text is not None:
+            return self._prepared.text
+        detokenizer = self._prepared.vocabulary.detokenizer()
         return detokenizer.add(self._tokens[: self.prompt_tokens]) + detokenizer.finish()
 
     @property
     def _generated(self) -> int:
         """Tokens that heads have sent, including scored prompt tokens."""
-        return len(self._tokens) - self._begin
+        return len(self._tokens) - self._prepared.output_start
 
     @property
     def _prefix(self) -> list[bytes]:
@@ -194,10 +211,9 @@ class RequestStream:
         self._hold.release()
         failed = isinstance(error, RequestError)
         self._times.end(self.id, self._pipeline, self.recoveries, failed=failed)
-        if failed and self._is_interrupted:
-            named = "" if f"model {self.model} " in str(error) else f"{self.model}: "
-            self._dispatch.lost_answers.add(f"{named}{error}", self._request.notice)
-        elif gave_up and self._is_interrupted:
+        if failed and self._failed.is_interrupted:
+            self._dispatch.lost_answers.add(f"{self.model}: {error}", self._request.notice)
+        elif gave_up and self._failed.is_interrupted:
             reason = f"{self.model}: its client left while it waited for a recovery"
             self._dispatch.lost_answers.add(reason, self._request.notice)
         if self._held:
@@ -224,7 +240,7 @@ class RequestStream:
         tried: set[str] = set()
 
         def say(why: str) -> None:
-            request.notice.set(f"{INTERRUPTED}: {why}" if self._is_interrupted else why)
+            request.notice.set(f"{INTERRUPTED}: {why}" if self._failed.is_interrupted else why)
 
         while True:
             began -= trio.current_time()
@@ -233,7 +249,7 @@ class RequestStream:
             changed, self._pipeline = cluster.changed.event, ""
             try:
                 await self._submit_once()
-                request.notice.set(REPLAYING if self._is_interrupted else "")
+                request.notice.set(REPLAYING if self._failed.is_interrupted else "")
                 return
             except NotReady as error:
                 if self._pipeline and self._pipeline not in tried:
@@ -255,19 +271,19 @@ class RequestStream:
     @property
     def _positions(self) -> int:
         """The context that it needs for its next token."""
-        return max(len(self._tokens), self.prompt_tokens) + 1 - self._beyond
+        return max(len(self._tokens), self.prompt_tokens) + 1 - self._prepared.free_tokens
 
     def _open_attempt(self) -> RequestAttempt:
         cluster = self._dispatch.cluster
         model = cluster.planned(self.model)
         assert model is not None, "it has a ready pipeline"
-        if model.spec.fingerprint != self._fingerprint:
+        if model.spec.fingerprint != self._prepared.model.spec.fingerprint:
             raise GenerationFailed(f"{self.model} was replaced by other weights of the same name")
         hints = RoutingHints(
             session=self._request.session,
-            has_images=bool(self._images),
+            has_images=bool(self._prepared.images),
             prefix=self._prefix,
-            failures=self._failures,
+            failures=self._pipeline_failures,
         )
         known = max(len(self._tokens), self.prompt_tokens)
         limits = context_limits(model, cluster.members)
@@ -275,13 +291,14 @@ class RequestStream:
             why = explain_context(model, cluster.plan, cluster.members)
             raise ContextExceeded(known, context, why, None)
         # People may have asked for a shorter context since the request began.
-        self._limit = min(self._limit, model.max_context + self._beyond - self._begin)
+        left = model.max_context + self._prepared.free_tokens - self._prepared.output_start
+        self._limit = min(self._limit, left)
         self._attempts += 1
         name = f"{self.id}.{self._attempts}"
         self._attempt, pipeline = self._dispatch.choose(name, model, hints, known + 1, self._holder)
-        self._attempt.notice, self._attempt.files = self._request.notice, self._files
+        self._attempt.notice, self._attempt.files = self._request.notice, self._prepared.files
         self._attempt.on_end = self._hold.release
-        self._attempt.stays = self._moves >= MAX_MOVES
+        self._attempt.stays = self._failed.moves >= MAX_MOVES
         self._pipeline = pipeline.id
         return self._attempt
 
@@ -296,17 +313,17 @@ class RequestStream:
             tokens=tuple(self._tokens),
             generated=self._generated,
             max_new=self._limit - self._generated,
-            sampling=self._sampling,
-            task=self._task,
-            eos=self._eos,
-            message_ends=self._vocabulary.message_ends[:MAX_EOS_TOKENS],
+            sampling=self._prepared.sampling,
+            task=self._prepared.task,
+            eos=self._prepared.eos,
+            message_ends=self._prepared.vocabulary.message_ends[:MAX_EOS_TOKENS],
             priority=self._request.priority,
             timeout=timeout,
             tenant=self._request.tenant.id,
             client=self._request.client,
             cache_salt=self._request.tenant.cache_salt,
-            suspect=bool(self._deaths),
-            images=self._images,
+            suspect=bool(self._failed.deaths),
+            images=self._prepared.images,
         )
         try:
             taken = await self._dispatch.submit(attempt, submission)
@@ -332,13 +349,13 @@ class RequestStream:
             return NotReady(str(error))
         if error.code == "overloaded":
             # The pipeline is healthy, only full.
-            self._failures[attempt.pipeline] += 1
+            self._pipeline_failures[attempt.pipeline] += 1
             return Overloaded(str(error))
         self._record_failure(attempt)
         return NotReady(f"the head of the pipeline refused: {error}", retry_after=2)
 
     def _record_failure(self, attempt: RequestAttempt) -> None:
-        self._failures[attempt.pipeline] += 1
+        self._pipeline_failures[attempt.pipeline] += 1
         now = trio.current_time()
         was_open = self._router.is_open(attempt.pipeline, now)
         self._router.failed(attempt.pipeline, attempt.began, now)
@@ -357,14 +374,14 @@ class RequestStream:
             raise InvalidRequest(reason, code="invalid_image")
         if code in ("too-slow", "constraint", "image-failed"):
             raise GenerationFailed(reason)
-        self._is_interrupted = True
-        if code == "silence" and self._moves < MAX_MOVES:
+        self._failed.is_interrupted = True
+        if code == "silence" and self._failed.moves < MAX_MOVES:
             # The node may only be slow, so this does not count as a failure.
-            self._moves += 1
+            self._failed.moves += 1
             pause = 0.0
         else:
             self._count_failure(attempt, code, reason)
-            pause = RETRY_S[min(self._attempts_without_progress, len(RETRY_S)) - 1]
+            pause = RETRY_S[min(self._failed.attempts, len(RETRY_S)) - 1]
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s goes on after a failure (%s)", self.id, reason)
@@ -393,17 +410,19 @@ class RequestStream:
         self._record_failure(attempt)
         if code == "executor-died" and not attempt.has_token:
             # The request itself may have killed the executor.
-            self._deaths.add((attempt.pipeline, attempt.incarnations))
-        if len(self._deaths) >= MAX_EXECUTOR_DEATHS:
-            raise GenerationFailed(f"gave up after {len(self._deaths)} executor deaths: {reason}")
-        self._attempts_without_progress += 1
-        if self._attempts_without_progress > MAX_ATTEMPTS_WITHOUT_PROGRESS:
+            self._failed.deaths.add((attempt.pipeline, attempt.incarnations))
+        if len(self._failed.deaths) >= MAX_EXECUTOR_DEATHS:
+            raise GenerationFailed(
+                f"gave up after {len(self._failed.deaths)} executor deaths: {reason}"
+            )
+        self._failed.attempts += 1
+        if self._failed.attempts > MAX_ATTEMPTS_WITHOUT_PROGRESS:
             raise GenerationFailed(
                 f"gave up after {MAX_ATTEMPTS_WITHOUT_PROGRESS} attempts without a token: {reason}"
             )
 
     async def _resubmit(self) -> None:
-        if not self._deaths:
+        if not self._failed.deaths:
             await self.submit()
             return
         with trio.move_on_at(self._request.deadline):
@@ -459,24 +478,23 @@ class RequestStream:
         """Continue with the new tokens in `output`; those already here came twice."""
         new = slice(self._generated - output.index, self._limit - output.index)
         fresh = output.tokens[new]
-        logprobs = () if self._sampling.logprobs is None else output.logprobs[new]
-        num_scored = max(len(scored_tokens(self._task)) - self._generated, 0)
+        logprobs = () if self._prepared.sampling.logprobs is None else output.logprobs[new]
+        num_scored = max(len(scored_tokens(self._prepared.task)) - self._generated, 0)
         if num_scored and fresh:
             self._take_prompt_logprobs(output, fresh[:num_scored], logprobs[:num_scored])
         if not self._generated:
             self.cached_tokens = min(output.cached, self.prompt_tokens)
         if output.vector:
-            self.embedding = self._vocabulary.embedding.finish(output.vector, self._dimensions)
+            dimensions = self._prepared.generation.dimensions
+            self.embedding = self._prepared.vocabulary.embedding.finish(output.vector, dimensions)
         self._tokens.extend(fresh)
         if fresh:
-            self._attempts_without_progress = self._moves = 0
-            self._deaths.clear()
             if self._hold.state == "running":
                 self._hold.set("running", self._positions)
-            if self._is_interrupted:
+            if self._failed.is_interrupted:
                 cluster = self._dispatch.cluster
                 cluster.update(resumed_answers=cluster.record.resumed_answers + 1)
-            self._is_interrupted = False
+            self._failed = _Failures()
             self._request.notice.set("")
             if not attempt.has_token:
                 attempt.has_token = True
@@ -509,4 +527,4 @@ class RequestStream:
             raise Overloaded("this node holds too many log probabilities; send fewer prompts")
         self._held += size
         scored = zip(tokens, logprobs, strict=True)
-        self.prompt_logprobs += [with_pieces(self._vocabulary, *each) for each in scored]
+        self.prompt_logprobs += [with_pieces(self._prepared.vocabulary, *each) for each in scored]

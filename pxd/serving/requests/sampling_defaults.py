@@ -7,12 +7,13 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from pxd.chat.detokenizer import Vocabulary
-from pxd.cluster.model_settings import ModelSettings
+from pxd.cluster.model_settings import FIELDS, ModelSettings
 from pxd.models.config import RequestDefaults
 from pxd.serving.requests.generation import (
     Generation,
     Message,
     Prompt,
+    Sampling,
 )
 from pxd.serving.requests.reasoning_effort import with_reasoning
 from pxd.wire import (
@@ -21,12 +22,9 @@ from pxd.wire import (
 )
 
 Number = TypeVar("Number", int, float)
+StructT = TypeVar("StructT", bound=msgspec.Struct)
 
-
-_SAMPLING = (
-    *("temperature", "top_p", "top_k", "min_p", "stop"),
-    *("repetition_penalty", "presence_penalty", "frequency_penalty"),
-)
+_SAMPLING = tuple(name for name in Sampling.__struct_fields__ if name in FIELDS)
 
 
 def with_settings(
@@ -38,13 +36,13 @@ def with_settings(
         if generation.truncate is None and settings.truncate:
             generation = msgspec.structs.replace(generation, truncate=MAX_CONTEXT)
         return prompt, generation
-    values = {name: getattr(settings, name) for name in _SAMPLING} | {
-        "penalty_window": settings.repeat_last_n,
-        "max_tokens": settings.max_tokens and max(settings.max_tokens, generation.min_tokens),
-    }
-    unset = {name: value for name, value in values.items() if getattr(generation, name) is None}
-    options = with_reasoning(generation.template_options, settings.reasoning)
-    generation = msgspec.structs.replace(generation, template_options=options, **unset)
+    sampling = _filled(generation.sampling, {name: getattr(settings, name) for name in _SAMPLING})
+    max_tokens = settings.max_tokens and max(settings.max_tokens, generation.min_tokens)
+    generation = msgspec.structs.replace(
+        _filled(generation, {"stop": settings.stop, "max_tokens": max_tokens}),
+        sampling=sampling,
+        template_options=with_reasoning(generation.template_options, settings.reasoning),
+    )
     first = prompt[0] if isinstance(prompt, tuple) and prompt else None
     lacks_system = isinstance(first, Message) and first.role not in ("system", "developer")
     if lacks_system and settings.system is not None:
@@ -53,8 +51,12 @@ def with_settings(
 
 
 def with_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
-    unset = (name for name in defaults.__struct_fields__ if getattr(generation, name) is None)
-    return msgspec.structs.replace(generation, **{name: getattr(defaults, name) for name in unset})
+    return _filled(generation, msgspec.structs.asdict(defaults))
+
+
+def _filled(request: StructT, defaults: dict[str, Any]) -> StructT:
+    unset = {name: value for name, value in defaults.items() if getattr(request, name) is None}
+    return msgspec.structs.replace(request, **unset)
 
 
 def sampling_params(
@@ -64,18 +66,16 @@ def sampling_params(
     eos: tuple[int, ...],
     grammar: bytes,
 ) -> SamplingParams:
+    asked = generation.sampling
     seed = secrets.randbits(63) if generation.seed is None else generation.seed
     return SamplingParams(
-        temperature=_or(
-            generation.temperature,
-            _or(vocabulary.temperature, generation.default_temperature),
-        ),
-        top_p=_or(generation.top_p, vocabulary.top_p),
-        top_k=_or(generation.top_k, vocabulary.top_k),
-        min_p=_or(generation.min_p, vocabulary.min_p),
+        temperature=_or(asked.temperature, _or(vocabulary.temperature, asked.default_temperature)),
+        top_p=_or(asked.top_p, vocabulary.top_p),
+        top_k=_or(asked.top_k, vocabulary.top_k),
+        min_p=_or(asked.min_p, vocabulary.min_p),
         seed=seed & ((1 << 63) - 1),
-        **_penalties(generation, vocabulary),
-        logit_bias=generation.logit_bias,
+        **_penalties(asked, vocabulary),
+        logit_bias=asked.logit_bias,
         min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
         suppressed=eos if generation.min_tokens else (),
         logprobs=generation.logprobs,
@@ -83,20 +83,16 @@ def sampling_params(
     )
 
 
-def _penalties(generation: Generation, vocabulary: Vocabulary) -> dict[str, Any]:
+def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
     """The fields of `SamplingParams` for penalties."""
-    windows = (
-        generation.penalty_window,
-        vocabulary.penalty_window,
-        generation.default_penalty_window,
-    )
+    windows = asked.repeat_last_n, vocabulary.penalty_window, asked.default_repeat_last_n
     window = next((each for each in windows if each is not None), None)
     if window == 0:
         return {}
     return {
-        "repetition_penalty": _or(generation.repetition_penalty, vocabulary.repetition_penalty),
-        "presence_penalty": generation.presence_penalty or 0.0,
-        "frequency_penalty": generation.frequency_penalty or 0.0,
+        "repetition_penalty": _or(asked.repetition_penalty, vocabulary.repetition_penalty),
+        "presence_penalty": asked.presence_penalty or 0.0,
+        "frequency_penalty": asked.frequency_penalty or 0.0,
         "penalty_window": MAX_CONTEXT if window == -1 else min(window or 0, MAX_CONTEXT),
     }
 

@@ -13,6 +13,7 @@ from pxd.serving.requests.generation import (
     Message,
     NotReady,
     Overloaded,
+    Sampling,
 )
 from tests.api.fakes import LiveServer
 
@@ -169,14 +170,16 @@ def test_every_parameter_arrives(server: LiveServer, client: openai.OpenAI) -> N
             ),
             Generation(
                 max_tokens=7,
-                temperature=0.5,
-                top_p=0.9,
-                top_k=40,
-                min_p=0.05,
-                repetition_penalty=1.1,
-                presence_penalty=0.5,
-                frequency_penalty=-0.25,
-                logit_bias=((5, -100.0), (0, 1.0)),
+                sampling=Sampling(
+                    temperature=0.5,
+                    top_p=0.9,
+                    top_k=40,
+                    min_p=0.05,
+                    repetition_penalty=1.1,
+                    presence_penalty=0.5,
+                    frequency_penalty=-0.25,
+                    logit_bias=((5, -100.0), (0, 1.0)),
+                ),
                 logprobs=2,
                 min_tokens=2,
                 stop=("x", "yy"),
@@ -201,10 +204,10 @@ def test_defaults(server: LiveServer) -> None:
         ({"max_tokens": 5}, Generation(max_tokens=5)),
         ({"max_tokens": 5, "max_completion_tokens": 6}, Generation(max_tokens=6)),
         ({"seed": -1}, Generation(seed=(1 << 63) - 1)),
-        ({"temperature": 0}, Generation(temperature=0.0)),
+        ({"temperature": 0}, Generation(sampling=Sampling(temperature=0.0))),
         ({"logprobs": True}, Generation(logprobs=0)),
         ({"logprobs": False, "top_logprobs": 0}, Generation()),
-        ({"extra_body": {"top_k": -1}}, Generation(top_k=0)),
+        ({"extra_body": {"top_k": -1}}, Generation(sampling=Sampling(top_k=0))),
         ({"extra_body": {"priority": -3}}, Generation(priority=-3)),
         ({"extra_body": {"timeout": 30}}, Generation(timeout=30.0)),
         (

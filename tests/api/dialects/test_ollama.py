@@ -26,7 +26,7 @@ def test_options(server: LiveServer) -> None:
     client.generate("demo", "one", raw=True, format="json", options=options)
     [(_, prompt, generation)] = server.daemon.ingress.calls
     assert prompt == "one"
-    assert (generation.temperature, generation.max_tokens, generation.seed) == (0, 7, 3)
+    assert (generation.sampling.temperature, generation.max_tokens, generation.seed) == (0, 7, 3)
     assert generation.stop == ("x",)
     assert generation.constraint == Constraint("json_schema", '{"type":"object"}')
 

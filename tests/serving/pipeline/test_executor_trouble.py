@@ -13,7 +13,7 @@ from pxd.serving.pipeline import step_limits
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, PAUSES_S
 from pxd.serving.pipeline.head import CAUTION_S
 from pxd.serving.pipeline.slow_node import SLOW_FOR_S
-from pxd.serving.requests.generation import Generation, GenerationFailed
+from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
 from pxd.serving.status.view import node_views
 from pxd.wire import Buffer, Failure, Nack, NackCode, Output, Sampled, Step
 from tests.serving import harness
@@ -80,7 +80,7 @@ async def test_steps_without_memory_cost_no_request_and_no_token(clock: MockCloc
         answers: dict[str, str] = {}
 
         async def one(node: ServingNode, text: str) -> None:
-            generation = Generation(max_tokens=20, temperature=0)
+            generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))
             async with await node.ingress.generate("sums", prompt(text), generation) as answer:
                 answers[text] = "".join([delta.text async for delta in answer])
                 assert answer.recoveries == 0

@@ -26,7 +26,7 @@ from pxd.process.child_process import worker_environment
 from pxd.serving.context import context_limits
 from pxd.serving.pipeline import group_ranks
 from pxd.serving.requests import recovery
-from pxd.serving.requests.generation import Generation, GenerationFailed, Message
+from pxd.serving.requests.generation import Generation, GenerationFailed, Message, Sampling
 from pxd.serving.requests.recovery import RequestStream
 from pxd.views.causes import explain_stages
 from pxd.wire import CollectiveKind, LinkEnd, Row, Tensor
@@ -116,7 +116,7 @@ async def check_answer(
     """`meanwhile` follows the first token. The tokens of `image` come before the text."""
     file = bytes(FakeTokenizer().encode_chat((Message("user", image),)))
     prompt = (Message("user", text, images=(MessageImage(file, 0),) if image else ()),)
-    generation, found = Generation(max_tokens=count, temperature=0), ""
+    generation, found = Generation(max_tokens=count, sampling=Sampling(temperature=0)), ""
     with trio.fail_after(60):
         async with await node.ingress.generate("sums", prompt, generation) as answer:
             async for delta in answer:

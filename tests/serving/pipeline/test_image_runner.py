@@ -19,6 +19,7 @@ from pxd.serving.requests.generation import (
     GenerationFailed,
     InvalidRequest,
     Message,
+    Sampling,
 )
 from pxd.serving.requests.notice import WaitNotice
 from tests.serving.harness import (
@@ -51,7 +52,7 @@ def wanted(*parts: str | bytes, stages: int) -> str:
 
 
 async def show(node: ServingNode, *parts: str | bytes, notice: WaitNotice | None = None) -> str:
-    generation = Generation(max_tokens=COUNT, temperature=0)
+    generation = Generation(max_tokens=COUNT, sampling=Sampling(temperature=0))
     async with await node.ingress.generate("sums", chat(*parts), generation, notice=notice) as got:
         return "".join([delta.text async for delta in got])
 

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plan_acceptance import flaw
 from pxd.serving.requests.candidates import candidates_of
-from pxd.serving.requests.generation import Generation
+from pxd.serving.requests.generation import Generation, Sampling
 from pxd.wire import CopyDone
 from tests.serving.harness import ServingCluster
 from tests.serving.test_serving import ask, expected, prompt
@@ -35,7 +35,7 @@ async def test_an_answer_outlives_the_executor_of_one_device(victim: int, clock:
         await cluster.ready(cluster.publish("a", "a#1"))
         node, text = cluster.nodes["a"], ""
         node.pace = 0.01
-        generation = Generation(max_tokens=20, temperature=0)
+        generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))
         async with await node.ingress.generate("sums", prompt("hello"), generation) as answer:
             async for delta in answer:
                 if delta.text and not text:

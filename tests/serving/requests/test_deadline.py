@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from pxd.cluster.causes import Cause
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.submission import Submission
-from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady
+from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady, Sampling
 from pxd.wire import Output
 from tests.serving.harness import ServingCluster
 from tests.serving.requests.http_harness import BOTH, serving
@@ -108,7 +108,7 @@ async def test_the_time_goes_on_while_a_request_is_brought_elsewhere(
         await cluster.ready(cluster.publish("b"))
         executor = cluster.nodes["b"].executors[0]
         cluster.nodes["b"].pace = 1.0
-        generation = Generation(max_tokens=20, temperature=0, timeout=100)
+        generation = Generation(max_tokens=20, sampling=Sampling(temperature=0), timeout=100)
         node = cluster.nodes["a"]
         async with await node.ingress.generate(None, prompt("x"), generation) as answer:
             text = ""
@@ -127,7 +127,7 @@ async def test_a_recovery_ends_with_the_deadline(clock: MockClock) -> None:
         await cluster.ready(cluster.publish("b"))
         cluster.nodes["b"].pace = 1.0
         began = trio.current_time()
-        generation = Generation(max_tokens=500, temperature=0, timeout=30)
+        generation = Generation(max_tokens=500, sampling=Sampling(temperature=0), timeout=30)
         async with await cluster.nodes["a"].ingress.generate(
             None, prompt("x"), generation
         ) as answer:
@@ -165,7 +165,7 @@ async def test_the_daemon_has_a_limit_of_its_own(clock: MockClock) -> None:
 async def test_who_reads_slowly_gets_what_was_done_in_time(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
-        generation = Generation(max_tokens=20, temperature=0, timeout=10)
+        generation = Generation(max_tokens=20, sampling=Sampling(temperature=0), timeout=10)
         async with await cluster.nodes["a"].ingress.generate(
             None, prompt("x"), generation
         ) as answer:

@@ -16,6 +16,7 @@ from pxd.serving.requests.generation import (
     Generation,
     GenerationFailed,
     Overloaded,
+    Sampling,
     UnknownModel,
 )
 from pxd.wire import Buffer, Nack, Output, Step
@@ -74,7 +75,7 @@ async def settled(cluster: ServingCluster, names: str) -> None:
 
 
 async def chat(node: ServingNode, text: str, session: str = "") -> str:
-    generation = Generation(max_tokens=20, temperature=0)
+    generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))
     messages = prompt(text)
     async with await node.ingress.generate("sums", messages, generation, "", session) as answer:
         return "".join([delta.text async for delta in answer])
@@ -221,7 +222,7 @@ async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> N
                 take(*earlier)
 
         node.ingress.dispatch.output = again_and_again  # type: ignore[method-assign]
-        generation = Generation(max_tokens=30, temperature=0)
+        generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         async with await node.ingress.generate(None, prompt("echo"), generation) as answer:
             text, tokens = "", 0
             async for delta in answer:
@@ -289,7 +290,7 @@ async def test_one_death_of_an_executor_counts_once(clock: MockClock) -> None:
             victim.gate.set()
 
         nursery.start_soon(strike)
-        generation = Generation(max_tokens=20, temperature=0)
+        generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))
         async with await node.ingress.generate(None, prompt("once"), generation) as answer:
             assert "".join([delta.text async for delta in answer]) == expected("once", 20, 1)
         failures = [

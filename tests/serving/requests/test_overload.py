@@ -16,7 +16,7 @@ from pxd.serving.pipeline import head as head_module
 from pxd.serving.pipeline.head import MIN_TOKENS
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests import dispatch
-from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded
+from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded, Sampling
 from tests.api.fakes import FakeDaemon
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.test_serving import ask, expected, prompt
@@ -188,7 +188,7 @@ async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
-        generation = Generation(max_tokens=400, temperature=0, min_tokens=400)
+        generation = Generation(max_tokens=400, sampling=Sampling(temperature=0), min_tokens=400)
         async with await node.ingress.generate("sums", prompt("slow"), generation) as slow:
             await cluster.until(lambda: slow._attempt.lost)
             assert (await ask(node, "quick", 100))[0] == expected("quick", 100, 1)
@@ -204,7 +204,7 @@ async def test_who_reads_late_gets_all_as_long_as_the_buffer_holds_it(clock: Moc
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
-        generation = Generation(max_tokens=100, temperature=0)
+        generation = Generation(max_tokens=100, sampling=Sampling(temperature=0))
         async with await node.ingress.generate("sums", prompt("late"), generation) as late:
             await cluster.until(lambda: node.running == 0)
             text = "".join([delta.text async for delta in late])

@@ -18,6 +18,7 @@ from pxd.serving.requests.generation import (
     InvalidRequest,
     NotReady,
     RequestError,
+    Sampling,
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.obstacles import OUTAGE_S
@@ -72,7 +73,9 @@ async def test_a_prompt_has_the_same_log_probabilities_though_a_stage_dies(
 ) -> None:
     tokens = tuple(place % VOCABULARY for place in range(400))
     wanted = [None, *(-next_token(list(tokens[:end]), 2) for end in range(1, len(tokens)))]
-    generation = Generation(max_tokens=1, temperature=0, logprobs=0, score_prompt=True)
+    generation = Generation(
+        max_tokens=1, sampling=Sampling(temperature=0), logprobs=0, score_prompt=True
+    )
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         cluster.nodes["b"].pace = 0.01
@@ -165,7 +168,7 @@ async def test_a_long_prefill_is_not_taken_for_a_stall(
 
         executor.step = slow
         began = trio.current_time()
-        generation = Generation(max_tokens=5, temperature=0)
+        generation = Generation(max_tokens=5, sampling=Sampling(temperature=0))
         node = cluster.nodes["a"]
         async with await node.ingress.generate(None, prompt("x" * 20_000), generation) as answer:
             assert sum([delta.tokens async for delta in answer]) == 5
@@ -201,7 +204,7 @@ async def test_a_lost_connection_to_the_head_costs_a_pause(clock: MockClock) -> 
         await cluster.ready(cluster.publish("a", "b"))
         node = cluster.nodes["c"]
         node.network.on_peer(lambda peer, up: up or node.ingress.dispatch.head_lost(peer, "cut"))
-        generation = Generation(max_tokens=30, temperature=0)
+        generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         async with await node.ingress.generate(None, prompt("cut"), generation) as answer:
             text = ""
             async for delta in answer:
@@ -216,7 +219,7 @@ async def test_a_lost_connection_to_the_head_costs_a_pause(clock: MockClock) -> 
 async def test_another_model_ends_an_answer_in_words(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
-        generation = Generation(max_tokens=200, temperature=0)
+        generation = Generation(max_tokens=200, sampling=Sampling(temperature=0))
         answer = await cluster.nodes["a"].ingress.generate(None, prompt("hi"), generation)
         deltas = aiter(answer)
         await anext(deltas)
@@ -250,7 +253,7 @@ async def test_an_answer_waits_until_its_model_is_loaded_on_demand_again(clock: 
             publish(4, model)
 
         await cluster.ready(publish(1, model))
-        generation, text = Generation(max_tokens=30, temperature=0), ""
+        generation, text = Generation(max_tokens=30, sampling=Sampling(temperature=0)), ""
         answer = await cluster.nodes["a"].ingress.generate("sums", prompt("hi"), generation)
         async with answer, trio.open_nursery() as nursery:
             async for delta in answer:
@@ -278,7 +281,7 @@ async def begun(cluster: ServingCluster, tokens: int) -> tuple[float, str, Excep
     await cluster.ready(cluster.publish("a"))
     if not tokens:
         cluster.nodes["a"].gate = trio.Event()
-    generation = Generation(max_tokens=30, temperature=0)
+    generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
     lost_at, text = 0.0, ""
     failure: RequestError | None = None
     async with await cluster.nodes["c"].ingress.generate(None, prompt("far"), generation) as answer:
@@ -367,7 +370,7 @@ async def test_what_a_dead_ingress_left_behind_is_not_taken_out_on_the_next_one(
         await cluster.ready(cluster.publish("a"))
         head_node, ingress = cluster.nodes["a"], cluster.nodes["c"]
         head_node.pace = 1.0
-        generation = Generation(max_tokens=30, temperature=0)
+        generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         async with await ingress.ingress.generate(None, prompt("gone"), generation) as answer:
             await anext(aiter(answer))
             cluster.hub.cut("c", "a")

@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.timings import STALLED_S
-from pxd.serving.requests.generation import Generation, GenerationFailed
+from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
 from pxd.serving.requests.recovery import MAX_MOVES
 from pxd.serving.requests.unresponsive_nodes import GRACE_S, SILENCE_S
 from pxd.wire import Failure, Output
@@ -32,7 +32,7 @@ class Reader:
             node.pace = 0.1
 
     async def run(self, text: str = "hello") -> None:
-        generation = Generation(max_tokens=TOKENS, temperature=0)
+        generation = Generation(max_tokens=TOKENS, sampling=Sampling(temperature=0))
         last = trio.current_time()
         async with await self.node.ingress.generate("sums", prompt(text), generation) as answer:
             async for delta in answer:
