@@ -37,7 +37,6 @@ SERVICE_UNIT = Path("/etc/systemd/system/pxd.service")
 LAUNCHD_LABEL = "dev.pxd"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
-WireDtype = Literal["native", "fp8", "int8", "auto"]
 ExecutorChoice = Literal["auto", "mlx", "torch", "sglang"]
 
 
@@ -303,13 +302,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "its first node."
         ),
     ] = "auto"
-    wire_dtype: Annotated[
-        WireDtype,
-        Option(
-            "The dtype of activations sent to the next stage. native is exact; fp8 and int8 halve "
-            "their size but may change the output; auto uses fp8 where the link is the bottleneck."
-        ),
-    ] = "native"
     executor: Annotated[
         ExecutorChoice,
         Option(

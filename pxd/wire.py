@@ -74,34 +74,16 @@ Timeout = Annotated[float, msgspec.Meta(gt=0, le=MAX_TIMEOUT_S)]
 DType = Literal["bf16", "f16", "f32", "i32"]
 DTYPE_BYTES: dict[DType, int] = {"bf16": 2, "f16": 2, "f32": 4, "i32": 4}
 
-ActivationQuant = Literal["fp8", "int8"]
-SCALE_BYTES = 4
 
-
-class Tensor(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Type and shape of a frame's body: row-major, little-endian, no padding.
-
-    With a `quant`, the shape is ``(rows, columns)`` and `dtype` is the type before and after. The
-    body then holds one f32 scale per row, finite and not negative, followed by one byte per
-    element, to be multiplied by its row's scale. fp8 means e4m3 without infinities.
-    """
+class Tensor(msgspec.Struct, frozen=True):
+    """Type and shape of a frame's body: row-major, little-endian, no padding."""
 
     dtype: DType
     shape: Annotated[tuple[Count, ...], msgspec.Meta(max_length=8)]
-    quant: ActivationQuant | None = None
-
-    def __post_init__(self) -> None:
-        if self.quant is not None and (self.dtype == "i32" or len(self.shape) != 2):
-            raise ValueError("only rows of floating-point values can be quantised")
-
-    @property
-    def scale_bytes(self) -> int:
-        return self.shape[0] * SCALE_BYTES if self.quant is not None else 0
 
     @property
     def nbytes(self) -> int:
-        count = math.prod(self.shape)
-        return self.scale_bytes + count * (1 if self.quant else DTYPE_BYTES[self.dtype])
+        return math.prod(self.shape) * DTYPE_BYTES[self.dtype]
 
 
 LogitBias = tuple[TokenId, Annotated[float, msgspec.Meta(ge=-100, le=100)]]

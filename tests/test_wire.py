@@ -145,17 +145,11 @@ def test_sampling_out_of_bounds_is_refused(sampling: dict[str, object]) -> None:
     ("tensor", "size"),
     [
         ({"dtype": "bf16", "shape": [3, 5]}, 30),
-        ({"dtype": "bf16", "shape": [3, 5], "quant": None}, 30),
-        ({"dtype": "bf16", "shape": [3, 5], "quant": "int8"}, 27),
-        ({"dtype": "f32", "shape": [3, 5], "quant": "fp8"}, 27),
-        ({"dtype": "f16", "shape": [0, 5], "quant": "fp8"}, 0),
-        ({"dtype": "f16", "shape": [5, 0], "quant": "fp8"}, 20),
-        ({"dtype": "f16", "shape": [1 << 47, 1 << 47], "quant": "fp8"}, (1 << 94) + (1 << 49)),
+        ({"dtype": "f32", "shape": [0, 5]}, 0),
+        ({"dtype": "f16", "shape": [1 << 47, 1 << 47]}, 1 << 95),
     ],
 )
-def test_a_coded_body_is_a_scale_for_each_row_and_a_byte_for_each_number(
-    tensor: dict[str, object], size: int
-) -> None:
+def test_a_body_has_the_size_of_its_tensor(tensor: dict[str, object], size: int) -> None:
     header = msgspec.msgpack.encode({"type": "filler", "number": 1, "round": 0, "tensor": tensor})
     assert wire.decode_header(header, size, wire.frame_decoder).tensor.nbytes == size
     for wrong in (size - 1, size + 1):
@@ -166,17 +160,11 @@ def test_a_coded_body_is_a_scale_for_each_row_and_a_byte_for_each_number(
 @pytest.mark.parametrize(
     "tensor",
     [
-        {"dtype": "i32", "shape": [3, 5], "quant": "fp8"},
-        {"dtype": "f32", "shape": [3], "quant": "fp8"},
-        {"dtype": "f32", "shape": [], "quant": "int8"},
-        {"dtype": "f32", "shape": [1, 3, 5], "quant": "int8"},
-        {"dtype": "f32", "shape": [3, 5], "quant": "int4"},
-        {"dtype": "f32", "shape": [3, 5], "quant": ""},
-        {"dtype": "f32", "shape": [3, -5], "quant": "fp8"},
+        {"dtype": "f32", "shape": [3, -5]},
         {"dtype": "fp8", "shape": [3, 5]},
     ],
 )
-def test_what_cannot_be_coded_is_refused(tensor: dict[str, object]) -> None:
+def test_an_invalid_tensor_is_refused(tensor: dict[str, object]) -> None:
     header = msgspec.msgpack.encode({"type": "filler", "number": 1, "round": 0, "tensor": tensor})
     with pytest.raises(wire.WireError, match="bad header"):
         wire.decode_header(header, 0, wire.frame_decoder)

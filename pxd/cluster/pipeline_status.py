@@ -22,8 +22,8 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Once `ready`, `kv_tokens` is the capacity of the smallest stage or rank, and `offload_slots` the
     smallest offloading capacity in blocks. `prefix_cache` says whether all stages can reuse the KV
-    blocks of earlier requests, and `can_rollback` whether all can roll back. Caches made under
-    other `wire_settings` are of no use. `decode_s` is the time of all stages together for one
+    blocks of earlier requests, and `can_rollback` whether all can roll back.
+    `decode_s` is the time of all stages together for one
     token, 0 if not known. `warning` is what looks wrong with the model, though it serves."""
 
     ready: bool
@@ -46,7 +46,6 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     step_samples: int
     takes_images: bool
     """Whether all stages can run requests with images."""
-    wire_settings: tuple[str, ...]
     decode_s: float
     warning: str
 
@@ -147,7 +146,6 @@ def pipeline_status(
         step_tokens=min([MAX_STEP_TOKENS, *filter(None, (each.step_tokens for each in reports))]),
         step_samples=min([MAX_SAMPLES, *filter(None, (each.step_samples for each in reports))]),
         takes_images=ready and all(report.takes_images for report in reports),
-        wire_settings=tuple(report.wire_setting for report in firsts),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
         warning="; ".join(warnings) if ready else "",
     )

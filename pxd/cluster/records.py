@@ -172,10 +172,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it can run requests with images."""
     fast_paths: Annotated[tuple[FastPath, ...], msgspec.Meta(max_length=32)] = ()
     """Those that apply to its device and model."""
-    wire_dtype: Literal["native", "fp8", "int8"] = "native"
-    """The format in which it sends hidden states to the next stage."""
-    wire_setting: Literal["native", "fp8", "int8", "auto"] = "native"
-    """Where that format comes from. The caches of later stages depend on it."""
     requests: Count | None = None
     """Stage 0 of a retiring pipeline: the requests that are still running."""
     kv_pressure: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0

@@ -32,7 +32,7 @@ from pxd.executors.step_errors import NotFinite, code_of
 from pxd.models.config import ModelConfig
 from pxd.models.describe import Checkpoint
 from pxd.models.pooling import Activation, read_embedding
-from pxd.wire import MAX_VECTORS, ActivationQuant, Buffer, EncoderPass, Step, Tensor
+from pxd.wire import MAX_VECTORS, Buffer, EncoderPass, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
@@ -183,9 +183,6 @@ class EncoderEngine:
 
     def prepare_commit(self) -> Callable[[], int]:
         return lambda: 0
-
-    def set_wire_quant(self, _quant: ActivationQuant | None) -> None:
-        """It sends no hidden states."""
 
     def skip_to(self, layer: int) -> None:
         if layer:

@@ -48,7 +48,7 @@ from pxd.executors.step_checks import (
 from pxd.executors.step_errors import code_of
 from pxd.executors.step_size import max_step_samples, max_step_tokens
 from pxd.units import layer_range
-from pxd.wire import ActivationQuant, Buffer, CacheLimits, DType, Row, Step, Tensor
+from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
 
@@ -79,7 +79,6 @@ class Engine:
         self._async: AsyncDecoder | None = None
         self._session = _NO_SESSION
         self._cache_limits: CacheLimits | None = None
-        self._quant: ActivationQuant | None = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
@@ -101,7 +100,6 @@ class Engine:
         cache = runner.kv_cache.spec
         return StageInfo(
             kv_tokens=cache.kv_tokens,
-            hidden_bytes=runner.config.hidden_bytes,
             prefix_cache=cache.prefix_cache,
             offload_slots=self._offloader.slots if self._offloader is not None else 0,
             can_rollback=cache.can_rollback,
@@ -195,10 +193,6 @@ class Engine:
                     self.release([number])
         return size
 
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        """Quantise the hidden states of later steps; None sends them as they are."""
-        self._quant = quant
-
     def skip_to(self, layer: int) -> None:
         """Run only layers [layer, end) in later steps, and forget all requests.
 
@@ -219,7 +213,7 @@ class Engine:
         """Run `probe_step` like any other step, but isolated from all requests and their KV.
         Raises `StepRejected`."""
         runner, isolated = self._loaded(), copy.copy(self)
-        isolated._requests, isolated._offloader, isolated._quant = {}, None, None
+        isolated._requests, isolated._offloader = {}, None
         isolated._replays, isolated._async = {}, None
         isolated._checkpoints = StateCheckpoints(runner.kv_cache, isolated._requests)
         with runner.kv_cache.scratch() as block, runner.deterministic():
@@ -307,7 +301,7 @@ class Engine:
             check_tokens(step, body, config.vocab_size)
         else:
             dtype = step.tensor.dtype
-            check_hidden(step, body, 0 if dtype == "i32" else runner.input_width(dtype))
+            check_hidden(step, 0 if dtype == "i32" else runner.input_width(dtype))
         if not config.last:
             check_output(step, config.hidden_bytes)
 
@@ -380,7 +374,7 @@ class Engine:
     def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
         if runner.config.last:
             return self._sample(step, output)
-        tensor, hidden_states = runner.to_wire(output.values, self._quant)
+        tensor, hidden_states = runner.to_wire(output.values)
         check_finite(step.rows, tensor, hidden_states)
         return tensor, hidden_states
 

@@ -97,7 +97,6 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a loaded stage offers."""
 
     kv_tokens: int  # the capacity of the KV cache
-    hidden_bytes: int = 0  # bytes of one token's hidden state, not quantised
     prefix_cache: bool = False  # it supports prefix caching
     offload_slots: int = 0  # blocks that it can offload
     can_rollback: bool = False  # it can roll back draft tokens

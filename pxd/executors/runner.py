@@ -17,7 +17,7 @@ from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.array_ops import Array, ArrayOps
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.models.image_inputs import ImageInputs
-from pxd.wire import ActivationQuant, Buffer, DType, Row, Step, Tensor
+from pxd.wire import Buffer, DType, Row, Step, Tensor
 
 Indices = NDArray[np.int64]
 
@@ -245,7 +245,7 @@ class RunnerConfig(NamedTuple):
     first: bool  # it has the embedding, and takes token ids
     last: bool  # it has `lm_head`, and returns logits
     vocab_size: int
-    hidden_bytes: int  # of one token's outgoing hidden state, not quantised
+    hidden_bytes: int  # of one token's outgoing hidden state
     hidden_dtype: DType = "f32"  # a type in which it takes hidden states
     max_model_len: int = sys.maxsize
     needs_heartbeat: bool = False  # see `pxd.executors.heartbeat`
@@ -272,9 +272,8 @@ class ModelRunner(Protocol):
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Run a batch, and write its KV to the cache. May raise anything."""
 
-    def to_wire(self, hidden_states: Array, quant: ActivationQuant | None) -> tuple[Tensor, Buffer]:
-        """Encode float ``(tokens, hidden)`` for the next stage; unquantised if any value is not
-        finite."""
+    def to_wire(self, hidden_states: Array) -> tuple[Tensor, Buffer]:
+        """Encode float ``(tokens, hidden)`` for the next stage."""
 
     def skip_to(self, layer: int) -> None:
         """Run only the layers from `layer` on. Raises `ExecutorError` if it cannot begin there."""

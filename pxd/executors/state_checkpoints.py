@@ -14,7 +14,7 @@ from pxd.executors.block_tables import move_keys
 from pxd.executors.protocol import StepRejected
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import CacheSpec, KVCache, StatefulKVCache
-from pxd.wire import SCALE_BYTES, Buffer, Row, Step, Tensor
+from pxd.wire import Buffer, Row, Step, Tensor
 
 
 class StateCheckpoints:
@@ -170,9 +170,7 @@ def _tokens_of(
 ) -> tuple[Tensor, bytes]:
     """The tokens [start, end) of each span, out of inputs ``(tokens, …)`` as on the wire."""
     data = memoryview(body).cast("B")
-    scales, values = data[: tensor.scale_bytes], data[tensor.scale_bytes :]
-    width = len(values) // tensor.shape[0]
-    parts = [scales[start * SCALE_BYTES : end * SCALE_BYTES] for start, end in spans]
-    parts += [values[start * width : end * width] for start, end in spans]
+    width = len(data) // tensor.shape[0]
+    parts = [data[start * width : end * width] for start, end in spans]
     count = sum(end - start for start, end in spans)
-    return Tensor(tensor.dtype, (count, *tensor.shape[1:]), tensor.quant), b"".join(parts)
+    return Tensor(tensor.dtype, (count, *tensor.shape[1:])), b"".join(parts)

@@ -178,9 +178,9 @@ def check_output(step: Step, hidden_bytes: int) -> None:
         )
 
 
-def check_hidden(step: Step, body: Buffer, hidden_size: int) -> None:
+def check_hidden(step: Step, hidden_size: int) -> None:
     """Check that a later stage gets float ``(tokens, hidden_size)``. The wire has checked the
-    length of `body`."""
+    length of the body."""
     count = sum(row.count for row in step.rows)
     if step.tensor.dtype == "i32" or step.tensor.shape != (count, hidden_size):
         raise StepRejected(
@@ -188,21 +188,11 @@ def check_hidden(step: Step, body: Buffer, hidden_size: int) -> None:
             f"expected hidden states of shape ({count}, {hidden_size}), got {step.tensor}",
             requests_of(step.rows),
         )
-    if step.tensor.quant is not None:
-        scales = np.frombuffer(body, "<f4", count)
-        if not (np.isfinite(scales) & (scales >= 0)).all():
-            raise StepRejected(
-                "bad-step",
-                "hidden states with scales that are negative or not finite",
-                requests_of(step.rows),
-            )
 
 
 def check_finite(rows: Iterable[Row], tensor: Tensor, body: Buffer) -> None:
     """Raises `NotFinite` for requests with NaN or infinity in their outgoing hidden states, float
     ``(tokens, hidden)``. They are on the host by now, so this needs no wait for the device."""
-    if tensor.quant is not None:
-        return  # Only finite values are quantised.
     size, infinity = _INFINITY_BITS[tensor.dtype]
     signed, unsigned = (np.frombuffer(body, f"<{kind}{size}") for kind in "iu")
     # As integers, infinity and NaN are above all finite values of the same sign.

@@ -59,7 +59,6 @@ from pxd.executors.worker_messages import (
     ReadMemory,
     Resize,
     Resized,
-    SetWireQuant,
     SkipTo,
     WorkerReply,
     command_decoder,
@@ -184,9 +183,6 @@ class Worker:
             elif isinstance(command, EncodeImageInputs):
                 self._encode_image(command, body)
                 del body
-            elif isinstance(command, SetWireQuant):
-                if self._engine is not None:
-                    self._engine.set_wire_quant(command.quant)
             elif isinstance(command, SkipTo):
                 if self._group is not None:
                     self._group.leave()

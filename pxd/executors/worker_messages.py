@@ -1,7 +1,7 @@
 """Defines the frames between the daemon and a worker process, in the framing of `pxd.wire`.
 
 The daemon sends commands. The worker runs them strictly in order and sends exactly one reply to
-each, except `SetWireQuant` and `SkipTo`, which have none; `LoadProgress` frames may come before the
+each, except `SkipTo`, which has none; `LoadProgress` frames may come before the
 reply to `Load`, and `CopyDone`, `OffloadedBlocks` and `GroupEvent`s at any time.
  `EncodeImageInputs` runs beside
 later commands, so its reply may come at any time, too. The first command
@@ -16,7 +16,6 @@ from pxd.cluster.records import Device
 from pxd.executors.protocol import CacheSize, LoadSpec, MemoryReport, ModelDescription, StageInfo
 from pxd.wire import (
     DEFAULT_VARIANT,
-    ActivationQuant,
     CollectiveKind,
     CopyDone,
     Count,
@@ -35,12 +34,6 @@ from pxd.wire import (
 
 class Load(msgspec.Struct, frozen=True, tag="load"):
     spec: LoadSpec
-
-
-class SetWireQuant(msgspec.Struct, frozen=True, tag="set-wire-quant"):
-    """Sets the activation quantisation of later steps; None turns it off."""
-
-    quant: ActivationQuant | None
 
 
 class SkipTo(msgspec.Struct, frozen=True, tag="skip-to"):
@@ -163,7 +156,6 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
 Command = (
     Load
     | Step
-    | SetWireQuant
     | SkipTo
     | Resize
     | ReadMemory

@@ -60,7 +60,6 @@ from pxd.executors.worker_messages import (
     ReadMemory,
     Resize,
     Resized,
-    SetWireQuant,
     SkipTo,
     WorkerReply,
     reply_decoder,
@@ -70,7 +69,6 @@ from pxd.process import scratch
 from pxd.process.child_process import EXIT_GRACE_S, ChildProcess
 from pxd.wire import (
     DEFAULT_VARIANT,
-    ActivationQuant,
     Buffer,
     CopyDone,
     Limits,
@@ -319,10 +317,6 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """Queue a self-check; `callback` gets its result unless the process dies. Raises
         `ExecutorDied`."""
         self._enqueue(Check(), b"", _CheckCall(callback))
-
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        """Set the activation quantisation of later steps. Raises `ExecutorDied`."""
-        self._enqueue(SetWireQuant(quant), b"", None)
 
     def skip_to(self, layer: int) -> None:
         """Set the first layer that later steps run. Raises `ExecutorDied`."""

@@ -29,7 +29,7 @@ from pxd.executors.sampler import Sampler
 from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker import serve
 from pxd.models.describe import describe_checkpoint
-from pxd.wire import MAX_SAMPLES, ActivationQuant, Buffer, NewRequest, Step, Tensor
+from pxd.wire import MAX_SAMPLES, Buffer, NewRequest, Step, Tensor
 from scripts.real_clients.scripted_completions import completion_for
 from tests.executors.numpy_ops import NumpyOps
 
@@ -60,7 +60,7 @@ class ScriptedEngine:
         self._session = -1
         self._requests: dict[int, Request] = {}
         progress(1.0)
-        return StageInfo(kv_tokens=KV_TOKENS, hidden_bytes=4)
+        return StageInfo(kv_tokens=KV_TOKENS)
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
         if step.session != self._session:
@@ -107,9 +107,6 @@ class ScriptedEngine:
 
     def measure_steps(self, _budget: int) -> tuple[int, int]:
         return MAX_STEP_TOKENS, MAX_SAMPLES
-
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        """Token ids would not survive activation quantisation."""
 
     def skip_to(self, layer: int) -> None:
         """It runs no layers."""

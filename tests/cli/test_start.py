@@ -62,7 +62,7 @@ def test_every_option_becomes_a_setting(
         *("--http", "127.0.0.1:0", "--listen", "[::]:9000", "--name", "ben", "--memory", "7.5"),
         *("--max-layers", "4", "--kv-offload", "20", "--priority", "-5", "--no-mdns", "--relay"),
         *("--leave-timeout", "5", "--request-timeout", "90.5"),
-        *("--speculate", "off", "--wire-dtype", "auto", "--executor", "sglang", "--tp", "2"),
+        *("--speculate", "off", "--executor", "sglang", "--tp", "2"),
         *("--log-format", "json", "--log-requests", "--prefer", "latency"),
         *("--open", "--known-hosts", "pxd", "--cors", "*", "--fetch-images"),
         *("--tls-cert", "cert.pem", "--tls-key", "key.pem"),
@@ -82,7 +82,6 @@ def test_every_option_becomes_a_setting(
         request_timeout=90.5,
         leave_timeout=5.0,
         speculate="off",
-        wire_dtype="auto",
         executor="sglang",
         tensor_parallel=2,
         priority=-5,
@@ -114,7 +113,6 @@ def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.Mo
     assert node.settings.name
     assert node.settings.mdns
     assert not node.settings.relay
-    assert node.settings.wire_dtype == "native"
     assert node.settings.executor == "auto"
     assert (node.settings.http, node.settings.listen, node.settings.model) == (None, None, None)
 

@@ -233,11 +233,9 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
 
 @pytest.mark.extended
 def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
-    """Two slow nodes hold the same layer, which only one of them is needed for. Hidden states
-    travel in 8 bits."""
-    small = ("--wire-dtype", "fp8")
-    slow = ("--max-layers", "1", *small)
-    with cluster(tmp_path, NAMES[:1], "--max-layers", "7", *small, serving=False) as daemons:
+    """Two slow nodes hold the same layer, which only one of them is needed for."""
+    slow = ("--max-layers", "1")
+    with cluster(tmp_path, NAMES[:1], "--max-layers", "7", serving=False) as daemons:
         anna, ticket = daemons[0], daemons[0].ticket()
         daemons += [Daemon(tmp_path, n, *slow, join=ticket, slower=1000) for n in NAMES[1:]]
         for daemon in daemons:
@@ -246,9 +244,6 @@ def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
         victim = next(holder(daemons, stage) for stage in line if stage["node"] != anna.id)
         survivors = [anna, holder(daemons, spare)]
         assert victim not in survivors
-        stages = [s for n in status["nodes"] if n["id"] != spare["node"] for s in n["stages"]]
-        sent = {(stage["end"] == 8, stage["wire_dtype"]) for stage in stages}
-        assert sent == {(False, "fp8"), (True, "native")}, "the last stage sends none"
         kept = [daemon.executors() for daemon in survivors]
 
         check_kill_in_the_middle(anna, victim)

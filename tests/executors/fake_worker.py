@@ -1,8 +1,8 @@
 """A worker without a model, for tests of the process around it: `python fake_worker.py FD`.
 
 Its engine does what the pipeline name of a step says: ``echo``, ``sleep:SECONDS``, ``exit:CODE``,
-``reject``, ``starve``, ``forward``; ``copy`` reports a copy, ``quant`` forwards in the coding said
-last. Its vision encoder does what the name of an image's array says.
+``reject``, ``starve``, ``forward``; ``copy`` reports a copy.
+Its vision encoder does what the name of an image's array says.
 """
 
 import os
@@ -34,7 +34,7 @@ from pxd.executors.runner import RunnerConfig
 from pxd.lean_imports import without_torch
 from pxd.models.image_inputs import ImageInputs
 from pxd.process.scratch import own_directory
-from pxd.wire import ActivationQuant, Buffer, CopyDone, Step, Tensor
+from pxd.wire import Buffer, CopyDone, Step, Tensor
 
 
 class FakeEngine:
@@ -44,7 +44,6 @@ class FakeEngine:
         self.report = report
         self.encoded_images: dict[bytes, np.ndarray] = {}
         self.may_encode = threading.Event()
-        self.quant: ActivationQuant | None = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         if spec.path == "/refused":
@@ -92,16 +91,11 @@ class FakeEngine:
             raise StepRejected("out-of-memory", "no room", tuple(row.request for row in step.rows))
         elif action == "forward":
             return step.tensor, bytes(body)
-        elif action == "quant":
-            return Tensor("f32", (0, 0), self.quant), b""
         elif action == "copy" and step.store:
             copied = CopyDone(pipeline=step.pipeline, session=step.session, event=step.store.event)
             # Its own thread, and this step's reply after it or before it.
             threading.Thread(target=self.report, args=(copied,)).start()
         return tuple(100 + row.request for row in step.rows if row.num_samples)
-
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        self.quant = quant
 
     def probe(self) -> StepOutput:
         return Tensor("f32", (2, 1)), bytes(8)

@@ -15,7 +15,6 @@ from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.wire import (
     DEFAULT_VARIANT,
-    ActivationQuant,
     Buffer,
     Generate,
     History,
@@ -68,7 +67,6 @@ class Pipeline:
         path: Path,
         layers: int,
         cuts: Sequence[int] = (),
-        quant: ActivationQuant | None = None,
         kinds: Sequence[str] = ("mlx",),
         variant: ModelVariant = DEFAULT_VARIANT,
     ) -> "Pipeline":
@@ -79,7 +77,6 @@ class Pipeline:
             engines.append(new_engine(kind))
             spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=1 << 30, variant=variant)
             infos.append(engines[-1].load(spec, lambda _: None))
-            engines[-1].set_wire_quant(quant)
         return cls(engines, infos)
 
     def step(

@@ -65,7 +65,6 @@ def waits_of_decodes(pipeline: Pipeline, samplings: Sequence[SamplingParams]) ->
 def test_each_stage_waits_once_for_a_step(path: Path) -> None:
     with as_on_a_gpu():
         pipeline = Pipeline.load(path, LAYERS, (2, 4))
-    pipeline.engines[1].set_wire_quant("fp8")
     for samplings in ([GREEDY], [USUAL], [GREEDY, USUAL, NUCLEUS]):
         waits = waits_of_decodes(pipeline, samplings)
         assert len(waits) == 3, waits

@@ -103,7 +103,7 @@ class AddingRunner:
                 logits[row] = np.nan
         return ForwardOutput(logits)
 
-    def to_wire(self, hidden_states: np.ndarray, _quant: None) -> tuple[Tensor, bytes]:
+    def to_wire(self, hidden_states: np.ndarray) -> tuple[Tensor, bytes]:
         return Tensor("f32", hidden_states.shape), hidden_states.tobytes()
 
 

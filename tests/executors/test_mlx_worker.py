@@ -1,6 +1,5 @@
 """The real thing: the demo model in MLX worker processes, through the daemon's side of them."""
 
-import contextlib
 import itertools
 import os
 import signal
@@ -22,7 +21,6 @@ from pxd.executors.worker_process import open_executor
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.requests.generation import Message
 from pxd.wire import (
-    ActivationQuant,
     BlockCopy,
     NewBlocks,
     NewRequest,
@@ -40,7 +38,6 @@ from tests.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 DEADLINE_S = 240
-QUANTS: tuple[ActivationQuant, ...] = ("fp8", "int8")
 NAME = bytes(range(32))
 QUESTIONS = {
     "What is 12 plus 30?": "42",
@@ -57,7 +54,6 @@ class Chain:
     def __init__(self, executors: Sequence[Any], session: int = 1) -> None:
         self.executors, self.session = executors, session
         self._numbers = itertools.count()
-        self.quants: set[ActivationQuant | None] = set()
 
     async def step(self, rows: Sequence[Row], tokens: Sequence[int], opened: bool = False) -> Any:
         body: Any = np.array(tokens, "<i4").tobytes()
@@ -77,7 +73,6 @@ class Chain:
             answer = await run_step(executor, result, body)
             if isinstance(answer, tuple):
                 result, body = answer
-                self.quants.add(result.tensor.quant)
             else:
                 result = answer
         assert isinstance(result, Sampled), result
@@ -130,27 +125,6 @@ async def test_a_worker_that_stands_still_in_a_step_is_killed() -> None:
             with pytest.raises(ExecutorDied, match="no reply for"):
                 await chain.step([Row(1, 3, 1, 1)], [8])
             assert executor.hung
-
-
-async def test_the_demo_model_answers_right_with_quantised_hidden_states() -> None:
-    """Also where a stage dequantises its input and quantises its output."""
-    tokenizer = ChatTokenizer.load(DEMO_DIRECTORY)
-    with trio.fail_after(DEADLINE_S):
-        async with contextlib.AsyncExitStack() as stack:
-            executors = []
-            for start, end in itertools.pairwise((0, 3, 5, 8)):
-                executor = await stack.enter_async_context(open_executor("mlx"))
-                spec = LoadSpec(path=str(DEMO_DIRECTORY), start=start, end=end, kv_bytes=1 << 26)
-                await executor.load(spec, lambda _: None)
-                executors.append(executor)
-            for session, quant in enumerate(QUANTS):
-                for executor in executors:
-                    executor.set_wire_quant(quant)
-                chain = Chain(executors, session)
-                answers = await answer_all(chain, tokenizer, list(QUESTIONS))
-                for answer, wanted in zip(answers, QUESTIONS.values(), strict=True):
-                    assert wanted in answer
-                assert chain.quants == {quant}
 
 
 async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:

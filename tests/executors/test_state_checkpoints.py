@@ -168,8 +168,8 @@ def test_a_prefix_without_its_state_is_rejected(pipeline: ScheduledPipeline, fau
         pipeline.engines[0].step(step, bytes(4))
 
 
-def test_a_replay_takes_its_own_tokens_out_of_quantised_inputs() -> None:
+def test_a_replay_takes_its_own_tokens_out_of_the_inputs() -> None:
     rows = (Row(1, 0, 1, 0), Row(2, 7, 3, 3))
-    step = Step(pipeline="p", session=0, step=0, rows=rows, tensor=Tensor("f32", (4, 2), "int8"))
-    replay = Replay.of(step, b"AAAABBBBCCCCDDDDaabbccdd", 2, None)
-    assert replay.up_to(2, 9) == (Row(2, 7, 2, 0), Tensor("f32", (2, 2), "int8"), b"BBBBCCCCbbcc")
+    step = Step(pipeline="p", session=0, step=0, rows=rows, tensor=Tensor("f16", (4, 1)))
+    replay = Replay.of(step, b"aabbccdd", 2, None)
+    assert replay.up_to(2, 9) == (Row(2, 7, 2, 0), Tensor("f16", (2, 1)), b"bbcc")

@@ -121,19 +121,6 @@ async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPat
                 await encode(3, "hang", np.ones(1))
 
 
-async def test_a_wire_quant_applies_to_later_steps() -> None:
-    answers: list[str | None] = []
-    with trio.fail_after(DEADLINE_S):
-        async with fake_executor() as executor:
-            await executor.load(SPEC, lambda _: None)
-            for quant in (None, "fp8", "int8", None):
-                executor.set_wire_quant(quant)
-                result = await run_step(executor, make_step("quant"), BODY)
-                assert isinstance(result, tuple)
-                answers.append(result[0].tensor.quant)
-    assert answers == [None, "fp8", "int8", None]
-
-
 async def test_steps_are_answered_in_order_while_later_ones_wait() -> None:
     answers: list[int] = []
     with trio.fail_after(DEADLINE_S):

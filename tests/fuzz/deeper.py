@@ -8,7 +8,6 @@ import io
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import get_args
 from unittest import mock
 
 import mlx.core as mx
@@ -142,12 +141,12 @@ def _decoded() -> Iterator[Target]:
         "hidden states",
         _hidden_states,
         (wire.WireError, StreamClosed, StepRejected),
-        [_step(quant) for quant in (None, *get_args(wire.ActivationQuant))],
+        [_step()],
     )
 
 
-def _step(quant: wire.ActivationQuant | None) -> bytes:
-    tensor = wire.Tensor("bf16", (3, HIDDEN), quant)
+def _step() -> bytes:
+    tensor = wire.Tensor("bf16", (3, HIDDEN))
     rows = (wire.Row(1, 0, 2, 0), wire.Row(2, 5, 1, 1))
     step = wire.Step(pipeline="p", session=1, step=1, rows=rows, tensor=tensor)
     return wire.encode(step, tensor.nbytes) + bytes(tensor.nbytes)
@@ -157,7 +156,7 @@ def _hidden_states(data: bytes) -> None:
     """What an executor does with a step of the stage before it."""
     step, body = drive(wire.read_frame(Bytes(data).read, wire.frame_decoder))
     if isinstance(step, wire.Step) and step.rows:
-        check_hidden(step, body, HIDDEN)
+        check_hidden(step, HIDDEN)
         array = from_wire(step.tensor, body)
         mx.eval(array)
         if array.shape != (sum(row.count for row in step.rows), HIDDEN):

@@ -45,7 +45,6 @@ from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings
 from pxd.wire import (
-    ActivationQuant,
     Buffer,
     CopyDone,
     Frame,
@@ -230,7 +229,7 @@ class FakeModels:
     verified = directory
 
 
-_Submitted = tuple[Step, Buffer, ActivationQuant | None, Callable[[StepResult], None]]
+_Submitted = tuple[Step, Buffer, Callable[[StepResult], None]]
 
 
 class ArithmeticExecutor:
@@ -259,9 +258,6 @@ class ArithmeticExecutor:
         self._session = -1
         self.steps = self.checks = 0
         self.fault = ""
-        self.quant: ActivationQuant | None = None
-        self._next_coding: ActivationQuant | None = None
-        self.sent_as: list[ActivationQuant | None] = []
 
     def die(self, why: str) -> None:
         self._why = why
@@ -276,7 +272,6 @@ class ArithmeticExecutor:
         return StageInfo(
             kv_tokens=node.kv_tokens,
             can_rollback=node.can_rollback,
-            hidden_bytes=4,
             takes_images=node.takes_images,
             baseline=node.baseline,
         )
@@ -292,7 +287,7 @@ class ArithmeticExecutor:
         self.start = layer
 
     def submit(self, step: Step, body: Buffer, take: Callable[[StepResult], None]) -> None:
-        self._send_step.send_nowait((step, body, self._next_coding, take))
+        self._send_step.send_nowait((step, body, take))
 
     async def encode_image(
         self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
@@ -309,14 +304,10 @@ class ArithmeticExecutor:
         self.checks += 1
         take(Checked(seconds=0.001, fault=self.fault))
 
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        self._next_coding = quant
-
     async def run(self) -> None:
         """Run what is submitted, one after the other, until the process dies."""
         with self.scope:
-            async for step, body, quant, take in self._steps:
-                self.quant = quant
+            async for step, body, take in self._steps:
                 try:
                     result: StepResult = await self.step(step, body)
                 except (ExecutorDied, ExecutorError) as error:
@@ -394,8 +385,6 @@ class ArithmeticExecutor:
                 step=step.step,
                 tokens=tuple(sampled),
             )
-        if step.rows:
-            self.sent_as.append(self.quant)
         out = array("f", [value + 1 for value in values])
         tensor = Tensor("f32", (len(out), 1))
         return msgspec.structs.replace(step, tensor=tensor), out.tobytes()

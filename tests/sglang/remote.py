@@ -44,7 +44,6 @@ from pxd.executors.worker_messages import (
     LoadProgress,
     Memory,
     ReadMemory,
-    SetWireQuant,
     WorkerReply,
     reply_decoder,
 )
@@ -53,7 +52,6 @@ from pxd.p2p.group_link import OpenLink
 from pxd.process import scratch
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import (
-    ActivationQuant,
     Buffer,
     CollectiveKind,
     CopyDone,
@@ -184,9 +182,6 @@ class RemoteEngine:
         assert isinstance(reply, ImageEncoded)
         assert not reply.failure
         return reply.nbytes
-
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        self._frames.send(SetWireQuant(quant))
 
     def memory(self) -> MemoryReport:
         reply, _ = self._ask(ReadMemory())

@@ -10,7 +10,7 @@ from collections import OrderedDict
 import msgspec
 
 from pxd.executors.protocol import LoadSpec, MemoryReport, Progress, StageInfo, StepOutput
-from pxd.wire import ActivationQuant, Buffer, Step, Tensor
+from pxd.wire import Buffer, Step, Tensor
 from tests.sglang.remote import RemoteEngine
 
 MAX_PROCESSES = 5
@@ -42,7 +42,6 @@ class SharedEngine:
             progress(1.0)
         _loaded.move_to_end(spec)
         self._engine, info = _loaded[spec]
-        self.set_wire_quant(None)
         self.release(())
         while len(_loaded) > MAX_PROCESSES:
             _loaded.popitem(last=False)[1][0].close()
@@ -64,9 +63,6 @@ class SharedEngine:
             releases=requests,
         )
         self.step(empty, b"")
-
-    def set_wire_quant(self, quant: ActivationQuant | None) -> None:
-        self._there.set_wire_quant(quant)
 
     def memory(self) -> MemoryReport:
         return self._there.memory()

@@ -226,16 +226,6 @@ def test_hidden_states_that_are_not_finite_are_reported_by_request(case: Case) -
     assert Direct(case.stages).step([(9, 0, PROMPT, 1)]) == tuple(case.reference.answer(PROMPT, 1))
 
 
-@pytest.mark.parametrize("quant", ["fp8", "int8"])
-def test_hidden_states_are_quantised_as_was_set_last(case: Case, quant: Any) -> None:
-    first = case.stages.engines[0]
-    plain, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
-    first.set_wire_quant(quant)
-    quantized, _ = first.step(*Direct(case.stages).made([(1, 0, PROMPT, 0)]))
-    first.set_wire_quant(None)
-    assert (plain, quantized) == (Tensor("f32", (20, 64)), Tensor("f32", (20, 64), quant))
-
-
 def test_a_pipeline_may_mix_executors(tmp_path: Path) -> None:
     path = make_torch_model("qwen3_moe", tmp_path / "qwen3_moe")
     requests = requests_of(random.Random(5), 4)

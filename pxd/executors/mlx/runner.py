@@ -20,7 +20,7 @@ from pxd.executors.mlx.state import compact, undo_token
 from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.wire import ActivationQuant, Buffer, DType, Tensor
+from pxd.wire import Buffer, DType, Tensor
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
 """Caches grow this often, and MLX would keep their old arrays."""
@@ -198,14 +198,9 @@ class MlxRunner:
         own = inputs[mx.array([chunk.start for chunk in chunks])][:, None]
         return self.stage.forward(own, caches)[:, -1]
 
-    def to_wire(
-        self, hidden_states: mx.array, quant: ActivationQuant | None
-    ) -> tuple[Tensor, Buffer]:
+    def to_wire(self, hidden_states: mx.array) -> tuple[Tensor, Buffer]:
         """Encode float ``(tokens, hidden)``."""
-        # Do not quantise extra columns (`cut_values`): a row has one scale, and their magnitude may
-        # differ from the hidden state's.
-        carries = hidden_states.shape[-1] > self.stage.hidden_size
-        return to_wire(hidden_states, None if carries else quant)
+        return to_wire(hidden_states)
 
     def skip_to(self, layer: int) -> None:
         self.stage.skip_to(layer)

@@ -18,7 +18,7 @@ from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire, to_wire
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import Vision
-from pxd.wire import ActivationQuant, Buffer, CollectiveKind, DType, LinkSpec, Tensor
+from pxd.wire import Buffer, CollectiveKind, DType, LinkSpec, Tensor
 
 
 class TorchRunner:
@@ -70,12 +70,9 @@ class TorchRunner:
         }
         return ForwardOutput(output, normed)
 
-    def to_wire(
-        self, hidden_states: torch.Tensor, quant: ActivationQuant | None
-    ) -> tuple[Tensor, Buffer]:
+    def to_wire(self, hidden_states: torch.Tensor) -> tuple[Tensor, Buffer]:
         """Encode float ``(tokens, hidden)``."""
-        # As on MLX: a row has one scale, and per-layer inputs differ in size from hidden states.
-        return to_wire(hidden_states, None if self.stage.per_layer_size else quant)
+        return to_wire(hidden_states)
 
     def skip_to(self, layer: int) -> None:
         self.stage.skip_to(layer)

@@ -445,7 +445,7 @@ class Head:
             step_tokens=state.step_tokens,
             step_samples=state.step_samples,
             image_cache_bytes=self._images.cache_bytes,
-            root=" ".join((self.pipeline.id, *state.wire_settings)).encode(),
+            root=self.pipeline.id.encode(),
         )
         self._scheduler, now = Scheduler(config), trio.current_time()
         pressure = self._scheduler.pressure

@@ -35,14 +35,12 @@ from pxd.p2p.network import Network, NetworkError
 from pxd.planning.working_memory import working_bytes_on
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.activation_quant import choose_quant
 from pxd.serving.pipeline.check_schedule import CheckSchedule
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, CrashLoopBackoff
 from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
 from pxd.settings import Settings
 from pxd.units import layer_range
 from pxd.wire import (
-    ActivationQuant,
     Buffer,
     CollectiveKind,
     Nack,
@@ -186,8 +184,7 @@ class StageRunner:
         self.used_at = -math.inf
         """When it last got a step with tokens."""
         self._hangs = self._out_of_memory = self._not_finite = 0
-        self._submitted = self._hidden_bytes = 0
-        self._sent_quant: ActivationQuant | None = None
+        self._submitted = 0
         self._warning = ""  # about the weights that are loaded
         self._measured_at = -math.inf
         self._checks = CheckSchedule(math.inf)
@@ -231,15 +228,11 @@ class StageRunner:
         self.sender = (nodes[index - 1] if index else self.stage.node) if self.leads else None
         self._next = nodes[index + 1] if self.leads and index + 1 < len(nodes) else None
         self._next_device = pipeline.stages[index + 1].device if self._next else 0
-        self._sends_out = self._next not in (None, self.stage.node)
-        self._quant = self._choose_quant()
         self._skip(pipeline.stages[index - 1].end - self.stage.start if index else 0)
         untested = self._host.requires_self_test and self.is_first and not model.resumes
         # Metrics of the whole pipeline say nothing about another pipeline.
         self.set(
             pipeline=pipeline.id,
-            wire_dtype=self._quant or "native",
-            wire_setting=self._host.settings.wire_dtype if self._sends_out else "native",
             untested=untested,
             warning="" if untested else self._warning,
             kv_pressure=0,
@@ -279,14 +272,6 @@ class StageRunner:
             with contextlib.suppress(ExecutorDied):
                 self._executor.skip_to(self.stage.start + skipped)
 
-    def _choose_quant(self) -> ActivationQuant | None:
-        if not self._sends_out:
-            return None
-        links = self._host.cluster.record.links
-        bandwidth = next((link.bandwidth for link in links if link.peer == self._next), 0.0)
-        token_s = self.timings.prefill_s or self.timings.decode_s
-        return choose_quant(self._host.settings.wire_dtype, bandwidth, token_s, self._hidden_bytes)
-
     def set(self, **changes: object) -> None:
         """Change fields of the stage's report."""
         report = msgspec.structs.replace(self.report, **changes)
@@ -297,9 +282,7 @@ class StageRunner:
     def publish(self, head: HeadReport, *, retires: bool) -> None:
         """Report the stage's state and, if its pipeline begins here, that of `head`. Call it about
         once a second."""
-        self._quant = self._choose_quant()
         self.set(
-            wire_dtype=self._quant or "native",
             slow=round(self.timings.slow, 1),
             out_of_memory=self._out_of_memory,
             not_finite=self._not_finite,
@@ -346,9 +329,6 @@ class StageRunner:
         self._running.append((step, trio.current_time()))
         # If the executor has died, all of its steps are nacked together.
         with contextlib.suppress(ExecutorDied):
-            if self._sent_quant != self._quant:
-                self._executor.set_wire_quant(self._quant)
-                self._sent_quant = self._quant
             self._executor.submit(step, body, self._take)
 
     def _used(self) -> None:
@@ -570,10 +550,9 @@ class StageRunner:
         if expected is not None and (fault := difference(info.baseline, expected)):
             self._fault = fault
             raise ExecutorDied(FAILED_CHECK + fault)
-        self._executor, self._sent_quant, self._must_reload = executor, None, ""
+        self._executor, self._must_reload = executor, ""
         self._has_loaded = True
         self._checks = CheckSchedule(trio.current_time())
-        self._hidden_bytes = info.hidden_bytes
         if self.report.skipped:
             executor.skip_to(self.stage.start + self.report.skipped)
         log.info("stage %s is ready (executor pid %d)", self._label(), executor.pid)

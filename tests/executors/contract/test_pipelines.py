@@ -129,7 +129,6 @@ def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     # Two heads of 16 numbers, keys and values, in float32.
     assert described.kv_bytes_per_token == (2 * 2 * 16 * 4,) * LAYERS
     engine, info = load(kind, model, 1, 3)
-    assert info.hidden_bytes == 256
     assert info.kv_tokens == (1 << 26) // (2 * 256)
     assert engine.memory().requests == 0
 

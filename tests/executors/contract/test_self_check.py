@@ -46,9 +46,7 @@ def test_checks_between_steps_find_nothing_and_change_nothing(
     expected = pipeline.generate(tokens, 3, request=0)
     pipeline.prefill(0, tokens)
     for _ in expected:
-        pipeline.engines[0].set_wire_quant("int8")
         assert list(map(fault_of, checks)) == [""] * 3
-        pipeline.engines[0].set_wire_quant(None)
         tokens += pipeline.step([(0, len(tokens) - 1, tokens[-1:], True)])
     assert tokens[20:] == expected
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import mlx.core as mx
 import msgspec
-import numpy as np
 import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
@@ -19,7 +18,6 @@ from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.models.describe import describe_checkpoint
 from pxd.wire import (
-    ActivationQuant,
     History,
     NewBlocks,
     NewRequest,
@@ -128,33 +126,6 @@ def test_hidden_states_of_another_shape_or_type_are_rejected(
     engine = load(kind, model, 2, 4)
     step = make_step([Row(1, 0, 2, 0)], tensor, [1])
     assert rejected(engine, step, bytes(tensor.nbytes)).code == "bad-step"
-
-
-@pytest.mark.parametrize("quant", ["fp8", "int8"])
-@pytest.mark.parametrize("scale", [float("nan"), float("inf"), -1.0])
-def test_scales_that_are_none_are_rejected_and_harm_nobody(
-    kind: str, model: Path, quant: ActivationQuant, scale: float
-) -> None:
-    engine = load(kind, model, 2, 4)
-    tensor = Tensor("f32", (2, 64), quant)
-    body = np.array([1, scale], "<f4").tobytes() + bytes(128)
-    error = rejected(engine, make_step([Row(1, 0, 2, False)], tensor, [1]), body)
-    assert (error.code, error.requests) == ("bad-step", (1,))
-    body = np.array([1, 0], "<f4").tobytes() + bytes(128)
-    engine.step(make_step([Row(1, 0, 2, False)], tensor, [1]), body)
-    assert engine.memory().requests == 1
-
-
-def test_hidden_states_are_quantised_as_was_set_last(kind: str, model: Path) -> None:
-    engine = load(kind, model, 0, 2)
-    tensor, body = tokens(2)
-    sent: list[Tensor] = []
-    for position, quant in enumerate([None, "fp8", "int8", None]):
-        engine.set_wire_quant(quant)
-        opened = [] if position else [1]
-        step = make_step([Row(1, 2 * position, 2, False)], tensor, opened)
-        sent.append(engine.step(step, body)[0])
-    assert sent == [Tensor("f32", (2, 64), quant) for quant in (None, "fp8", "int8", None)]
 
 
 def test_a_step_beyond_the_kv_budget_is_rejected(kind: str, model: Path) -> None:

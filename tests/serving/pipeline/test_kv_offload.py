@@ -196,7 +196,7 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_restart_finds_caches_made_with_the_same_wire_dtype(
+async def test_a_restart_finds_offloaded_blocks(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disks: dict[str, OffloadExecutor] = {}
@@ -209,10 +209,8 @@ async def test_a_restart_finds_caches_made_with_the_same_wire_dtype(
 
     monkeypatch.setattr("tests.serving.harness.ArithmeticExecutor", Restarted)
     loaded = []
-    for setting in ("native", "native", "fp8", "native", "auto", "auto"):
+    for _ in range(2):
         cluster = ServingCluster(*NAMES)
-        settings = cluster.nodes["a"].settings
-        cluster.nodes["a"].settings = msgspec.structs.replace(settings, wire_dtype=setting)
         async with cluster.running(), trio.open_nursery() as nursery:
             await cluster.ready(cluster.publish("a", "b"))
             nursery.start_soon(copy_all_the_time, cluster, 2)
@@ -223,7 +221,7 @@ async def test_a_restart_finds_caches_made_with_the_same_wire_dtype(
             )  # type: ignore[misc]
             loaded.append(disks["b"].loaded)
             nursery.cancel_scope.cancel()
-    assert loaded == [0, 3, 0, 3, 0, 3]
+    assert loaded == [0, 3]
 
 
 async def test_a_copy_that_never_ends_is_not_waited_for(clock: MockClock) -> None:

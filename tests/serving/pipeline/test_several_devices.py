@@ -54,16 +54,6 @@ async def test_layers_that_move_to_another_device_are_loaded_there(clock: MockCl
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 2)
 
 
-async def test_hidden_states_are_quantised_only_for_other_nodes(clock: MockClock) -> None:
-    cluster = ServingCluster("a", "b")
-    node = cluster.nodes["a"]
-    node.settings = replace(node.settings, wire_dtype="fp8")
-    async with cluster.running():
-        await cluster.ready(cluster.publish("a", "a#1", "b"))
-        await ask(node, "hello")
-        assert {each.device: {*each.sent_as} for each in node.executors} == {0: {None}, 1: {"fp8"}}
-
-
 async def test_two_pipelines_of_one_node_have_loads_of_their_own(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
         plans = [cluster.make_plan(device) for device in ("a", "a#1")]
