@@ -290,7 +290,7 @@ class Node:
                 log.info("stopping")
             # After STOPPING, systemd kills a process that does not end.
             notify("STATUS=restarting" if self.will_restart else "STOPPING=1")
-            await self._shutdown.prepare(self.data_plane.stages.commit_offloaded)
+            await self._shutdown.prepare()
         self._closing.set()
         await self.events.close()
         # Others would take a copy's goodbye for that of the original.

@@ -208,7 +208,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     untested: bool = False
     """Stage 0: the pipeline has not passed its self-test yet, and takes no requests until then."""
     warning: Reason = ""
-    """What looks damaged about the stage's weights. Stage 0: also what the self-test found."""
+    """Stage 0: what the self-test found."""
 
 
 class PeerLink(msgspec.Struct, frozen=True, array_like=True):
@@ -324,7 +324,7 @@ class Downgrade(msgspec.Struct, frozen=True, array_like=True, order=True):
     reason: Annotated[str, msgspec.Meta(max_length=300)]
 
 
-FaultKind = Literal["self-check", "model-file", "kv-file"]
+FaultKind = Literal["health-check", "model-file", "kv-file"]
 MAX_FAULTS, MAX_FAULT_REASON = 4, 200
 
 

@@ -78,14 +78,6 @@ class Backend:
         """Measure the device for one to two seconds."""
         return cast(Device, self._load("measure:measure")())
 
-    def warning(self, spec: LoadSpec) -> str:
-        """What looks damaged about weights that are loaded, whose files are still in memory."""
-        from pxd.models.describe import describe_checkpoint
-        from pxd.models.odd_weights import find_odd_weights
-
-        directory = Path(spec.path)
-        return find_odd_weights(directory, describe_checkpoint(directory), spec.start, spec.end)
-
     def _load(self, part: str) -> Any:
         module, _, name = part.partition(":")
         try:

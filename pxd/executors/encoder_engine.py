@@ -5,7 +5,7 @@ padded and run together, as many as fit into the stage's memory.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -16,6 +16,7 @@ from pxd.engine.blocks import whole_blocks
 from pxd.engine.sampling import Pooler
 from pxd.executors.checkpoints import explained, read_checkpoint
 from pxd.executors.encoder_files import Floats, describe_encoder, read_dense
+from pxd.executors.kv_offload_storage import SlotFile
 from pxd.executors.probe import PROBE_TOKENS
 from pxd.executors.protocol import (
     CacheSize,
@@ -56,9 +57,6 @@ class EncoderModel(Protocol):
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
         """All inputs are int64 ``(texts, length)``, padded on the right, where `mask` is 0. Returns
         float32 hidden states ``(texts, length, hidden)``, or a reranker's logits ``(texts, 1)``."""
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        """Lazily compute the name and checksum of each weight in memory."""
 
 
 LoadEncoder = Callable[[LoadSpec, Checkpoint, int], EncoderModel]
@@ -172,17 +170,15 @@ class EncoderEngine:
             raise StepRejected("not-finite", "the results are not finite")
         return Tensor("f32", vectors.shape), vectors.tobytes()
 
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return self._model.checksums()
-
     def resize(self, _kv_bytes: int) -> CacheSize:
         return CacheSize(self.info.kv_tokens)
 
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=0)
 
-    def prepare_commit(self) -> Callable[[], int]:
-        return lambda: 0
+    @property
+    def offload_file(self) -> SlotFile | None:
+        return None
 
     def skip_to(self, layer: int) -> None:
         if layer:

@@ -6,7 +6,7 @@ has the `ModelRunner` run it, and returns hidden states or, on the last stage, s
 
 import copy
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import cast
 
@@ -16,7 +16,7 @@ from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.cache_budget import CacheBudget
 from pxd.executors.fast_paths import take_fast_paths
 from pxd.executors.kv_offload import KVOffloader, open_offloader
-from pxd.executors.kv_offload_storage import Report
+from pxd.executors.kv_offload_storage import Report, SlotFile
 from pxd.executors.probe import probe_step, prompt_step
 from pxd.executors.protocol import (
     CacheSize,
@@ -241,14 +241,9 @@ class Engine:
             self._requests.clear()
             runner.kv_cache.clear()
 
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        """Lazily compute the name and checksum of each weight in memory."""
-        return self.runner.checksums() if self.runner is not None else iter(())
-
-    def prepare_commit(self) -> Callable[[], int]:
-        """Return a function that lets the blocks offloaded up to now outlive this process. It
-        returns how many damaged blocks were found since the last commit."""
-        return self._offloader.prepare_commit() if self._offloader is not None else lambda: 0
+    @property
+    def offload_file(self) -> SlotFile | None:
+        return self._offloader.file if self._offloader is not None else None
 
     def _loaded(self) -> ModelRunner:
         if self.runner is None:

@@ -37,6 +37,6 @@ class Heartbeat:
             try:
                 self._ops.to_numpy(self._ops.arange(2))
             except Exception:
-                # Steps and self-checks find out whether the device is faulty.
+                # Steps and health checks find out whether the device is faulty.
                 log.exception("the device did not answer a heartbeat")
                 self._until = -math.inf

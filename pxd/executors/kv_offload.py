@@ -5,7 +5,7 @@ written to the cache before the first step after they arrive.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pxd
@@ -55,7 +55,7 @@ def open_offloader(
     except (CannotOffload, OSError) as error:
         log.warning("no KV offloading: %s", error)
         return None
-    return KVOffloader(slots, block.nbytes, cache, checkpoints, CopyThread(file, report), requests)
+    return KVOffloader(slots, block.nbytes, cache, checkpoints, file, report, requests)
 
 
 class KVOffloader:
@@ -67,14 +67,16 @@ class KVOffloader:
         slot_bytes: int,
         cache: KVCache,
         checkpoints: StateCheckpoints,
-        thread: CopyThread,
+        file: SlotFile,
+        report: Report,
         requests: Mapping[int, RequestState],
     ) -> None:
         self.slots = slots
         self._slot_bytes = slot_bytes
         self._cache = cache
         self._checkpoints = checkpoints
-        self._thread = thread
+        self.file = file
+        self._thread = CopyThread(file, report)
         self._requests = requests
 
     def store(self, step: Step, copy: BlockCopy) -> None:
@@ -138,10 +140,6 @@ class KVOffloader:
             else:
                 self._cache.write(load.request, load.index, data)
                 state.seq_len += len(data) * BLOCK_TOKENS
-
-    def prepare_commit(self) -> Callable[[], int]:
-        """See `Engine.prepare_commit`."""
-        return self._thread.prepare_commit()
 
     def report_contents(self, step: Step) -> None:
         """Report to the head of a new session which blocks are offloaded."""

@@ -51,14 +51,15 @@ class _Entry(NamedTuple):
 class SlotFile:
     """Stores blocks of KV in `slots` slots of `slot_bytes` bytes. Only written slots take space.
 
-    The file begins with an `_Entry` for each slot, so a later process finds what is in it. Only
-    `commit` writes entries: until a self-check has passed, blocks may come from a faulty device.
+    The file begins with an `_Entry` for each slot, so a later process finds what is in it.
     `damaged` counts the entries and blocks that were not as they had been written.
     """
 
-    def __init__(self, file: IO[bytes], slots: int, slot_bytes: int) -> None:
-        """`file` is unbuffered. Raises `OSError` if it cannot be read."""
-        self._file = file
+    def __init__(
+        self, file: IO[bytes], slots: int, slot_bytes: int, path: Path | None = None
+    ) -> None:
+        """`file` is unbuffered, and at `path` if it has one. Raises `OSError`."""
+        self._file, self._path = file, path
         self._slot_bytes = slot_bytes
         self._begin = -(-slots * _ENTRY.size // _PAGE) * _PAGE
         table = os.pread(file.fileno(), slots * _ENTRY.size, 0).ljust(slots * _ENTRY.size, b"\0")
@@ -73,7 +74,6 @@ class SlotFile:
         # In the order of writing.
         self._written = dict(sorted(written, key=lambda pair: pair[1].write))
         self._writes = max((entry.write for _, entry in written), default=0)
-        self._committed = self._prepared = self._writes
 
     @classmethod
     def on_disk(cls, directory: Path, key: str, slots: int, slot_bytes: int) -> "SlotFile":
@@ -87,12 +87,12 @@ class SlotFile:
         key = f"{_FORMAT} {key} {slots} {slot_bytes}"
         path = directory / hashlib.sha256(key.encode()).hexdigest()
         file: IO[bytes] = io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+")
-        if not _lock(file):
+        if not (is_locked := _lock(file)):
             file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115
         # Stages that start at the same time delete the same files.
         with contextlib.suppress(FileNotFoundError):
             _delete_unused(directory, slots * slot_bytes)
-        return cls(file, slots, slot_bytes)
+        return cls(file, slots, slot_bytes, path if is_locked else None)
 
     @classmethod
     def in_memory(cls, slots: int, slot_bytes: int) -> "SlotFile":
@@ -118,18 +118,18 @@ class SlotFile:
         self._put(_EMPTY, slot * _ENTRY.size)
         self._put(view, self._begin + slot * self._slot_bytes)
         self._writes += 1
-        self._written[slot] = _Entry(block_hash, _digest(view), self._writes)
+        entry = _Entry(block_hash, _digest(view), self._writes)
+        fields = _FIELDS.pack(*entry)
+        self._put(_ENTRY.pack(fields, zlib.crc32(fields, slot)), slot * _ENTRY.size)
+        self._written[slot] = entry
 
-    def prepare_commit(self) -> None:
-        self._prepared = self._writes
-
-    def commit(self) -> None:
-        """Let later processes find what was written before `prepare_commit`. Raises `OSError`."""
-        for slot, entry in self._written.items():
-            if self._committed < entry.write <= self._prepared:
-                fields = _FIELDS.pack(*entry)
-                self._put(_ENTRY.pack(fields, zlib.crc32(fields, slot)), slot * _ENTRY.size)
-        self._committed = self._prepared
+    def delete(self) -> None:
+        """Keep later processes from finding its blocks. Any thread may call this."""
+        if self._path is not None:
+            try:
+                self._path.unlink(missing_ok=True)
+            except OSError as error:
+                log.warning("cannot delete offloaded KV: %r", error)
 
     def read(self, slot: int) -> bytearray:
         """Read a slot. Raises `OSError`, also if it is empty or its bytes have changed."""
@@ -203,7 +203,6 @@ class CopyThread:
         self._report = report
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._loaded: queue.SimpleQueue[LoadedSlots] = queue.SimpleQueue()
-        self._damage_reported = 0
         threading.Thread(target=self._run, name="kv-offload", daemon=True).start()
 
     def report_contents(self, pipeline: str, session: int) -> None:
@@ -217,17 +216,6 @@ class CopyThread:
     def load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
         """Read slots, then report `done`; by then `loaded` returns them."""
         self._jobs.put(lambda: self._load(done, loads))
-
-    def prepare_commit(self) -> Callable[[], int]:
-        """Return a function that commits what was stored before this call, and returns how much
-        damage is new."""
-        self._jobs.put(self._file.prepare_commit)
-        return self._begin_commit
-
-    def _begin_commit(self) -> int:
-        self._jobs.put(self._commit)
-        reported, self._damage_reported = self._damage_reported, self._file.damaged
-        return self._damage_reported - reported
 
     def loaded(self) -> list[LoadedSlots]:
         """Return what was read since the last call: all of a request's slots, or none."""
@@ -246,12 +234,6 @@ class CopyThread:
             # Requests would wait for reports that never come. The daemon starts another process.
             log.exception("KV offloading cannot report its copies")
             os._exit(1)
-
-    def _commit(self) -> None:
-        try:
-            self._file.commit()
-        except OSError as error:
-            log.warning("cannot write offloaded KV: %r", error)
 
     def _report_contents(self, pipeline: str, session: int) -> None:
         newest = dict(list(self._file.blocks.items())[-MAX_OFFLOADED_BLOCKS:])

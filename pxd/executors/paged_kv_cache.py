@@ -14,7 +14,7 @@ from pxd.wire import Buffer, Step
 class PagedKVCache(ABC):
     """Does the bookkeeping of `pxd.executors.runner.KVCache`; a subclass holds the arrays.
 
-    It allocates `num_allocated` + 1 blocks, of which the last is for self-checks, and implements
+    It allocates `num_allocated` + 1 blocks, of which the last is for health checks, and implements
     `copy_blocks`. For offloading, it overrides `block_format`, `read_blocks` and `write_blocks`. To
     take memory as needed, it overrides `reserve`, `resize` and `free_memory`.
 

@@ -1,4 +1,4 @@
-"""The probe: a short, fixed step whose result self-checks compare."""
+"""The probe: a short, fixed step whose result health checks compare."""
 
 from collections.abc import Sequence
 
@@ -27,7 +27,7 @@ def prompt_step(
         typed = {"f32": values, "f16": values.astype("<f2"), "bf16": values.view("<u2")[:, 1::2]}
         tensor, body = Tensor(dtype, (count, width)), typed[dtype].tobytes()
     step = Step(
-        pipeline="self-check",
+        pipeline="health-check",
         session=0,
         step=0,
         rows=(Row(0, 0, count, num_samples),),

@@ -77,20 +77,12 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """The result of a self-check's probe: `hidden` states as float32, or from the last stage
+    """The result of a health check's probe: `hidden` states as float32, or from the last stage
     a `token` and its `logprobs`."""
 
     hidden: bytes = b""
     token: int = 0
     logprobs: Logprobs | None = None
-
-
-class Baseline(msgspec.Struct, frozen=True):
-    """A checksum of a stage's weights, and its probe's result, at load. `result` is None if it was
-    not finite or not repeatable."""
-
-    checksum: int = 0
-    result: ProbeResult | None = None
 
 
 class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,8 +100,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     step_samples: Count = 0  # the max tokens that a step samples or scores; 0 for no limit
     takes_images: bool = False
     fast_paths: tuple[FastPath, ...] = ()
-    warning: Reason = ""  # what looks damaged about its weights
-    baseline: Baseline = Baseline()
+    baseline: ProbeResult | None = None  # None if it was not finite or not repeatable
 
 
 class CacheSize(msgspec.Struct, frozen=True):

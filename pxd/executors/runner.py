@@ -4,7 +4,7 @@
 """
 
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -280,6 +280,3 @@ class ModelRunner(Protocol):
 
     def deterministic(self) -> AbstractContextManager[None]:
         """Meanwhile, compute in the same way every time."""
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        """Lazily compute the name and checksum of each weight in memory."""

@@ -23,6 +23,7 @@ from pxd.executors.encoder_engine import EncoderEngine
 from pxd.executors.encoder_files import is_encoder
 from pxd.executors.engine import Engine
 from pxd.executors.group.membership import GroupMembership
+from pxd.executors.health_check import HealthCheck
 from pxd.executors.heartbeat import Heartbeat
 from pxd.executors.image_thread import ImageThread
 from pxd.executors.protocol import (
@@ -36,7 +37,6 @@ from pxd.executors.protocol import (
     StepRejected,
     TokenWithLogprobs,
 )
-from pxd.executors.self_check import SelfCheck
 from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker_messages import (
     Check,
@@ -162,7 +162,7 @@ class Worker:
         self._backend, self._other = backend, other
         self._engine: Engine | EncoderEngine | None = None
         self._is_confined = False
-        self._self_check: SelfCheck | None = None
+        self._health_check: HealthCheck | None = None
         self._heartbeat: Heartbeat | None = None
         self._images: ImageThread | None = None
         self._group: GroupMembership | None = None
@@ -187,10 +187,10 @@ class Worker:
                 if self._group is not None:
                     self._group.leave()
                 self._engine_or_new().skip_to(command.layer)
-                if self._self_check is not None:
-                    self._self_check.begin_at(command.layer)
+                if self._health_check is not None:
+                    self._health_check.begin_at(command.layer)
             elif isinstance(command, Check):
-                checked = self._self_check.advance() if self._self_check else Checked()
+                checked = self._health_check.run() if self._health_check else Checked()
                 self._frames.send(checked)
                 if checked.fault and self._group is not None:
                     self._group.leave()
@@ -210,7 +210,7 @@ class Worker:
                 return
 
     def _step(self, step: Step, body: Buffer) -> tuple[Sampled | Nack | Step, Buffer]:
-        fault = self._self_check.fault if self._self_check else ""
+        fault = self._health_check.fault if self._health_check else ""
         if self._engine is None or fault:
             nack = Nack(
                 pipeline=step.pipeline,
@@ -271,7 +271,7 @@ class Worker:
         if is_encoder(Path(spec.path)):
             return self._load_encoder(spec)
         group = None
-        if spec.shard is not None and self._self_check is None:
+        if spec.shard is not None and self._health_check is None:
             self._engine = self._backend.shard_engine(self._frames.send)
             group = GroupMembership(self._engine, self._frames)
         engine = self._engine_or_new()
@@ -280,7 +280,7 @@ class Worker:
         memory.release()
         with memory.unpooled():
             info = engine.load(spec, self._progress)
-        self._self_check, self._group = SelfCheck(engine, spec.start), group
+        self._health_check, self._group = HealthCheck(engine, spec.start), group
         if engine.runner is not None and engine.runner.config.needs_heartbeat:
             self._heartbeat = Heartbeat(engine.runner.ops)
         if engine.runner is not None and (encode := engine.runner.config.encode_image):
@@ -288,18 +288,17 @@ class Worker:
         if spec.working_bytes:
             tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
             info = msgspec.structs.replace(info, step_tokens=tokens, step_samples=samples)
-        baseline, warning = self._self_check.baseline, self._warning(spec)
         memory.release()
-        return msgspec.structs.replace(info, baseline=baseline, warning=warning)
+        return msgspec.structs.replace(info, baseline=self._health_check.baseline)
 
     def _load_encoder(self, spec: LoadSpec) -> StageInfo:
-        if self._self_check is not None:
+        if self._health_check is not None:
             raise ExecutorError("this process already holds a stage; start another process")
         with memory.unpooled():
             engine = self._backend.encoder_engine(spec, self._progress)
-        self._engine, self._self_check = engine, SelfCheck(engine, 0)
+        self._engine, self._health_check = engine, HealthCheck(engine, 0)
         memory.release()
-        return msgspec.structs.replace(engine.info, baseline=self._self_check.baseline)
+        return msgspec.structs.replace(engine.info, baseline=self._health_check.baseline)
 
     def _measure(self) -> Device:
         """Where the device uses the host's memory, its overhead includes this process as it is when
@@ -330,14 +329,6 @@ class Worker:
                 raise
             advice = f"`pxd start --executor {self._other.kind}` runs it, but slowly"
             raise ExecutorError(f"{error}; {advice}") from error
-
-    def _warning(self, spec: LoadSpec) -> str:
-        try:
-            return self._backend.warning(spec)
-        except Exception:
-            # The stage is loaded and can serve.
-            log.exception("cannot check for damaged weights")
-            return ""
 
     def _engine_or_new(self) -> Engine | EncoderEngine:
         if self._engine is None:

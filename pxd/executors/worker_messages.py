@@ -53,7 +53,7 @@ class ReadMemory(msgspec.Struct, frozen=True, tag="read-memory"):
 
 
 class Check(msgspec.Struct, frozen=True, tag="check"):
-    """Run a slice of a self-check. A worker that fails it runs no more steps."""
+    """Run a health check. A worker that fails it runs no more steps."""
 
 
 class Describe(msgspec.Struct, frozen=True, tag="describe"):
@@ -128,10 +128,6 @@ class Memory(msgspec.Struct, frozen=True, tag="memory"):
 
 
 class Checked(msgspec.Struct, frozen=True, tag="checked"):
-    finished: bool = True
-    """If not, another `Check` continues it."""
-    seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
-    """What all slices of the check took."""
     fault: Reason = ""
     damaged_blocks: Count = 0
     """KV blocks that were found damaged in the offloading file since the last check."""

@@ -89,7 +89,7 @@ REPLY_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 1.0
 OVERDUE = 0.8
 CHECK_TOKENS = 16
-"""A slice of a self-check may take as long as a step of this many tokens."""
+"""A health check may take as long as a step of this many tokens."""
 
 ReplyT = TypeVar("ReplyT")
 
@@ -314,7 +314,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._enqueue(step, body, _StepCall(sum(row.count for row in step.rows), callback))
 
     def check(self, callback: Callable[[Checked], None]) -> None:
-        """Queue a self-check; `callback` gets its result unless the process dies. Raises
+        """Queue a health check; `callback` gets its result unless the process dies. Raises
         `ExecutorDied`."""
         self._enqueue(Check(), b"", _CheckCall(callback))
 

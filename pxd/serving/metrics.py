@@ -87,7 +87,10 @@ class Metrics:
         self._waiting = gauge("vllm:num_requests_waiting", "Requests that wait to be let in.")
         self._kv = gauge("vllm:kv_cache_usage_perc", "Part of the KV cache in use; 1 is all.")
         self._faults = gauge(
-            "pxd_faults", "Failed self-checks and damaged files of any node lately.", "node", "kind"
+            "pxd_faults",
+            "Failed health checks and damaged files of any node lately.",
+            "node",
+            "kind",
         )
 
     def text(self, heads: Mapping[str, Sequence[HeadLoad]], nodes: Iterable[NodeRecord]) -> bytes:

@@ -1,4 +1,4 @@
-"""Flips single bits in an executor's memory and in files, on two real nodes.
+"""Flips single bits in files, and a matrix's signs in an executor's memory, on two real nodes.
 
 It has its own cluster and no other faults: until a flipped bit is noticed, completions may be
 wrong.
@@ -51,8 +51,9 @@ class Flip(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def flip_in_memory(pid: int, data: bytes) -> int:
-    """Flip the lowest bit of `data` wherever a process has written it; returns how often."""
-    count = 0
+    """Flip the signs of the 16-bit floats in `data` wherever a process has written it; returns how
+    often. A health check does not notice a single bit."""
+    count, flipped = 0, bytes(byte ^ (index % 2 * 0x80) for index, byte in enumerate(data))
     with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
             span, rights, _, _, inode, *_ = line.split()
@@ -65,7 +66,7 @@ def flip_in_memory(pid: int, data: bytes) -> int:
                     break  # The process has unmapped this memory.
                 offset = found.find(data)
                 while offset >= 0:
-                    count += os.pwrite(memory.fileno(), bytes([data[0] ^ 1]), first + offset)
+                    count += os.pwrite(memory.fileno(), flipped, first + offset) > 0
                     offset = found.find(data, offset + 1)
     return count
 
@@ -111,7 +112,7 @@ class _Flips:
         await self._serve(BUNDLED)
         flips = [await self._try("the KV file", "kv-file", self._kv_file)]
         if Path("/proc/self/mem").exists():
-            flips.append(await self._try("an executor's memory", "self-check", self._memory))
+            flips.append(await self._try("an executor's memory", "health-check", self._memory))
         # Only of a copy does each node have its own files.
         await self._healthy.command("models", "use", "--only", BUNDLED, "--quantize", "8")
         await self._serve(COPY)
@@ -190,7 +191,7 @@ class _Flips:
         async def has_entry() -> bool:
             return any(file.read_bytes()[:64])
 
-        await until(has_entry, "a block is offloaded and checked", WITHIN_S)
+        await until(has_entry, "a block is offloaded", WITHIN_S)
         _flip_in_file(file, 0)
         damaged = file.read_bytes()[:64]
         self._reload()

@@ -5,7 +5,6 @@ logits that favour the next token of a scripted completion.
 """
 
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import cast
 
@@ -49,7 +48,7 @@ class Request:
 
 
 class ScriptedEngine:
-    runner = None
+    runner = offload_file = None
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         model = Path(spec.path)
@@ -113,12 +112,6 @@ class ScriptedEngine:
 
     def probe(self) -> StepOutput:
         return Tensor("f32", (2, 1)), bytes(8)
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return iter(())
-
-    def prepare_commit(self) -> Callable[[], int]:
-        return lambda: 0
 
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=len(self._requests))

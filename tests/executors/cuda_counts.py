@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.runner import ForwardBatch
-from pxd.executors.torch.checksums import weights_of
+from pxd.executors.torch.packed import packed_in
 from pxd.models.describe import describe_checkpoint
 from pxd.weights.safetensors import read_header
 from pxd.wire import Row, SamplingParams, Tensor
@@ -67,6 +68,19 @@ def copied_context(pipeline: Pipeline, requests: int = 8, positions: int = 16384
         ForwardBatch.build(rows, tables, Tensor("i32", (requests,)), bytes(4 * requests))
     )
     return counts["bytes"] / int(requests * each * cache.block_format().nbytes)
+
+
+def weights_of(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """All weights in memory, by name, in their own shapes and dtypes. Buffers are left out: models
+    may change them."""
+    weights: dict[str, torch.Tensor] = dict(model.named_parameters())
+    for name, module in model.named_modules():
+        if not any(module.children()) or hasattr(module, "packed_weights"):
+            parts = (part for weight in packed_in(module) for part in weight.in_memory())
+            weights |= {f"{name}.packed.{number}": part for number, part in enumerate(parts)}
+    return {
+        name: tensor for name, tensor in weights.items() if tensor.numel() and not tensor.is_meta
+    }
 
 
 def memory_share(pipeline: Pipeline, path: Path) -> float:

@@ -9,7 +9,6 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -38,7 +37,7 @@ from pxd.wire import Buffer, CopyDone, Step, Tensor
 
 
 class FakeEngine:
-    runner = None
+    runner = offload_file = None
 
     def __init__(self, report: Report) -> None:
         self.report = report
@@ -100,12 +99,6 @@ class FakeEngine:
     def probe(self) -> StepOutput:
         return Tensor("f32", (2, 1)), bytes(8)
 
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return iter(())
-
-    def prepare_commit(self) -> Callable[[], int]:
-        return lambda: 0
-
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=0)
 
@@ -129,9 +122,6 @@ class FakeBackend(Backend):
             splits=(),
             fingerprint="",
         )
-
-    def warning(self, spec: LoadSpec) -> str:
-        return ""
 
     def measure(self) -> Device:
         return Device(kind="cpu", name="fake")

@@ -11,8 +11,8 @@ import pytest
 from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.encoder_engine import EncoderEngine, batches
+from pxd.executors.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
-from pxd.executors.self_check import SelfCheck
 from pxd.wire import EncoderPass, Generate, NewRequest, Row, SamplingParams, Step, Task, Tensor
 
 torch = pytest.importorskip("torch")
@@ -89,7 +89,7 @@ def test_embeddings_and_scores_are_those_of_transformers(
     engine, expected = load(kind, tmp_path / "ranks"), torch.stack(logits)
     np.testing.assert_allclose(run(engine, EncoderPass(SECOND, True)), expected, atol=1e-4)
     np.testing.assert_allclose(run(engine, EncoderPass(SECOND)), expected.sigmoid(), atol=1e-4)
-    assert not SelfCheck(engine, 0).advance().fault
+    assert not HealthCheck(engine, 0).run().fault
 
 
 @pytest.mark.parametrize("pooling", ["cls", "max"])

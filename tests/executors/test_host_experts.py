@@ -9,7 +9,7 @@ pytest.importorskip("torch")
 
 from pxd.executors.mlx.quantize import quantize
 from pxd.executors.protocol import LoadSpec
-from pxd.executors.torch.checksums import weights_of
+from tests.executors.cuda_counts import weights_of
 from tests.executors.cuda_double import pretend_cuda
 from tests.executors.families import FAMILIES, LAYERS, Reference
 from tests.executors.pipeline import Pipeline, new_engine

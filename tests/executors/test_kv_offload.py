@@ -239,8 +239,6 @@ def test_files_of_earlier_stages_take_no_more_than_the_one_in_use(tmp_path: Path
         file = SlotFile.on_disk(tmp_path, key, 8, 1 << 16)
         for slot in range(slots):
             file.write(slot, NAMES[1], bytes([slot]) * (1 << 16))
-        file.prepare_commit()
-        file.commit()
         return file
 
     for key in ("a", "b", "c"):
@@ -264,13 +262,10 @@ def test_another_variant_of_a_model_has_another_file(model: Path, tmp_path: Path
     assert len({file.name for file in tmp_path.glob("*/*")}) == len([*tmp_path.glob("*/*")]) > 0
 
 
-def test_a_later_process_finds_only_intact_blocks_from_before_a_check(tmp_path: Path) -> None:
+def test_a_later_process_finds_only_intact_blocks(tmp_path: Path) -> None:
     file = SlotFile.on_disk(tmp_path, "key", 8, 16)
-    for slot in range(5):
-        if slot == 4:
-            file.prepare_commit()
+    for slot in range(4):
         file.write(slot, bytes([slot]) * 32, bytes(16))
-    file.commit()
     file.write(3, NAMES[0], bytes(16))
     del file
     [path] = tmp_path.iterdir()
@@ -278,7 +273,7 @@ def test_a_later_process_finds_only_intact_blocks_from_before_a_check(tmp_path: 
     # Erased flash, and a sector that was written to the wrong place.
     path.write_bytes(data[:64] + b"\xff" * 64 + data[:64] + data[192:])
     file = SlotFile.on_disk(tmp_path, "key", 8, 16)
-    assert (file.blocks, file.damaged) == ({0: bytes(32)}, 2)
+    assert (file.blocks, file.damaged) == ({0: bytes(32), 3: NAMES[0]}, 2)
 
 
 @pytest.mark.parametrize("call", ["pwrite", "preadv"])

@@ -151,10 +151,8 @@ async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
 
     async def check(executor: Any) -> str:
         send, results = trio.open_memory_channel[Checked](1)
-        while True:
-            executor.check(send.send_nowait)
-            if (result := await results.receive()).finished:
-                return result.fault
+        executor.check(send.send_nowait)
+        return (await results.receive()).fault
 
     def opened(request: int) -> dict[str, Any]:
         new_request = NewRequest(request, SamplingParams(temperature=0))
@@ -181,17 +179,7 @@ async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
                 pipeline="demo", session=1, blocks={}
             )
             assert (await executor.offload.receive()).failed == ()
-            assert not await check(executor)
-            await run(executor, 3, [], store=BlockCopy(1, (1,), (2,), (NAME[::-1],)))
-            assert (await executor.offload.receive()).failed == ()
-            if sys.platform == "linux":
-                name = "model.layers.3.mlp.down_proj.weight"
-                _, weight = tensor_in(DEMO_DIRECTORY / "model.safetensors", name)
-                assert flip_in_memory(executor.pid, weight)
-                assert await check(executor) == f"{name} changed in memory"
-                with pytest.raises(AssertionError, match="not-ready"):
-                    await run(executor, 4, [Row(1, BLOCK_TOKENS + 1, 1, 1)])
-        # The next process finds what was stored before the last good check.
+        # The next process finds it.
         async with open_executor("mlx") as executor:
             await executor.load(spec, lambda _: None)
             await run(executor, 0, [], load=BlockCopy(1, (5,), (3,)), **opened(5))
@@ -199,6 +187,15 @@ async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
             assert found == OffloadedBlocks(pipeline="demo", session=1, blocks={3: NAME})
             assert (await executor.offload.receive()).event == 1
             got = await run(executor, 1, [Row(5, BLOCK_TOKENS, 1, 1)])
+            assert not await check(executor)
+            if sys.platform == "linux":
+                name = "model.layers.0.mlp.down_proj.weight"
+                _, weight = tensor_in(DEMO_DIRECTORY / "model.safetensors", name)
+                assert flip_in_memory(executor.pid, weight)
+                assert "another result" in await check(executor)
+                assert not any(tmp_path.iterdir()), "what a faulty device offloaded is deleted"
+                with pytest.raises(AssertionError, match="not-ready"):
+                    await run(executor, 2, [Row(5, BLOCK_TOKENS + 1, 1, 1)])
     assert [t.token for t in got.tokens] == [t.token for t in wanted.tokens]
 
 

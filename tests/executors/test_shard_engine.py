@@ -67,7 +67,7 @@ def run(ranks: Ranks, step: Step) -> object:
     return led.result()
 
 
-def test_rejected_steps_and_self_checks_leave_the_ranks_in_step(ranks: Ranks) -> None:
+def test_rejected_steps_and_health_checks_leave_the_ranks_in_step(ranks: Ranks) -> None:
     engines, _ = ranks
     wanted = run(ranks, prompt(1, 0))
     with pytest.raises(StepRejected, match="no block 999"):

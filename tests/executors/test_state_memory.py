@@ -27,8 +27,8 @@ def held_by_torch(engine: Any) -> int:
     states = *cache.states.values(), *(replay.snapshot for replay in engine._replays.values())
     groups = cache.keys, cache.values, *(layer for state in states for layer in state.values())
     storages = [tensor.untyped_storage() for tensors in groups for tensor in tensors.values()]
-    for_self_checks = cache.spec.block_bytes
-    return sum({one.data_ptr(): one.nbytes() for one in storages}.values()) - for_self_checks
+    for_health_checks = cache.spec.block_bytes
+    return sum({one.data_ptr(): one.nbytes() for one in storages}.values()) - for_health_checks
 
 
 def held_by_mlx(engine: Any) -> int:

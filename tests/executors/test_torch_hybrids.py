@@ -222,7 +222,7 @@ def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path
     held = [
         tensor for tensors in (*states, cache.keys, cache.values) for tensor in tensors.values()
     ]
-    spare = cache.spec.block_bytes  # for self-checks
+    spare = cache.spec.block_bytes  # for health checks
     assert 0.9 * budget < sum(one.untyped_storage().nbytes() for one in held) - spare <= budget
     with pytest.raises(StepRejected, match="room for the state of"):
         pipeline.step([(info.max_requests, 0, [1, 2], 1)])

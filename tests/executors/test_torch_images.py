@@ -112,7 +112,7 @@ def test_only_a_model_that_sees_keeps_its_deepstack_layers_together(references: 
     assert not info.takes_images
 
 
-def test_steps_go_on_during_an_encoding_and_the_self_check_covers_it(
+def test_steps_go_on_during_an_encoding(
     references: References,
 ) -> None:
     reference = references("idefics3")
@@ -136,11 +136,6 @@ def test_steps_go_on_during_an_encoding_and_the_self_check_covers_it(
         stepped.set()
         np.testing.assert_allclose(beside.result(), alone, atol=1e-5)
     assert error < TOLERANCE
-
-    before = dict(runner.checksums())
-    tower.post_layernorm.weight[0] += 1
-    changed = dict(runner.checksums()).items() - before.items()
-    assert [name for name, _ in changed] == ["model.vision_model.post_layernorm.weight"]
 
 
 def test_mlx_vlms_names_and_convolutions_are_read(references: References, tmp_path: Path) -> None:

@@ -27,12 +27,12 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, p
 from pxd.cluster.records import NodeRecord
 from pxd.engine.blocks import blocks_for
 from pxd.executors.protocol import (
-    Baseline,
     CacheSize,
     ExecutorDied,
     ExecutorError,
     LoadSpec,
     MemoryReport,
+    ProbeResult,
     StageInfo,
     StepResult,
 )
@@ -302,7 +302,7 @@ class ArithmeticExecutor:
 
     def check(self, take: Callable[[Checked], None]) -> None:
         self.checks += 1
-        take(Checked(seconds=0.001, fault=self.fault))
+        take(Checked(fault=self.fault))
 
     async def run(self) -> None:
         """Run what is submitted, one after the other, until the process dies."""
@@ -413,7 +413,7 @@ class ServingNode:
         self.gate = trio.Event()
         self.gate.set()
         self.refuse_load = ""
-        self.baseline = Baseline()
+        self.baseline: ProbeResult | None = None
         self.executor_type: Callable[[ServingNode], ArithmeticExecutor] = ArithmeticExecutor
         self.pace = self.delay = self.encoding_s = 0.0
         self.can_rollback = self.takes_images = True

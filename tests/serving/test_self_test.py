@@ -10,7 +10,6 @@ from trio.testing import MockClock
 
 from pxd.chat.probes import ProbePrompt, ProbePrompts
 from pxd.cluster.pipeline_status import pipeline_status
-from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.self_test import (
     LIKE_NOISE,
@@ -60,13 +59,6 @@ class Babbler(Counter):
     step_by = 40
 
 
-class Damaged(Counter):
-    """Answers well, though some of its weights look odd."""
-
-    async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        return replace(await super().load(spec, progress), warning="one weight is too large")
-
-
 class Infinite(Frail):
     def code_for(self, step: Step) -> NackCode | None:
         return "not-finite" if step.rows else None
@@ -109,12 +101,6 @@ async def test_noise_is_served_and_named(clock: MockClock) -> None:
         cluster.nodes["a"].executors[-1].die("killed by signal 9")
         await cluster.until(lambda: told(cluster)[0] != "serving")
         await cluster.until(lambda: told(cluster) == ("serving", LIKE_NOISE))
-
-
-async def test_warnings_about_weights_are_reported_after_the_test(clock: MockClock) -> None:
-    async with with_selftest(Damaged) as cluster:
-        cluster.publish("a")
-        await cluster.until(lambda: told(cluster) == ("serving", "one weight is too large"))
 
 
 async def test_what_cannot_answer_is_not_served(clock: MockClock) -> None:

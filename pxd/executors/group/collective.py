@@ -39,7 +39,7 @@ class ShardedRunner(ModelRunner, Protocol):
 
     def set_collective(self, collective: Collective | None) -> None:
         """Without one, as after loading, each rank computes alone: its results mean nothing, but
-        serve for trials and self-checks."""
+        serve for trials and health checks."""
 
 
 class Messenger(Protocol):

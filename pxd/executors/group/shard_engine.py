@@ -6,8 +6,8 @@ their all-reduces and logits. What happens to one rank alone must not go unnotic
 - If rank 0 rejects a step, the others get only what it has applied of that.
 - If its result is not finite, it tells them to drop the same requests.
 - Any other error, on any rank, breaks the group.
-- Self-checks run without the collective. Each rank resizes its KV cache and offloads its blocks as
-  a stage of a pipeline does, and the head keeps to what all of them can do.
+- Health checks run without the collective. Each rank resizes its KV cache and offloads its blocks
+  as a stage of a pipeline does, and the head keeps to what all of them can do.
 """
 
 import dataclasses

@@ -1,6 +1,5 @@
 """Runs encoders with mlx-vlm's code, in float32."""
 
-from collections.abc import Iterator
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -15,7 +14,6 @@ from pxd.executors.checkpoints import UNREADABLE, check_tensors
 from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, read_weights
 from pxd.executors.mlx.attention_pieces import attend_in_pieces
-from pxd.executors.mlx.checksums import checksum
 from pxd.executors.mlx.measure import check_device, free_memory
 from pxd.executors.mlx.vlm import import_vlm
 from pxd.executors.protocol import LoadSpec, ModelRefused
@@ -37,10 +35,6 @@ class MlxEncoder:
         ids, visible, kinds = (mx.array(each.astype(np.int32)) for each in (tokens, mask, types))
         output = self._model(ids, attention_mask=visible, token_type_ids=kinds)
         return np.array(output.logits if self._reranks else output.last_hidden_state)
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        weights: dict[str, mx.array] = dict(tree_flatten(self._model.parameters()))
-        return ((name, checksum(array)) for name, array in weights.items())
 
 
 def check_encoder(path: Path) -> None:

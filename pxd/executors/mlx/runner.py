@@ -1,25 +1,26 @@
 """Runs batches on MLX, with mlx-lm's model code and caches."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import mlx.core as mx
 import numpy as np
+from mlx.utils import tree_flatten
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.mlx.checksums import checksum, weights_of
 from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.measure import wired_limit
 from pxd.executors.mlx.ops import MlxOps
 from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
 from pxd.executors.mlx.request_caches import grow_by_blocks
-from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.executors.mlx.stage import Caches, MlxStage, PartialMlxStage
 from pxd.executors.mlx.state import compact, undo_token
 from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 from pxd.wire import Buffer, DType, Tensor
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
@@ -54,10 +55,7 @@ class MlxRunner:
             encode_image=encoder.encode if encoder is not None else None,
         )
         self.batch_decodes = batch_decodes
-        self._weights = weights_of(stage)
-        self._weight_bytes = sum(weight.nbytes for weight in self._weights.values())
-        if encoder is not None:
-            self._weights |= encoder.weights
+        self._weight_bytes = _weight_bytes(stage)
         self._steps = 0
         # Whether attention keeps its scores depends on the device and the model. Until passes show
         # otherwise, take it that it does: 16 bytes for each pair and each head of 64 values.
@@ -208,8 +206,23 @@ class MlxRunner:
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return ((name, checksum(weight)) for name, weight in self._weights.items())
+
+def _weight_bytes(stage: MlxStage) -> int:
+    """The size of the weights that a stage has read."""
+    weights: dict[str, mx.array] = dict(tree_flatten(stage.model.parameters()))
+    if not isinstance(stage, PartialMlxStage):
+        return sum(array.nbytes for array in weights.values())
+    ends = {name: each for name, each in weights.items() if not name.startswith(stage.layer_prefix)}
+    embeds = stage.first or (stage.last and not any(map(LM_HEAD.search, ends)))
+    loaded = [
+        array
+        for name, array in ends.items()
+        if (embeds if EMBEDDING.search(name) else stage.last and LM_HEAD.search(name))
+        or (stage.last and array.ndim == 1)
+    ]
+    for layer in stage.own_layers:
+        loaded += dict(tree_flatten(layer.parameters())).values()
+    return sum(array.nbytes for array in loaded)
 
 
 def _in_token_order(outputs: list[mx.array], token_indices: list[int]) -> mx.array | None:

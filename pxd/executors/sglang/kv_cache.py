@@ -59,7 +59,7 @@ class StatefulSglangKVCache(SglangKVCache):
         states: Sequence[torch.Tensor],
         max_requests: int,
     ) -> None:
-        """`states` are ``(layers, slots, ...)`` of any dtype, with a slot more for self-checks."""
+        """`states` are ``(layers, slots, ...)`` of any dtype, plus a slot for health checks."""
         super().__init__(buffers, num_blocks)
         self._states = [each.view(torch.uint8).flatten(2) for each in states]
         self._slots: dict[int, int] = {}

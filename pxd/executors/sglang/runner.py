@@ -102,10 +102,6 @@ class SglangRunner:
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        """None: SGLang's kernels may keep their workspaces among the parameters."""
-        return iter(())
-
     @contextmanager
     def ending_at(self, layer: int) -> Iterator[None]:
         """Meanwhile, run as a stage that ends before `layer`, one of its own; graphs would not."""

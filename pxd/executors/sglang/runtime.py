@@ -232,7 +232,7 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, spec.context)
     if num_blocks < 1:
         raise ExecutorError(f"there is no memory for one KV block; {ADVICE}")
-    # One more of each is for self-checks.
+    # One more of each is for health checks.
     states = max(max_requests + 1, MIN_STATES)
     pools = MemoryPoolConfig(
         max_total_num_tokens=max(num_blocks + 1, MIN_BLOCKS) * BLOCK_TOKENS,

@@ -1,6 +1,5 @@
 """Runs encoders with transformers' code, in float32."""
 
-from collections.abc import Iterator
 from inspect import signature
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,6 @@ from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, is_needed, read_weights
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.stage_memory import ADVICE, check_fits
-from pxd.executors.torch.checksums import checksum, weights_of
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.skeleton import read_config
 from pxd.models.describe import Checkpoint
@@ -35,9 +33,6 @@ class TorchEncoder:
         output = self._model(**{k: torch.from_numpy(v).to(device) for k, v in inputs.items()})
         found: Floats = (output.logits if self._reranks else output.last_hidden_state).cpu().numpy()
         return found
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return ((name, checksum(tensor)) for name, tensor in weights_of(self._model).items())
 
 
 def check_encoder(path: Path) -> None:

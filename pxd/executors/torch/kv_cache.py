@@ -58,7 +58,7 @@ class TorchKVCache(PagedKVCache):
         }
 
     def _empty(self, num_blocks: int, *token_shape: int) -> torch.Tensor:
-        """``(slots, *token_shape)`` of the cache's dtype, with a block more for self-checks."""
+        """``(slots, *token_shape)`` of the cache's dtype, with a block more for health checks."""
         shape = (num_blocks + 1) * BLOCK_TOKENS, *token_shape
         if self.device.type != "cpu" or not math.prod(shape):
             return torch.empty(shape, dtype=self.dtype, device=self.device)

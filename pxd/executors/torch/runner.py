@@ -1,6 +1,5 @@
 """Runs batches on PyTorch, with transformers' model code and pxd's paged attention."""
 
-from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -9,7 +8,6 @@ import torch
 from pxd.executors.group.collective import Collective, Messenger
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.torch.all_reduce import AllReduce
-from pxd.executors.torch.checksums import checksum, weights_of
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.nccl import NcclCollective
 from pxd.executors.torch.ops import TorchOps
@@ -44,9 +42,6 @@ class TorchRunner:
             takes_images=vision is not None,
             encode_image=vision_encoder.encode if vision_encoder else None,
         )
-        self._weights = weights_of(stage.model)
-        if vision_encoder is not None:
-            self._weights |= weights_of(vision_encoder.model)
 
     def input_width(self, _dtype: DType) -> int:
         return self.stage.input_width
@@ -79,9 +74,6 @@ class TorchRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return self.stage.fixed_threads()
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return ((name, checksum(weight)) for name, weight in self._weights.items())
 
 
 class TorchShardedRunner(TorchRunner):

@@ -5,7 +5,7 @@ it, in which its pipelines retire like those of a drained node; see `pxd.control
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import trio
@@ -80,8 +80,8 @@ class GracefulShutdown:
         """Stop waiting for other nodes."""
         self._wait_scope.cancel()
 
-    async def prepare(self, save: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint) -> None:
-        """Return when `save` has run and other nodes have taken over, or after `limit` seconds.
+    async def prepare(self) -> None:
+        """Return when other nodes have taken over, or after `limit` seconds.
 
         Requests that still run then end with an error.
         """
@@ -90,7 +90,6 @@ class GracefulShutdown:
         began = trio.current_time()
         self._wait_scope.deadline = began + self._limit
         with self._wait_scope:
-            await save()
             while True:
                 event = cluster.changed.event
                 words = handing_over(cluster.me, cluster.plan, cluster.members)

@@ -62,7 +62,7 @@ class CrashLoopBackoff:
             del self._histories[model.name]
 
     def failed_check(self, model: str, now: float, why: str) -> None:
-        """Note a failed self-check. A second one within `RESET_AFTER_S` shows that a restart does
+        """Note a failed health check. A second one within `RESET_AFTER_S` shows that a restart does
         not help."""
         history = self._histories.setdefault(model, _History())
         again, history.failed_check = now - history.failed_check <= RESET_AFTER_S, now

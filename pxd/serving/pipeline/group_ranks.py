@@ -30,7 +30,6 @@ from pxd.serving.pipeline.link_watch import is_cut, start_probes
 from pxd.serving.pipeline.stage import StageContext, StageRunner
 from pxd.wire import (
     MAX_REASON,
-    CopyDone,
     DeviceIndex,
     Identifier,
     LinkSpec,
@@ -469,8 +468,6 @@ class OtherRank(_Rank):
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            if isinstance(report, CopyDone):
-                self._checks.offloaded(trio.current_time())
             own = msgspec.structs.replace(report, device=self.stage.device)
             request = RankOffload(self.group.device, own)
             try:

@@ -16,17 +16,17 @@ from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import FETCH_SHARE, Device, KvUsage, StageReport
 from pxd.executors.executor_per_model import ExecutorSelector, Selection
+from pxd.executors.health_check import agrees
 from pxd.executors.protocol import (
-    Baseline,
     CacheSize,
     ExecutorDied,
     ExecutorError,
     GpuUnusable,
     LoadSpec,
     ModelRefused,
+    ProbeResult,
     StepResult,
 )
-from pxd.executors.self_check import difference
 from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
@@ -35,7 +35,6 @@ from pxd.p2p.network import Network, NetworkError
 from pxd.planning.working_memory import working_bytes_on
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
-from pxd.serving.pipeline.check_schedule import CheckSchedule
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, CrashLoopBackoff
 from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
 from pxd.settings import Settings
@@ -58,7 +57,9 @@ MAX_IN_FLIGHT = 64
 RETRY_FAILED_S = 30.0
 BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
 STABLE_AFTER_S = 60.0
-FAILED_CHECK = "its executor failed a self-check: "
+FAILED_CHECK = "its executor failed a health check: "
+CHECK_EVERY_S, CHECK_AFTER_FAILURE_S = 60.0, 1.0
+"""The time between two health checks of a stage that is in use, and of one whose steps fail."""
 SHRINK_POLL_S = 0.1
 MEASURED_EVERY_S = 5.0
 """Measurements are published this rarely because a record travels to every node."""
@@ -113,8 +114,8 @@ class StageContext(ABC):
         """Whether new pipelines that begin here take no requests until they pass a self-test."""
         self.backoff = CrashLoopBackoff()
         self.selector = ExecutorSelector()
-        self.baselines: dict[tuple[LoadedKey, str], Baseline] = {}
-        """The baselines of stages that have failed a self-check, by executor. A new process on a
+        self.baselines: dict[tuple[LoadedKey, str], ProbeResult | None] = {}
+        """The baselines of stages that have failed a health check, by executor. A new process on a
         device that is still faulty would agree with itself."""
 
     @abstractmethod
@@ -185,10 +186,8 @@ class StageRunner:
         """When it last got a step with tokens."""
         self._hangs = self._out_of_memory = self._not_finite = 0
         self._submitted = 0
-        self._warning = ""  # about the weights that are loaded
         self._measured_at = -math.inf
-        self._checks = CheckSchedule(math.inf)
-        self._check_done = trio.Event()
+        self._checked_at = self._check_after = math.inf
         self._serving = trio.CancelScope()
         self._fault = ""
         self._selection: Selection | None = None  # None until the files are here
@@ -234,7 +233,7 @@ class StageRunner:
         self.set(
             pipeline=pipeline.id,
             untested=untested,
-            warning="" if untested else self._warning,
+            warning="",
             kv_pressure=0,
             stalled=False,
             kv=None,
@@ -305,8 +304,7 @@ class StageRunner:
 
     def publish_test(self, *, passed: bool, warning: str) -> None:
         """Report the result of the pipeline's test; see `StageReport`."""
-        found = "; ".join(filter(None, (warning, self._warning if passed else "")))
-        self.set(untested=not passed, warning=found[:2000])
+        self.set(untested=not passed, warning=warning[:2000])
 
     async def feed(self, step: Step, body: Buffer) -> None:
         """Have the executor run a step; waits while `MAX_IN_FLIGHT` steps are already in flight."""
@@ -322,8 +320,6 @@ class StageRunner:
         if step.rows:
             # Before the step: after a long pause, a check should precede the first token.
             self._used()
-        if step.store is not None:
-            self._checks.offloaded(trio.current_time())
         self._latest = step
         self._submitted += 1
         self._running.append((step, trio.current_time()))
@@ -332,34 +328,18 @@ class StageRunner:
             self._executor.submit(step, body, self._take)
 
     def _used(self) -> None:
-        self._checks.used()
+        self._check_after = min(self._check_after, CHECK_EVERY_S)
         self.used_at = trio.current_time()
         self._check_if_due()
 
-    async def commit_offloaded(self) -> None:
-        """Run a self-check now if offloaded KV blocks need one to outlive the process."""
-        self._checks.hurry()
-        while self._executor is not None and self._checks.has_unchecked_blocks:
-            self._check_done = trio.Event()
-            self._check_if_due()
-            await self._check_done.wait()
-
     def _check_if_due(self) -> None:
-        if self._checks.begin(trio.current_time()):
-            self._check()
-
-    def _check(self) -> None:
-        if self._executor is not None:
+        if self._executor and trio.current_time() >= self._checked_at + self._check_after:
+            self._checked_at = self._check_after = math.inf
             with contextlib.suppress(ExecutorDied):
                 self._executor.check(self._checked)
 
     def _checked(self, result: Checked) -> None:
-        self._idle_since = trio.current_time()
-        if not result.finished:
-            self._check()
-            return
-        self._checks.done(self._idle_since, result.seconds)
-        self._check_done.set()
+        self._checked_at = self._idle_since = trio.current_time()
         if result.damaged_blocks:
             reason = f"{result.damaged_blocks} damaged block(s) of its KV file were dropped"
             self._host.cluster.faults.add(self.model.name, "kv-file", reason)
@@ -385,7 +365,7 @@ class StageRunner:
         self._not_finite += code == "not-finite"
         if code in ("executor-failed", "not-finite"):
             # The request may be the cause. Only a failed check restarts the executor.
-            self._checks.step_failed()
+            self._check_after = CHECK_AFTER_FAILURE_S
 
     async def run(self) -> None:
         """Serve until `cancel_scope` is cancelled."""
@@ -465,7 +445,7 @@ class StageRunner:
         if self._selection is not None:
             self._host.selector.failed(name, self._selection, what, loaded=self._has_loaded)
         if self._fault:
-            self._host.cluster.faults.add(name, "self-check", what)
+            self._host.cluster.faults.add(name, "health-check", what)
         if self._has_fallback:
             return
         if self._fault:
@@ -547,25 +527,19 @@ class StageRunner:
         if found != fetched:
             raise ModelError(f"the files of {self.model.name} were replaced while they were loaded")
         expected = self._host.baselines.get((self.loaded, selection.executor))
-        if expected is not None and (fault := difference(info.baseline, expected)):
-            self._fault = fault
-            raise ExecutorDied(FAILED_CHECK + fault)
+        if not agrees(info.baseline, expected):
+            self._fault = "a known computation gives another result than before its restart"
+            raise ExecutorDied(FAILED_CHECK + self._fault)
         self._executor, self._must_reload = executor, ""
         self._has_loaded = True
-        self._checks = CheckSchedule(trio.current_time())
+        self._checked_at, self._check_after = trio.current_time(), math.inf
         if self.report.skipped:
             executor.skip_to(self.stage.start + self.report.skipped)
         log.info("stage %s is ready (executor pid %d)", self._label(), executor.pid)
         self._report_lost_gpu("")
         self._host.selector.loaded(self.model.name, selection)
-        self._warning = info.warning
-        if info.warning:
-            log.warning("%s is served, but %s", self.model.name, info.warning)
         self.set(
             **self._state_when_loaded(),
-            # Until its test is over, a warning from the first stage would mean that it failed. What
-            # the test has found is true after a restart, too.
-            warning="" if self.report.untested else self.report.warning or info.warning,
             progress=1.0,
             kv_tokens=info.kv_tokens,
             kv_bytes=spec.kv_bytes,

@@ -24,7 +24,6 @@ from pxd.settings import Settings
 from pxd.wire import Buffer, Frame, Step
 
 log = logging.getLogger("pxd.serving.stage")
-COMMIT_TIMEOUT_S = 10.0
 SHRINK_TIMEOUT_S = 60.0
 """How long other stages wait for the memory of KV caches that shrink."""
 BUSY_S = 5.0
@@ -114,12 +113,6 @@ class StageHost(StageContext):
     def report_changed(self) -> None:
         stages = tuple(runner.report for runner in self._runners.values())
         self.cluster.update(stages=stages, downgrades=self.selector.downgrades)
-
-    async def commit_offloaded(self) -> None:
-        """Before the node stops: let the next start find what its stages have offloaded."""
-        with trio.move_on_after(COMMIT_TIMEOUT_S):
-            for runner in list(self._runners.values()):
-                await runner.commit_offloaded()
 
     def reset_failures(self) -> None:
         """Forget past failures and slowness, because a person has dealt with them."""

@@ -120,9 +120,6 @@ class _ToyBackend(Backend):
     def _load(self, part: str) -> Any:
         return load_shard if part == "loader:load_runner" else super()._load(part)
 
-    def warning(self, spec: LoadSpec) -> str:
-        return ""
-
 
 if __name__ == "__main__":
     KINDS["toy"] = toy.KIND

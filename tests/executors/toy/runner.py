@@ -1,7 +1,6 @@
 """Runs batches in float32, over a paged KV cache."""
 
-import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -101,6 +100,3 @@ class ToyRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()
-
-    def checksums(self) -> Iterator[tuple[str, int]]:
-        return ((name, zlib.crc32(weight.data)) for name, weight in self._weights.items())

@@ -1,16 +1,14 @@
-"""A stage that checks itself: no false alarm, no disturbed request, and no flipped bit missed."""
+"""A stage that checks itself: no false alarm, no disturbed request, and no fault missed."""
 
 import sys
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
-from pxd.executors import self_check
 from pxd.executors.engine import Engine
+from pxd.executors.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.self_check import SelfCheck
 from tests.executors.contract.loading import LAYERS, load
 from tests.executors.pipeline import Pipeline
 from tests.tiny_models import make_tiny_model
@@ -25,20 +23,11 @@ def model(tmp_path_factory: pytest.TempPathFactory, kind: str) -> Path:
     return make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3")
 
 
-def fault_of(check: SelfCheck) -> str:
-    while not (result := check.advance()).finished:
-        pass
-    return result.fault
-
-
-def test_checks_between_steps_find_nothing_and_change_nothing(
-    kind: str, model: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(self_check, "SLICE_S", 0)
+def test_checks_between_steps_find_nothing_and_change_nothing(kind: str, model: Path) -> None:
     ranges = (0, 2), (1, 4), (4, LAYERS)
     pipeline = Pipeline([load(kind, model, *layers) for layers in ranges])
     checks = [
-        SelfCheck(one, start) for one, (start, _) in zip(pipeline.engines, ranges, strict=True)
+        HealthCheck(one, start) for one, (start, _) in zip(pipeline.engines, ranges, strict=True)
     ]
     pipeline.engines[1].skip_to(2)
     checks[1].begin_at(2)
@@ -46,18 +35,9 @@ def test_checks_between_steps_find_nothing_and_change_nothing(
     expected = pipeline.generate(tokens, 3, request=0)
     pipeline.prefill(0, tokens)
     for _ in expected:
-        assert list(map(fault_of, checks)) == [""] * 3
+        assert [check.run().fault for check in checks] == [""] * 3
         tokens += pipeline.step([(0, len(tokens) - 1, tokens[-1:], True)])
     assert tokens[20:] == expected
-
-
-def test_one_flipped_bit_is_found_where_the_probe_does_not_look(kind: str, model: Path) -> None:
-    engine: Any = load(kind, model, 0, 2)
-    check = SelfCheck(engine, 0)
-    weight = engine.runner._weights["model.embed_tokens.weight"]
-    # The stand-in for CUDA keeps its values in a tensor of the CPU.
-    np.asarray(getattr(weight, "numbers", weight)).view(np.uint8)[-1, 0] ^= 1
-    assert "embed_tokens.weight changed in memory" in fault_of(check)
 
 
 @pytest.mark.parametrize("layers", [(0, 2), (4, LAYERS)])
@@ -65,7 +45,7 @@ def test_a_device_that_computes_wrongly_or_fails(
     kind: str, model: Path, monkeypatch: pytest.MonkeyPatch, layers: tuple[int, int]
 ) -> None:
     engine: Engine = load(kind, model, *layers)
-    check = SelfCheck(engine, layers[0])
+    check, other = HealthCheck(engine, layers[0]), HealthCheck(engine, layers[0])
     module = sys.modules[type(engine.runner).__module__]
     right = module.from_wire
 
@@ -79,10 +59,10 @@ def test_a_device_that_computes_wrongly_or_fails(
         return right(*given) + 3
 
     fail("CUDA out of memory")
-    assert not fault_of(check)
+    assert not check.run().fault
     monkeypatch.setattr(module, "from_wire", wrong)
-    assert "another result" in fault_of(check)
+    assert "another result" in check.run().fault
     fail("unspecified launch failure")
-    assert "unspecified launch failure" in fault_of(check)
+    assert "unspecified launch failure" in other.run().fault
     with pytest.raises(ExecutorError, match="cannot compute"):
-        SelfCheck(engine, layers[0])
+        HealthCheck(engine, layers[0])

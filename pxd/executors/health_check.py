@@ -1,0 +1,122 @@
+"""Checks that a loaded stage still computes what it did when it was loaded.
+
+The probe, a short fixed step, shows a device that fails or computes wrongly.
+"""
+
+import logging
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from pxd.executors.probe import PROBE_TOKENS
+from pxd.executors.protocol import (
+    ExecutorError,
+    ProbeResult,
+    StepRejected,
+    TokenWithLogprobs,
+)
+from pxd.executors.step_errors import code_of
+from pxd.executors.worker_messages import Checked
+from pxd.wire import Tensor
+
+if TYPE_CHECKING:
+    # The daemon needs neither.
+    from pxd.executors.encoder_engine import EncoderEngine
+    from pxd.executors.engine import Engine
+
+log = logging.getLogger("pxd.executors")
+
+MAX_FAULT = 1000
+# The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
+HIDDEN_TOLERANCE = 0.02
+"""A share of a hidden state's norm."""
+LOGPROB_TOLERANCE = 0.2
+
+
+class HealthCheck:
+    """Keeps an engine's results at load, and compares later ones with them."""
+
+    def __init__(self, engine: "Engine | EncoderEngine", first_layer: int) -> None:
+        """Raises `ExecutorError` if the engine cannot run the probe."""
+        self._engine = engine
+        self._damage_reported = 0
+        self.fault = ""
+        """What a check has result; empty while none has failed."""
+        self._references: dict[int, ProbeResult | None] = {}
+        self.begin_at(first_layer)
+        self.baseline = self._references[first_layer]
+
+    def begin_at(self, layer: int) -> None:
+        """Note the first layer that the engine runs now. Raises `ExecutorError`."""
+        self._layer = layer
+        if layer not in self._references:
+            self._references[layer] = self._reference()
+
+    def _reference(self) -> ProbeResult | None:
+        try:
+            first, second = _probe(self._engine), _probe(self._engine)
+        except StepRejected as error:
+            if error.code not in ("not-finite", "out-of-memory"):
+                raise ExecutorError(f"it cannot compute: {error.reason}") from error
+            log.warning("health checks compare no results: %s", error.reason)
+            return None
+        if not _is_close(first, second):
+            log.warning("health checks compare no results: this device does not repeat them")
+            return None
+        return second
+
+    def run(self) -> Checked:
+        """Run the probe. After a fault, no later process finds the KV that this one offloaded."""
+        self.fault = self.fault or self._find_fault()
+        if (file := self._engine.offload_file) is None:
+            return Checked(self.fault)
+        if self.fault:
+            file.delete()
+        reported, self._damage_reported = self._damage_reported, file.damaged
+        return Checked(self.fault, self._damage_reported - reported)
+
+    def _find_fault(self) -> str:
+        reference = self._references[self._layer]
+        try:
+            result = _probe(self._engine)
+        except Exception as error:  # noqa: BLE001 - a failing device may raise anything
+            code = error.code if isinstance(error, StepRejected) else code_of(error)
+            # Requests can make it run out of memory.
+            if code == "out-of-memory" or (code == "not-finite" and reference is None):
+                return ""
+            return f"a known computation failed: {error}"[:MAX_FAULT]
+        return "" if agrees(result, reference) else "a known computation gave another result"
+
+
+def agrees(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
+    """Whether a probe's result is that at load, if there was one, except for rounding."""
+    return baseline is None or (result is not None and _is_close(result, baseline))
+
+
+def _is_close(result: ProbeResult, expected: ProbeResult) -> bool:
+    if result.logprobs is not None and expected.logprobs is not None:
+        top, expected_top = dict(result.logprobs.top), dict(expected.logprobs.top)
+        # Tokens that are almost equally likely may swap ranks, also at the end of the list.
+        lowest = min(top.values())
+        gaps = (abs(top.get(token, lowest) - logprob) for token, logprob in expected_top.items())
+        return result.token in expected_top and max(gaps) <= LOGPROB_TOLERANCE
+    got, right = (
+        np.frombuffer(each.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
+        for each in (result, expected)
+    )
+    errors, norms = np.linalg.norm(got - right, axis=1), np.linalg.norm(right, axis=1)
+    return bool((errors <= HIDDEN_TOLERANCE * norms).all())
+
+
+def _probe(engine: "Engine | EncoderEngine") -> ProbeResult:
+    """Raises `StepRejected`."""
+    match engine.probe():
+        case (TokenWithLogprobs(token, logprobs),):
+            return ProbeResult(token=token, logprobs=logprobs)
+        case (Tensor(dtype="bf16"), bytes() | bytearray() | memoryview() as body):
+            return ProbeResult((np.frombuffer(body, "<u2").astype("<u4") << 16).tobytes())
+        case (Tensor(dtype=dtype), bytes() | bytearray() | memoryview() as body):
+            values = np.frombuffer(body, "<f2" if dtype == "f16" else "<f4")
+            return ProbeResult(values.astype("<f4").tobytes())
+        case other:
+            raise StepRejected("executor-failed", f"no token was sampled: {other}")
