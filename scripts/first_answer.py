@@ -26,7 +26,7 @@ import psutil
 import typer
 
 from pxd.cluster.model_names import name_for
-from pxd.serving.pipeline.stage import FETCH_SHARE
+from pxd.cluster.records import FETCH_SHARE
 from pxd.views.status_types import ModelView
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.nodes import PXD, Node
@@ -90,7 +90,7 @@ def stages(node: Node, name: str) -> list[dict[str, Any]]:
 
 
 def is_fetched(stage: dict[str, Any]) -> bool:
-    return bool(stage["reason"].startswith("checking") or stage["progress"] > FETCH_SHARE)
+    return bool(stage["load_step"] == "verify" or stage["progress"] > FETCH_SHARE)
 
 
 def answer(node: Node, name: str) -> str:

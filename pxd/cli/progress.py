@@ -192,7 +192,7 @@ def _loads(
     name = f"{node.name} {node.label(stage.device)}".strip()
     who = f"{clean(name)} {layer_range(stage.start, stage.end)}"
     model = next((each for each in status.models if each.name == stage.model), None)
-    if download_rate and model and model.layers and stage.reason.startswith("fetching"):
+    if download_rate and model and model.layers and stage.load_step == "fetch":
         size = model.size * (stage.end - stage.start) / model.layers
         share = min(1.0, stage.progress / FETCH_SHARE)
         return f"{who} {download_rate.words(f'{node.id} {who} {stage.model}', size, share)}"

@@ -97,6 +97,8 @@ class KvUsage(msgspec.Struct, frozen=True, array_like=True):
         return bisect_right(PRESSURE_LEVELS, (self.total - self.free) * 1000 // max(self.total, 1))
 
 
+LoadStep = Literal["fetch", "verify", "load"]
+"""A stage fetches its files, compares them with their digests, and has its executor load them."""
 FETCH_SHARE = 0.5
 """The share of a stage's `progress` that fetching the files takes."""
 
@@ -134,6 +136,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     state: StageState
     executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The kind of executor that loads or runs it."""
+    load_step: LoadStep | None = None
+    """What it does while it loads."""
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     """The share of the weights that is loaded."""
     kv_tokens: Count = 0
@@ -176,6 +180,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0 of a retiring pipeline: the requests that are still running."""
     kv_pressure: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
     """Stage 0: `KvUsage.pressure`, which is published more often than `kv`."""
+    queued: bool = False
+    """Stage 0: requests wait in the pipeline's scheduler for lack of capacity."""
     stalled: bool = False
     """Stage 0: a step of the pipeline is taking far longer than earlier ones."""
     kv: KvUsage | None = None

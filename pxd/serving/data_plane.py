@@ -9,7 +9,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.head_host import HeadHost
-from pxd.serving.pipeline.stage import OpenExecutor
+from pxd.serving.pipeline.stage_context import OpenExecutor
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.settings import Settings

@@ -37,7 +37,7 @@ def test_a_download_shows_bytes_speed_and_time_left(monkeypatch: pytest.MonkeyPa
             end=2,
             state="loading",
             progress=share * FETCH_SHARE,
-            reason="fetching from the hub",
+            load_step="fetch",
         )
         model = ModelView(
             name="m", state="loading", reason="", layers=4, pipelines=[], size=8 << 30

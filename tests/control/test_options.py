@@ -3,7 +3,7 @@
 from trio.testing import MockClock
 
 from pxd.cluster.plan_acceptance import flaw
-from pxd.serving.pipeline.stage import weights_of
+from pxd.serving.pipeline.stage_context import weights_of
 from pxd.wire import ModelVariant
 from tests.control.leader import Leader, Models, description
 

@@ -27,7 +27,8 @@ from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import ChangeSignal
 from pxd.serving.pipeline.group_offload import GroupOffload, OffloadReport
 from pxd.serving.pipeline.link_watch import is_cut, start_probes
-from pxd.serving.pipeline.stage import StageContext, StageRunner
+from pxd.serving.pipeline.stage import Stage
+from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.wire import (
     MAX_REASON,
     DeviceIndex,
@@ -35,7 +36,6 @@ from pxd.wire import (
     LinkSpec,
     NackCode,
     Reason,
-    Shard,
     Step,
 )
 
@@ -96,45 +96,38 @@ LEAVE: Method[RankLeaves, None] = Method("group.leave", RankLeaves, type(None), 
 OFFLOAD: Method[RankOffload, None] = Method("group.offload", RankOffload, type(None))
 
 
-def serve_group_calls(network: Network, runners: Mapping[tuple[str, int], StageRunner]) -> None:
-    """`runners` are this node's at any time, by pipeline and device."""
+def serve_group_calls(network: Network, stages: Mapping[tuple[str, int], Stage]) -> None:
+    """`stages` are this node's at any time, by pipeline and device."""
 
     async def link(peer: str, request: LinkRequest) -> None:
-        runner = runners.get((request.pipeline, request.device))
-        if not isinstance(runner, OtherRank) or peer != runner.group.node:
+        stage = stages.get((request.pipeline, request.device))
+        if not isinstance(stage, OtherRank) or peer != stage.group.node:
             raise CallFailed("unknown-pipeline", "it has no rank of that group")
-        runner.invite(request.link_id)
+        stage.invite(request.link_id)
 
     async def leave(peer: str, request: RankLeaves) -> None:
-        runner = runners.get((request.pipeline, request.device))
-        if isinstance(runner, FirstRank):
-            runner.rank_leaves(peer, request.link_id, request.cause)
+        stage = stages.get((request.pipeline, request.device))
+        if isinstance(stage, FirstRank):
+            stage.rank_leaves(peer, request.link_id, request.cause)
 
     async def offload(peer: str, request: RankOffload) -> None:
-        runner = runners.get((request.report.pipeline, request.device))
-        if isinstance(runner, FirstRank):
-            await runner.take_offload(peer, request.report)
+        stage = stages.get((request.report.pipeline, request.device))
+        if isinstance(stage, FirstRank):
+            await stage.take_offload(peer, request.report)
 
     network.serve(LINK, link)
     network.serve(LEAVE, leave)
     network.serve(OFFLOAD, offload)
 
 
-class _Rank(StageRunner, ABC):
-    """What all ranks do."""
+class _Rank(Stage, ABC):
+    """What all ranks do beside the steps, while their supervisor has an executor."""
 
-    def __init__(
-        self,
-        host: StageContext,
-        model: ModelPlan,
-        pipeline: PipelinePlan,
-        stage: StagePlan,
-        shard: Shard,
-    ) -> None:
-        self._rank = shard.rank
-        self._is_native = stage.collective != "tls"
-        """Whether the backend's own collective adds up. It starts once in a process, and may spin
-        for ever on a rank that is gone."""
+    def __init__(self, host: StageContext, assignment: Assignment) -> None:
+        self._rank = assignment.shard.rank if assignment.shard else 0
+        self._is_native = assignment.stage.collective != "tls"
+        """Whether all-reduces use the backend's own collective. It starts once in a process, and
+        may spin for ever on a rank that is gone."""
         self._link: tuple[bytes, trio.CancelScope] | None = None
         """The id of the link that is open or being opened, and what closes it."""
         self._cause = BreakCause("it has not been linked yet")
@@ -142,15 +135,19 @@ class _Rank(StageRunner, ABC):
         self._invited = ChangeSignal()
         self._has_joined = False
         """Whether the executor has got the latest link."""
-        super().__init__(host, model, pipeline, stage, shard)
+        super().__init__(host, assignment)
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         self._break("the plan has changed")
-        self.group = pipeline.stages[pipeline.stage_on(self.stage.node, self.stage.device)]
         super().bind(model, pipeline)
 
-    def _start_tasks(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
-        super()._start_tasks(nursery, executor)
+    @property
+    def group(self) -> StagePlan:
+        """The stage with all its ranks."""
+        return self.assignment.pipeline.stages[self.assignment.index]
+
+    def start(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
+        super().start(nursery, executor)
         executor.on_group_event = self._take_event
         nursery.start_soon(self._keep_linked, executor)
         nursery.start_soon(self._watch_executor, executor)
@@ -175,12 +172,11 @@ class _Rank(StageRunner, ABC):
 
     def _take_event(self, event: GroupEvent) -> None:
         if isinstance(event, Following):
-            self._submitted += 1
             self._host.cluster.frame_arrived()
-            self._used()
+            self.supervisor.step_begins(has_tokens=True)
             return
         if event.own_failure is not None:
-            self._step_failed(event.own_failure)
+            self.supervisor.step_failed(event.own_failure)
         self._break(self._with_names(event.reason), has_failed=event.own_failure is not None)
 
     def _name_of(self, rank: int) -> str:
@@ -207,7 +203,7 @@ class _Rank(StageRunner, ABC):
                         self._break(self._with_names(str(error)))
             finally:
                 if self._link is not None:  # The stage no longer serves.
-                    has_failed = executor.has_ended or bool(self._fault)
+                    has_failed = executor.has_ended or bool(self.supervisor.fault)
                     why = "its executor died" if executor.has_ended else "its stage was stopped"
                     self._link, self._cause = None, BreakCause(why, has_failed)
                 await self._before_close(link_id)
@@ -215,15 +211,20 @@ class _Rank(StageRunner, ABC):
 
     async def _open_link(self, link_id: bytes) -> OpenLink:
         await self._before_link(link_id)
-        nodes, ring = [rank.node for rank in self.group.ranks], self.stage.collective == "ring"
+        nodes, ring = (
+            [rank.node for rank in self.group.ranks],
+            self.assignment.stage.collective == "ring",
+        )
         return await open_link(self._host.network, link_id, nodes, self._rank, ring=ring)
 
     async def _join(self, executor: WorkerExecutor, link: OpenLink) -> None:
         self._check_path(link.spec)
         self._has_joined = True
-        limit = JOIN_TIMEOUT_S[self.stage.collective]
+        limit = JOIN_TIMEOUT_S[self.assignment.stage.collective]
         with trio.move_on_after(limit) as scope:
-            await executor.join_group(JoinGroup(link.spec, self.stage.collective), link.sockets)
+            await executor.join_group(
+                JoinGroup(link.spec, self.assignment.stage.collective), link.sockets
+            )
         if scope.cancelled_caught:
             self._break(f"its executor did not join within {limit:g} s")
         if self._link is not None:
@@ -237,7 +238,9 @@ class _Rank(StageRunner, ABC):
             if peer.here.wireless or peer.there.wireless:
                 raise NetworkError(f"the link to {name} is Wi-Fi; connect them with a cable")
             if self._is_native and not peer.here.host:
-                raise NetworkError(f"{self.stage.collective} needs a trusted link to {name}")
+                raise NetworkError(
+                    f"{self.assignment.stage.collective} needs a trusted link to {name}"
+                )
 
     async def _leave(self, executor: WorkerExecutor) -> None:
         """After `_run_link`, see to it that the executor no longer waits for the others."""
@@ -251,10 +254,9 @@ class _Rank(StageRunner, ABC):
             except (ExecutorError, trio.TooSlowError):
                 executor.kill_as_hung("it did not leave its group when that broke")
             except ExecutorDied:
-                pass  # `_serve` notices it too.
+                pass  # The supervisor notices it too.
         elif not executor.has_ended:
-            self._must_reload = f"as its group broke: {self._cause.why}"
-            self._serving.cancel()
+            self.supervisor.reload(f"as its group broke: {self._cause.why}")
         await trio.sleep_forever()
 
     async def _watch_sockets(self, link: OpenLink) -> None:
@@ -268,7 +270,7 @@ class _Rank(StageRunner, ABC):
 
     async def _watch_members(self) -> None:
         cluster, suspected = self._host.cluster, 0
-        others = {rank.node for rank in self.group.ranks} - {self.stage.node}
+        others = {rank.node for rank in self.group.ranks} - {self.assignment.stage.node}
         while True:
             await trio.sleep(WATCH_EVERY_S)
             members = {node: cluster.members.get(node) for node in sorted(others)}
@@ -306,16 +308,15 @@ class FirstRank(_Rank):
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         self._is_linked = False
-        if self._executor is not None:
-            self.set(**self._state_when_loaded())
+        if self.supervisor.executor is not None:
+            self._report_loaded()
         super().bind(model, pipeline)
         self._offload = GroupOffload(len(self.group.ranks))
 
-    def _state_when_loaded(self) -> dict[str, str]:
+    def _report_loaded(self) -> None:
         self._is_linked = False
-        if self.report.state == "restarting":
-            return {}
-        return {"state": "loading", "reason": WAITING}
+        if self.reporter.report.state != "restarting":
+            self.reporter.set(state="loading", reason=WAITING)
 
     async def _keep_linked(self, executor: WorkerExecutor) -> None:
         failures, failing_since = 0, 0.0
@@ -323,22 +324,25 @@ class FirstRank(_Rank):
             if await self._wait_for_others():
                 failures = 0
             failing_since = failing_since if failures else trio.current_time()
-            pipeline, self._has_joined, self._was_linked = self.pipeline, False, False
+            pipeline, self._has_joined, self._was_linked = self.assignment.pipeline, False, False
             why = self._mismatch() or await self._run_link(executor, new_link_id())
-            if self._was_linked or self.pipeline is not pipeline:
+            if self._was_linked or self.assignment.pipeline is not pipeline:
                 failures = 0
-                if self._latest is not None and self._latest.pipeline == self.pipeline.id:
+                if (
+                    self._latest is not None
+                    and self._latest.pipeline == self.assignment.pipeline.id
+                ):
                     # A head on another node may miss the report, and count on KV that is gone.
                     await self._nack(self._latest, "session-closed", why)
             else:
                 failures += 1
-                log.warning("the group of %s cannot be linked: %s", self._label(), why)
+                log.warning("the group of %s cannot be linked: %s", self.assignment, why)
                 if self._has_joined and self._is_native:
                     # All ranks load again, so only this tells the leader to plan TLS.
-                    self.set(breaks=self.report.breaks + 1)
+                    self.reporter.set(breaks=self.reporter.report.breaks + 1)
                 if trio.current_time() >= failing_since + FAILED_AFTER_S:
                     reason = f"its group cannot be linked: {why}"
-                    self.set(state="failed", reason=reason[:MAX_REASON])
+                    self.reporter.set(state="failed", reason=reason[:MAX_REASON])
             await self._leave(executor)
             await trio.sleep(RETRY_S[min(failures, len(RETRY_S) - 1)])
 
@@ -346,7 +350,7 @@ class FirstRank(_Rank):
         """None for a rank whose node does not answer."""
         members = self._host.cluster.members
         return [
-            stage_report(member.record, self.pipeline.id, rank.device)
+            stage_report(member.record, self.assignment.pipeline.id, rank.device)
             if (member := members.get(rank.node)) and member.state == "alive"
             else None
             for rank in self.group.other_ranks
@@ -365,24 +369,25 @@ class FirstRank(_Rank):
 
     def _mismatch(self) -> str:
         """Other kinds of executors cut a layer differently, so their sums would be wrong."""
+        executor = self.reporter.report.executor
         for rank, report in enumerate(self._other_reports(), 1):
-            if report is not None and report.executor != self.report.executor:
-                return f"{self._name_of(rank)} runs {report.executor}, not {self.report.executor}"
+            if report is not None and report.executor != executor:
+                return f"{self._name_of(rank)} runs {report.executor}, not {executor}"
         return ""
 
     async def _before_link(self, link_id: bytes) -> None:
         for number, rank in enumerate(self.group.other_ranks, 1):
-            request = LinkRequest(self.pipeline.id, rank.device, link_id)
+            request = LinkRequest(self.assignment.pipeline.id, rank.device, link_id)
             try:
                 await self._host.network.call(rank.node, LINK, request, timeout=CALL_TIMEOUT_S)
             except NetworkError as error:
                 raise NetworkError(f"{self._name_of(number)}: {error}") from error
 
     def _linked(self) -> None:
-        log.info("the group of %s is linked", self._label())
+        log.info("the group of %s is linked", self.assignment)
         self._is_linked = self._was_linked = True
         self._offload = GroupOffload(len(self.group.ranks))
-        self.set(state="ready", reason="")
+        self.reporter.set(state="ready", reason="")
 
     def rank_leaves(self, peer: str, link_id: bytes, cause: BreakCause) -> None:
         """Only the ranks know `link_id`."""
@@ -394,11 +399,11 @@ class FirstRank(_Rank):
         super()._break(why, has_failed=has_failed)
         if self._is_linked:
             self._is_linked = False
-            log.warning("the group of %s broke: %s", self._label(), why)
-            self.set(
+            log.warning("the group of %s broke: %s", self.assignment, why)
+            self.reporter.set(
                 state="restarting" if has_failed else "relinking",
                 reason=f"its group broke: {self._cause.why}",
-                breaks=self.report.breaks + 1,
+                breaks=self.reporter.report.breaks + 1,
             )
 
     async def _before_close(self, _link_id: bytes, /) -> None:
@@ -414,8 +419,8 @@ class FirstRank(_Rank):
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            own = msgspec.structs.replace(report, device=self.stage.device)
-            await self.take_offload(self.stage.node, own)
+            located = msgspec.structs.replace(report, device=self.assignment.stage.device)
+            await self.take_offload(self.assignment.stage.node, located)
 
     async def take_offload(self, peer: str, report: OffloadReport) -> None:
         """Take a report from the rank on `peer` and the report's device."""
@@ -423,7 +428,9 @@ class FirstRank(_Rank):
         if (peer, report.device) in ranks and (
             joined := self._offload.add(ranks.index((peer, report.device)), report)
         ):
-            await self._send_to_head(msgspec.structs.replace(joined, device=self.stage.device))
+            await self._send_to_head(
+                msgspec.structs.replace(joined, device=self.assignment.stage.device)
+            )
 
 
 class OtherRank(_Rank):
@@ -435,7 +442,7 @@ class OtherRank(_Rank):
 
     def invite(self, link_id: bytes) -> None:
         """Have it open a link, in place of any other. Raises `CallFailed`."""
-        if self._executor is None:
+        if self.supervisor.executor is None:
             raise CallFailed("not-ready", "its executor has not loaded yet")
         self._break("rank 0 has begun a new link")
         self._invitation = link_id
@@ -447,17 +454,17 @@ class OtherRank(_Rank):
                 await self._invited.event.wait()
             link_id, self._invitation = self._invitation, None
             why = await self._run_link(executor, link_id)
-            log.info("stage %s has left its group: %s", self._label(), why)
+            log.info("stage %s has left its group: %s", self.assignment, why)
             await self._leave(executor)
 
     async def _before_link(self, link_id: bytes) -> None:
         """Rank 0 has asked all ranks."""
 
     def _linked(self) -> None:
-        log.info("stage %s is rank %d of its group", self._label(), self._rank)
+        log.info("stage %s is rank %d of its group", self.assignment, self._rank)
 
     async def _before_close(self, link_id: bytes) -> None:
-        request = RankLeaves(self.pipeline.id, self.group.device, link_id, self._cause)
+        request = RankLeaves(self.assignment.pipeline.id, self.group.device, link_id, self._cause)
         with trio.move_on_after(TELL_TIMEOUT_S, shield=True):
             try:
                 await self._host.network.call(
@@ -468,8 +475,8 @@ class OtherRank(_Rank):
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            own = msgspec.structs.replace(report, device=self.stage.device)
-            request = RankOffload(self.group.device, own)
+            located = msgspec.structs.replace(report, device=self.assignment.stage.device)
+            request = RankOffload(self.group.device, located)
             try:
                 await self._host.network.call(
                     self.group.node, OFFLOAD, request, timeout=CALL_TIMEOUT_S

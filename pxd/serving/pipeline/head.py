@@ -27,8 +27,8 @@ from pxd.serving.pipeline.draft_runner import DraftRunner
 from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
 from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
-from pxd.serving.pipeline.stage import HeadReport
 from pxd.serving.pipeline.stage_host import StageHost
+from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.step_limits import ActiveTenants, step_limits
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
@@ -113,6 +113,8 @@ class Head:
         self._draft_runner = DraftRunner(pipeline, stages)
         self._images, self._encoding = images, trio.CancelScope()
         self._session = 0
+        self._is_full = False
+        """Whether the latest step left requests waiting. New ones always wait for a step."""
         self._restores_until: float | None = None
         self._timings = PipelineTimings()
         self._frames: deque[tuple[str, ToHead]] = deque()
@@ -248,7 +250,7 @@ class Head:
         step = scheduler.schedule(limits)
         if step is None:
             return None
-        now = trio.current_time()
+        self._is_full, now = scheduler.waiting > 0, trio.current_time()
         self._timings.sent(step.number, step.rows, now, scores=step.num_scored > 0)
         for new_request in step.new_requests:
             client = self._clients.get(new_request.request)
@@ -500,6 +502,7 @@ class Head:
         return HeadReport(
             running=scheduler.running,
             waiting=scheduler.waiting,
+            queued=self._is_full and scheduler.waiting > 0,
             stalled=timings.is_stalled(trio.current_time()),
             kv=KvUsage(pool.capacity, pool.free, pool.idle),
             metrics=timings.metrics,

@@ -11,8 +11,8 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.image_runner import ImageRunner
 from pxd.serving.pipeline.outbox import Outbox
-from pxd.serving.pipeline.stage import HeadReport
 from pxd.serving.pipeline.stage_host import StageHost
+from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.wire import (
     Cancel,

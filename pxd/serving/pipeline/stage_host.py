@@ -1,25 +1,21 @@
 """Starts and stops the stages of this node as plans change, and routes steps to them."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 
 import msgspec
 import trio
 
-from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.source import ModelSource
 from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
-from pxd.serving.pipeline.stage import (
-    HeadReport,
-    OpenExecutor,
-    StageContext,
-    StageRunner,
-    loaded_by,
-)
+from pxd.serving.pipeline.stage import Stage
+from pxd.serving.pipeline.stage_context import Assignment, OpenExecutor, StageContext
+from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.settings import Settings
 from pxd.wire import Buffer, Frame, Step
 
@@ -50,13 +46,13 @@ class StageHost(StageContext):
         """The draft models that this node runs beside its stages of a plan, where memory is
         left."""
         self._slowdown = Slowdown()
-        self._runners: dict[tuple[str, int], StageRunner] = {}
+        self._stages: dict[tuple[str, int], Stage] = {}
         """By pipeline and device."""
         self._plan: Plan | None = None
         self._reconciled: Plan | None = None
         self._progressed = ChangeSignal()
         self._plan_changed = trio.Event()
-        serve_group_calls(network, self._runners)
+        serve_group_calls(network, self._stages)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan. Returns at once; `run` loads the stages, and reports show progress."""
@@ -72,46 +68,54 @@ class StageHost(StageContext):
 
     def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
         """Report the test result of a pipeline that begins here."""
-        for runner in self._runners.values():
-            if runner.pipeline.id == pipeline and runner.is_first:
-                runner.publish_test(passed=passed, warning=warning)
+        for stage in self._stages.values():
+            if stage.assignment.pipeline.id == pipeline and stage.assignment.is_first:
+                stage.reporter.publish_test(passed=passed, warning=warning)
 
     def publish_speed(self, pipeline: str, token_s: float) -> None:
         """Report the result of the speed test of a pipeline that begins here."""
-        for runner in self._runners.values():
-            if runner.pipeline.id == pipeline and runner.is_first:
-                runner.set(tested_token_s=token_s)
+        for stage in self._stages.values():
+            if stage.assignment.pipeline.id == pipeline and stage.assignment.is_first:
+                stage.reporter.set(tested_token_s=token_s)
 
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
         it about once a second."""
         models = self._plan.models if self._plan else ()
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
-        for (key, _), runner in self._runners.items():
-            head = heads.get(key) if runner.is_first else None
-            runner.publish(head or HeadReport(), retires=key in retiring)
+        for (key, _), stage in self._stages.items():
+            is_first = stage.assignment.is_first
+            head = heads.get(key) if is_first else None
+            stage.reporter.publish(head or HeadReport(), retires=is_first and key in retiring)
+            stage.supervisor.check_if_due()
         now = trio.current_time()
         faults = self.cluster.faults.recent(now)
         # A draft model is slow whenever the stages beside it have much to do. A group does not tell
         # which of its ranks or links is slow.
-        stages = [each for each in self._runners.values() if not (each.drafts or each.shard)]
-        slow = self._slowdown.update({each.loaded: each.report.slow for each in stages}, now)
+        slowness: dict[Hashable, float] = {
+            each.assignment.loaded: each.reporter.report.slow
+            for each in self._stages.values()
+            if not (each.assignment.is_draft or each.assignment.shard)
+        }
+        slow = self._slowdown.update(slowness, now)
         self.cluster.update(quarantined=self.backoff.quarantined(now), faults=faults, slow=slow)
 
     def is_busy(self) -> bool:
         """Whether requests run in a pipeline that has a stage here."""
-        for runner in self._runners.values():
-            head = self.cluster.members.get(runner.pipeline.head)
+        for stage in self._stages.values():
+            head = self.cluster.members.get(stage.assignment.pipeline.head)
             if head is not None and head.live and head.record.running:
                 return True
-        return any(trio.current_time() - each.used_at < BUSY_S for each in self._runners.values())
+        return any(
+            trio.current_time() - each.supervisor.used_at < BUSY_S for each in self._stages.values()
+        )
 
     def has_encoded_since(self, when: float) -> bool:
-        executors = (runner.executor for runner in self._runners.values())
+        executors = (stage.supervisor.executor for stage in self._stages.values())
         return any(each is not None and each.encoding_until > when for each in executors)
 
     def report_changed(self) -> None:
-        stages = tuple(runner.report for runner in self._runners.values())
+        stages = tuple(stage.reporter.report for stage in self._stages.values())
         self.cluster.update(stages=stages, downgrades=self.selector.downgrades)
 
     def reset_failures(self) -> None:
@@ -119,8 +123,8 @@ class StageHost(StageContext):
         self.backoff.reset()
         self.baselines.clear()
         self.selector.reset()
-        for runner in self._runners.values():
-            runner.set(breaks=0)
+        for stage in self._stages.values():
+            stage.reporter.set(breaks=0)
         self.report_changed()
         self.cluster.faults.clear()
         self._slowdown = Slowdown()
@@ -139,74 +143,74 @@ class StageHost(StageContext):
         """Wait until no stage holds more memory than the plan in force gives it."""
         while self._reconciled is not self.cluster.plan:
             await self._progressed.event.wait()
-        for runner in list(self._runners.values()):
-            await runner.within_budget.wait()
+        for stage in list(self._stages.values()):
+            await stage.supervisor.within_budget.wait()
 
-    async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
-        wanted = {
-            (pipeline.id, own.device): (model, pipeline, stage.on_rank(rank), stage.shard(rank))
+    def _assignments(self, plan: Plan) -> dict[tuple[str, int], Assignment]:
+        """What this node is to run, by pipeline and device."""
+        if self.cluster.record.drain_forced:
+            # This does not wait for a new plan: the leader may be busy or out of reach.
+            return {}
+        assignments = [
+            Assignment(model, pipeline, stage.on_rank(number), stage.shard(number))
             for model in plan.models
             for pipeline in (*model.all_pipelines, *spare_stages(model))
             for stage in pipeline.stages
-            for rank, own in enumerate(stage.ranks)
-            if own.node == self.network.peer_id
-        }
-        for model, line in self.drafts(plan):
-            wanted[line.id, line.stages[0].device] = model, line, line.stages[0], None
-        if self.cluster.record.drain_forced:
-            # This does not wait for a new plan: the leader may be busy or out of reach.
-            wanted = {}
-        needed = {
-            key: loaded_by(model, stage, shard) for key, (model, _, stage, shard) in wanted.items()
-        }
+            for number, rank in enumerate(stage.ranks)
+            if rank.node == self.network.peer_id
+        ]
+        assignments += [
+            Assignment(model, line, line.stages[0]) for model, line in self.drafts(plan)
+        ]
+        return {(each.pipeline.id, each.stage.device): each for each in assignments}
+
+    async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
+        wanted = self._assignments(plan)
         # A pipeline keeps the id of its draft's stage when another model becomes its draft.
         spare = [
-            self._runners.pop(key)
-            for key, runner in [*self._runners.items()]
-            if runner.loaded != needed.get(key)
+            self._stages.pop(key)
+            for key, stage in [*self._stages.items()]
+            if key not in wanted or stage.assignment.loaded != wanted[key].loaded
         ]
-        missing = []
-        for key, (model, pipeline, stage, shard) in wanted.items():
-            if key in self._runners:
+        missing = {}
+        for key, assignment in wanted.items():
+            if key in self._stages:
                 continue
             # A draft model has a smaller KV cache.
-            alike = (each for each in spare if each.drafts == pipeline.id.startswith(DRAFT_PREFIX))
-            reusable = next((runner for runner in alike if runner.loaded == needed[key]), None)
+            alike = (each for each in spare if each.assignment.is_draft == assignment.is_draft)
+            reusable = next(
+                (each for each in alike if each.assignment.loaded == assignment.loaded), None
+            )
             if reusable is None:
-                missing.append((model, pipeline, stage, shard))
+                missing[key] = assignment
             else:
                 spare.remove(reusable)
-                # `bind` publishes the reports of all runners.
-                self._runners[key] = reusable
-                reusable.bind(model, pipeline)
-        kept = {runner: wanted[key][2] for key, runner in self._runners.items()}
+                # `bind` publishes the reports of all stages.
+                self._stages[key] = reusable
+                reusable.bind(assignment.model, assignment.pipeline)
+        kept = {stage.supervisor: wanted[key].stage for key, stage in self._stages.items()}
         # Free memory before others get it: the plan counts on that.
-        for runner, stage in kept.items():
-            if stage.kv_bytes < runner.stage.kv_bytes:
-                runner.resize(stage)
-        for runner in spare:
-            runner.cancel_scope.cancel()
-        for runner in spare:
-            await runner.finished.wait()
-        if missing or any(runner.stage != stage for runner, stage in kept.items()):
+        for supervisor, planned in kept.items():
+            if planned.kv_bytes < supervisor.assignment.stage.kv_bytes:
+                supervisor.resize(planned)
+        for stage in spare:
+            stage.cancel_scope.cancel()
+        for stage in spare:
+            await stage.finished.wait()
+        if missing or any(each.assignment.stage != planned for each, planned in kept.items()):
             await self._wait_for_shrinking()
-        for runner, stage in kept.items():
-            runner.resize(stage)
-        for model, pipeline, stage, shard in missing:
-            if shard is None:
-                runner = StageRunner(self, model, pipeline, stage)
-            else:
-                runner = (OtherRank if shard.rank else FirstRank)(
-                    self, model, pipeline, stage, shard
-                )
-            self._runners[pipeline.id, stage.device] = runner
-            nursery.start_soon(runner.run)
+        for supervisor, planned in kept.items():
+            supervisor.resize(planned)
+        for key, assignment in missing.items():
+            kind = Stage if not assignment.shard else FirstRank if assignment.leads else OtherRank
+            stage = self._stages[key] = kind(self, assignment)
+            nursery.start_soon(stage.run)
         self.report_changed()
 
     async def _wait_for_shrinking(self) -> None:
         with trio.move_on_after(SHRINK_TIMEOUT_S) as scope:
-            for runner in self._runners.values():
-                await runner.within_budget.wait()
+            for stage in self._stages.values():
+                await stage.supervisor.within_budget.wait()
         if scope.cancelled_caught:
             log.warning("a KV cache has not shrunk in %g s; going on regardless", SHRINK_TIMEOUT_S)
 
@@ -215,13 +219,13 @@ class StageHost(StageContext):
         stage."""
         if not isinstance(frame, Step):
             return False
-        runner = self._runners.get((frame.pipeline, frame.device))
-        return runner is not None and runner.sender == peer
+        stage = self._stages.get((frame.pipeline, frame.device))
+        return stage is not None and stage.sender == peer
 
     def executor(self, pipeline: str, device: int) -> WorkerExecutor | None:
         """That of a stage of this node, if it is loaded."""
-        runner = self._runners.get((pipeline, device))
-        return runner.executor if runner is not None else None
+        stage = self._stages.get((pipeline, device))
+        return stage.supervisor.executor if stage is not None else None
 
     async def begin(self, device: int, step: Step, body: Buffer) -> None:
         """Take a step from a head of this node, whose first stage is on `device`."""
@@ -229,12 +233,12 @@ class StageHost(StageContext):
 
     async def feed(self, peer: str, step: Step, body: Buffer) -> None:
         """Take a step from `peer`: the previous stage's node, or this node itself at the head."""
-        runner = self._runners.get((step.pipeline, step.device))
+        stage = self._stages.get((step.pipeline, step.device))
         planned = self._plan.pipeline(step.pipeline) if self._plan else None
-        if runner is not None and peer != runner.sender:
+        if stage is not None and peer != stage.sender:
             log.warning("dropped a step from %s, which is not the stage before this one", peer)
-        elif runner is not None and memoryview(body).nbytes == step.tensor.nbytes:
-            await runner.feed(step, body)
+        elif stage is not None and memoryview(body).nbytes == step.tensor.nbytes:
+            await stage.feed(step, body)
         elif planned is None:
             log.info("dropped a step of an unknown pipeline from %s", peer)
         else:
@@ -243,5 +247,5 @@ class StageHost(StageContext):
 
     async def frames_lost(self, peer: str) -> None:
         """Notify the heads whose steps may have been lost on the way to `peer`."""
-        for runner in tuple(self._runners.values()):
-            await runner.frames_lost(peer)
+        for stage in tuple(self._stages.values()):
+            await stage.frames_lost(peer)

@@ -189,11 +189,13 @@ async def test_a_later_stage_on_two_devices_with_a_collective_that_hangs(
         assert sorted(report.restarts for report in cluster.members["b"].record.stages) == [0, 1]
         assert len(cluster.workers["a"]) == 1
         # Only the first may be a request's fault, and two such failures would end it.
-        other = cluster.nodes["b"].stages._runners[cluster.pipeline.id, 1]
-        monkeypatch.setattr(other, "set", reported := Mock(wraps=other.set))
+        other = cluster.nodes["b"].stages._stages[cluster.pipeline.id, 1]
+        monkeypatch.setattr(other.reporter, "set", reported := Mock(wraps=other.reporter.set))
         await check_answer(cluster.nodes["a"], "cut", 30, lambda: other._break("it was cut"))
         assert (codes[0], codes[-1]) == ("executor-died", "session-closed")
-        reported.assert_any_call(progress=1.0, reason="again, as its group broke: it was cut")
+        reported.assert_any_call(
+            load_step="load", progress=1.0, reason="again, as its group broke: it was cut"
+        )
 
 
 async def test_a_collective_that_cannot_be_set_up_counts_once_and_tls_takes_over(

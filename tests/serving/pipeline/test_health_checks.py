@@ -9,7 +9,7 @@ from trio.testing import MockClock
 from pxd.cluster.member_list import Member
 from pxd.executors.protocol import ProbeResult
 from pxd.serving.fault_log import SHOWN_S
-from pxd.serving.pipeline.stage import CHECK_EVERY_S
+from pxd.serving.pipeline.supervisor import CHECK_EVERY_S
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.serving.status.view import node_views
 from pxd.wire import NackCode, Step

@@ -181,7 +181,7 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         victim = cluster.nodes[NAMES[size - 1]]
         victim.executors[-1].die("killed by signal 9")
         await cluster.until(lambda: len(victim.executors) == 2)
-        await cluster.until(lambda: victim.stages._runners and is_ready(cluster))
+        await cluster.until(lambda: victim.stages._stages and is_ready(cluster))
         nursery.start_soon(copy_all_the_time, cluster, size)
         for text in (LONG, OTHER, LONG):
             await one(text)

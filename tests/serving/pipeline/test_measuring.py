@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import StageReport
 from pxd.serving.pipeline import step_limits
-from pxd.serving.pipeline.stage import MEASURED_EVERY_S
+from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S
 from tests.serving.harness import FakeTokenizer, ServingCluster, reference
 from tests.serving.test_serving import NAMES, ask, prompt
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
+from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.pipeline.stage import MAX_IN_FLIGHT
 from pxd.wire import ModelVariant, Nack, Sampled, Step, Tensor
@@ -176,3 +177,19 @@ async def test_every_stage_tells_the_head_of_frames_lost_on_the_way_to_it(
         await trio.sleep(1)
         reported = [peer for peer, _, frame in cluster.frames if isinstance(frame, Nack)]
         assert sorted(reported) == ["b", "c"]
+
+
+async def test_the_report_says_when_requests_queue_for_capacity(
+    clock: trio.testing.MockClock,
+) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node, member = cluster.nodes["a"], cluster.members["a"]
+        node.kv_tokens, node.pace = 8 * BLOCK_TOKENS, 0.5
+        await cluster.ready(cluster.publish("a"))
+        for letters, queues in (("a", False), ("abc", True)):
+            async with trio.open_nursery() as nursery:
+                for letter in letters:
+                    nursery.start_soon(ask, node, letter * 4 * BLOCK_TOKENS, 5)
+                await trio.sleep(5)
+                assert member.record.stages[0].queued == queues
+        await cluster.until(lambda: not member.record.stages[0].queued)

@@ -1,0 +1,135 @@
+"""What a plan assigns to one stage, and what all stages of a node share."""
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+
+import msgspec
+
+from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, StagePlan
+from pxd.executors.executor_per_model import ExecutorSelector
+from pxd.executors.protocol import (
+    ProbeResult,
+)
+from pxd.executors.worker_process import WorkerExecutor
+from pxd.p2p.network import Network, NetworkError
+from pxd.serving.cluster import Cluster
+from pxd.serving.models.source import ModelSource
+from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
+from pxd.settings import Settings
+from pxd.units import layer_range
+from pxd.wire import (
+    CollectiveKind,
+    Nack,
+    NackCode,
+    Shard,
+    Step,
+)
+
+log = logging.getLogger("pxd.serving.stage")
+
+WeightsKey = tuple[str, str, int, int]
+"""A stage's model name and variant id, its first layer, and the layer after its last."""
+LoadedKey = tuple[int, int, WeightsKey, Shard | None, CollectiveKind]
+"""A stage's device, its `host_layers`, its weights and, in a group, its shard of them and what it
+is loaded for. Stages that agree in these differ only in their pipelines."""
+OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExecutor]]
+"""Provides an executor for the model in a directory, on a device of this node, of a kind."""
+
+
+def weights_of(model: ModelPlan, stage: StagePlan) -> WeightsKey:
+    return model.name, model.variant_id, stage.start, stage.end
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """One stage of a pipeline. In a TP group, `stage` has the node, device and `kv_bytes` of one
+    rank."""
+
+    model: ModelPlan
+    pipeline: PipelinePlan
+    stage: StagePlan
+    shard: Shard | None = None
+
+    @property
+    def leads(self) -> bool:
+        """Whether it takes steps and passes on their results."""
+        return self.shard is None or self.shard.rank == 0
+
+    @property
+    def is_first(self) -> bool:
+        return self.leads and self.stage.start == 0
+
+    @property
+    def is_draft(self) -> bool:
+        return self.pipeline.id.startswith(DRAFT_PREFIX)
+
+    @property
+    def index(self) -> int:
+        """Of the stage in its pipeline."""
+        return self.pipeline.stage_on(self.stage.node, self.stage.device)
+
+    @property
+    def skipped(self) -> int:
+        """How many of its first layers the previous stage runs."""
+        return self.pipeline.stages[self.index - 1].end - self.stage.start if self.index else 0
+
+    @property
+    def loaded(self) -> LoadedKey:
+        stage, weights = self.stage, weights_of(self.model, self.stage)
+        return stage.device, stage.host_layers, weights, self.shard, stage.collective
+
+    def __str__(self) -> str:
+        return f"{self.model.name} {layer_range(self.stage.start, self.stage.end)}"
+
+
+class StageContext(ABC):
+    """What the stages of one node share."""
+
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        models: ModelSource,
+        open_executor: OpenExecutor,
+        settings: Settings,
+    ) -> None:
+        self.network = network
+        self.cluster = cluster
+        self.models = models
+        self.open_executor = open_executor
+        self.settings = settings
+        self.requires_self_test = False
+        """Whether new pipelines that begin here take no requests until they pass a self-test."""
+        self.backoff = CrashLoopBackoff()
+        self.selector = ExecutorSelector()
+        self.baselines: dict[tuple[LoadedKey, str], ProbeResult | None] = {}
+        """The baselines of stages that have failed a health check, by executor. A new process on a
+        device that is still faulty would agree with itself."""
+
+    @abstractmethod
+    def report_changed(self) -> None:
+        """Publish the reports of all stages."""
+
+    @abstractmethod
+    def has_encoded_since(self, when: float) -> bool:
+        """Whether a vision encoder has run on this node, which slows its stages down."""
+
+    async def nack(
+        self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
+    ) -> None:
+        frame = Nack(
+            pipeline=step.pipeline,
+            session=step.session,
+            step=step.step,
+            code=code,
+            reason=f"{self.settings.name}: {reason}"[:2000],
+            requests=requests,
+        )
+        try:
+            await self.network.send(head, frame)
+        except NetworkError as error:
+            log.warning(
+                "cannot report to the head %s that a step failed (%s): %s", head, code, error
+            )

@@ -1,0 +1,119 @@
+"""Keeps the report of one stage, which travels to all nodes in this node's record."""
+
+import math
+from collections import Counter
+from collections.abc import Callable
+
+import msgspec
+import trio
+
+from pxd.cluster.records import KvUsage, LoadStep, StageReport
+from pxd.serving.pipeline.stage_context import Assignment
+from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
+from pxd.wire import (
+    MAX_REASON,
+    NackCode,
+)
+
+MEASURED_EVERY_S = 5.0
+"""Measurements are published this rarely because a record travels to every node."""
+
+
+class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a pipeline that begins at this node. See `StageReport` for the fields."""
+
+    running: int = 0
+    waiting: int = 0
+    queued: bool = False
+    stalled: bool = False
+    kv: KvUsage | None = None
+    """None while the pipeline takes no requests."""
+    metrics: HeadMetrics = HeadMetrics()
+
+
+class StageReporter:
+    """Owns a `StageReport`, and the measurements that go into it."""
+
+    def __init__(self, assignment: Assignment, changed: Callable[[], None]) -> None:
+        """`changed` is called after each change of `report`."""
+        stage = assignment.stage
+        self.report = StageReport(
+            model=assignment.model.name,
+            pipeline=assignment.pipeline.id,
+            device=stage.device,
+            start=stage.start,
+            end=stage.end,
+            shard=assignment.shard,
+            state="loading",
+        )
+        self.timings = StageTimings()
+        self._changed = changed
+        self._failed_steps = Counter[NackCode]()
+        self._measured_at = -math.inf
+
+    def set(self, **changes: object) -> None:
+        """Change fields of the report."""
+        report = msgspec.structs.replace(self.report, **changes)
+        if report != self.report:
+            self.report = report
+            self._changed()
+
+    def bind(self, pipeline: str, *, untested: bool) -> None:
+        """Report for another pipeline, of which earlier metrics say nothing."""
+        self.set(
+            pipeline=pipeline,
+            untested=untested,
+            warning="",
+            kv_pressure=0,
+            queued=False,
+            stalled=False,
+            kv=None,
+            tested_token_s=0.0,
+            **msgspec.structs.asdict(HeadMetrics()),
+        )
+
+    def reset_speeds(self) -> None:
+        """Measure anew, because the stage runs other layers or on another executor."""
+        self.timings = StageTimings()
+        self.set(decode_s=0.0, prefill_s=0.0)
+
+    def load_progress(self, step: LoadStep, done: float, reason: str) -> None:
+        """`done` is the share of the whole load."""
+        report = self.report
+        # Events and errors quote the reason, so it goes on naming the cause of a restart.
+        reason = report.reason if report.state == "restarting" else reason
+        is_new = (step, reason) != (report.load_step, report.reason)
+        # A record travels to every node, so small advances are not worth a new version.
+        if is_new or done - report.progress >= 0.05 or done >= 1.0:
+            self.set(load_step=step, progress=min(max(done, 0.0), 1.0), reason=reason)
+
+    def step_failed(self, code: NackCode) -> None:
+        self._failed_steps[code] += 1
+
+    def publish(self, head: HeadReport, *, retires: bool) -> None:
+        """Report the stage's measurements, and those of the `head` that it has if it is the first.
+        `retires` is only for a first stage. Call it about once a second."""
+        self.set(
+            slow=round(self.timings.slow, 1),
+            out_of_memory=self._failed_steps["out-of-memory"],
+            not_finite=self._failed_steps["not-finite"],
+            kv_pressure=head.kv.pressure if head.kv else 0,
+            queued=head.queued,
+            stalled=head.stalled,
+            requests=head.running + head.waiting if retires else None,
+        )
+        now = trio.current_time()
+        if now < self._measured_at + MEASURED_EVERY_S:
+            return
+        self._measured_at = now
+        measured = {
+            "decode_s": self.timings.decode_s,
+            "prefill_s": self.timings.prefill_s,
+            **msgspec.structs.asdict(head.metrics),
+        }
+        # A metric not measured (again) yet keeps its last reported value.
+        self.set(kv=head.kv, **{name: value for name, value in measured.items() if value})
+
+    def publish_test(self, *, passed: bool, warning: str) -> None:
+        """Report the result of the pipeline's test; see `StageReport`."""
+        self.set(untested=not passed, warning=warning[:MAX_REASON])

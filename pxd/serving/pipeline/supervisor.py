@@ -1,0 +1,420 @@
+"""Keeps the executor process of one stage loaded: fetches the files, loads them, resizes the KV
+cache, runs health checks, and restarts the process when it dies or fails one."""
+
+import contextlib
+import logging
+import math
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+import trio
+
+from pxd.cluster.pipeline_status import pipeline_status
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.records import FETCH_SHARE, Device, LoadStep
+from pxd.executors.executor_per_model import Selection
+from pxd.executors.health_check import agrees
+from pxd.executors.protocol import (
+    CacheSize,
+    ExecutorDied,
+    ExecutorError,
+    GpuUnusable,
+    LoadSpec,
+    ModelRefused,
+    StageInfo,
+)
+from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
+from pxd.executors.worker_messages import Checked
+from pxd.executors.worker_process import WorkerExecutor
+from pxd.models.errors import ModelError
+from pxd.planning.working_memory import working_bytes_on
+from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
+from pxd.serving.pipeline.stage_context import Assignment, StageContext
+from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
+from pxd.wire import (
+    MAX_REASON,
+    NackCode,
+    Step,
+    Tensor,
+)
+
+log = logging.getLogger("pxd.serving.stage")
+
+RETRY_FAILED_S = 30.0
+BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
+STABLE_AFTER_S = 60.0
+FAILED_CHECK = "its executor failed a health check: "
+CHECK_EVERY_S, CHECK_AFTER_FAILURE_S = 60.0, 1.0
+"""The time between two health checks of a stage that is in use, and of one whose steps fail."""
+SHRINK_POLL_S = 0.1
+
+
+class Workload(Protocol):
+    """What uses a supervisor's executor."""
+
+    def start(self, nursery: trio.Nursery, executor: WorkerExecutor, /) -> None:
+        """The layers are loaded: report the state, and start what runs until the executor ends."""
+
+    async def abort_steps(self, code: NackCode, reason: str, /, *, corrupt: bool = False) -> None:
+        """The executor has ended, and its steps are lost. If `corrupt`, earlier results may have
+        been wrong."""
+
+
+class Supervisor:
+    """Nothing that happens in the executor process ends `run`. The process restarts after a pause
+    that grows."""
+
+    def __init__(self, host: StageContext, assignment: Assignment, reporter: StageReporter) -> None:
+        self._host, self._reporter = host, reporter
+        self.assignment = assignment
+        self.executor: WorkerExecutor | None = None
+        """None unless the layers are loaded."""
+        self.within_budget = trio.Event()
+        """Set unless the KV cache may still hold more than `kv_bytes`."""
+        self.within_budget.set()
+        self.fault = ""
+        """What the executor's health check has found."""
+        self.replied_at = 0.0
+        """When the executor last finished a command, and so began the next."""
+        self.used_at = -math.inf
+        """When it last got a step with tokens."""
+        self._selection: Selection | None = None  # None until the files are here
+        self._has_loaded = False
+        self._serving = trio.CancelScope()
+        self._must_reload = ""  # why, for people
+        self._budget_changed = trio.Event()
+        self._memory_changed = False
+        self._checked_at = self._check_after = math.inf
+        self._hangs = 0
+
+    def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
+        """Serve this pipeline from now on, with the layers already loaded."""
+        self.assignment = msgspec.structs.replace(self.assignment, model=model, pipeline=pipeline)
+        if (skipped := self.assignment.skipped) != self._reporter.report.skipped:
+            self._reporter.reset_speeds()
+            self._reporter.set(skipped=skipped)
+            if self.executor is not None:
+                with contextlib.suppress(ExecutorDied):
+                    self.executor.skip_to(self.assignment.stage.start + skipped)
+        # A spare may get no other step for a long time.
+        self._end_session()
+
+    def resize(self, stage: StagePlan) -> None:
+        """Follow the `kv_bytes` of a new plan, with the layers already loaded."""
+        before = self.assignment.stage
+        if stage.kv_bytes < before.kv_bytes and self.executor and self.within_budget.is_set():
+            self.within_budget = trio.Event()
+        if stage != before:
+            self.assignment = msgspec.structs.replace(self.assignment, stage=stage)
+            self._budget_changed.set()
+
+    def reload(self, why: str) -> None:
+        """Load the layers into a new process, though nothing has failed here."""
+        self._must_reload = why
+        self._serving.cancel()
+
+    def step_begins(self, *, has_tokens: bool) -> None:
+        """Call it before the step: after a long pause, a check should precede the first token."""
+        self._memory_changed = True
+        if has_tokens:
+            self.used_at = trio.current_time()
+            self._check_after = min(self._check_after, CHECK_EVERY_S)
+            self.check_if_due()
+
+    def step_failed(self, code: NackCode) -> None:
+        self._reporter.step_failed(code)
+        if code in ("executor-failed", "not-finite"):
+            # The request may be the cause. Only a failed check restarts the executor.
+            self._check_after = CHECK_AFTER_FAILURE_S
+
+    def check_if_due(self) -> None:
+        """Start a health check if one is due. Call it about once a second."""
+        if self.executor and trio.current_time() >= self._checked_at + self._check_after:
+            self._checked_at = self._check_after = math.inf
+            with contextlib.suppress(ExecutorDied):
+                self.executor.check(self._checked)
+
+    def _checked(self, result: Checked) -> None:
+        self._checked_at = self.replied_at = trio.current_time()
+        if result.damaged_blocks:
+            reason = f"{result.damaged_blocks} damaged block(s) of its KV file were dropped"
+            self._host.cluster.faults.add(self.assignment.model.name, "kv-file", reason)
+        if result.fault:
+            self.fault = result.fault
+            self._serving.cancel()
+
+    async def run(self, workload: Workload) -> None:
+        """Load, serve and restart, until cancelled."""
+        deaths = 0
+        while True:
+            began, self._selection, self._has_loaded = trio.current_time(), None, False
+            try:
+                await self._load_and_serve(workload)
+                continue
+            except ExecutorDied as error:
+                deaths = 1 if trio.current_time() - began > STABLE_AFTER_S else deaths + 1
+                died, reason = True, str(error)
+                pause = BACKOFF_S[min(deaths, len(BACKOFF_S)) - 1]
+            except (ExecutorError, ModelError) as error:
+                died, reason, pause = False, str(error), RETRY_FAILED_S
+                if isinstance(error, ModelRefused) and not self._has_fallback:
+                    self._host.backoff.refused(self.assignment.model, trio.current_time(), reason)
+                if isinstance(error, GpuUnusable):
+                    self._report_lost_gpu(reason)
+                if isinstance(error, ModelError):
+                    self._selection = None  # No other executor would do better.
+            except Exception as error:
+                log.exception("stage %s failed", self.assignment)
+                died, reason, pause = False, f"{type(error).__name__}: {error}", RETRY_FAILED_S
+            what = f"its executor died: {reason}" if died and not self.fault else reason
+            self._count_failure(what, died=died)
+            if self._has_fallback and not self._has_loaded:
+                self.fault, deaths = "", 0
+                self._reporter.set(progress=0.0)
+                continue
+            log.error("stage %s: %s; it starts again in %g s", self.assignment, what, pause)
+            self._reporter.set(
+                state="restarting" if died else "failed",
+                progress=0.0,
+                load_step=None,
+                restarts=self._reporter.report.restarts + died,
+                hangs=self._hangs,
+                reason=what[:MAX_REASON],
+            )
+            corrupt, self.fault = bool(self.fault), ""
+            await workload.abort_steps("executor-died", what, corrupt=corrupt)
+            await trio.sleep(pause)
+            if not died:
+                self._reporter.set(state="loading", progress=0.0, reason="")
+
+    def _report_lost_gpu(self, why: str) -> None:
+        """Say so for the node, as a stage's report ends when plans leave the node out. An empty
+        reason takes that back."""
+        cluster, index = self._host.cluster, self.assignment.stage.device
+        problem = why and (
+            f"the GPU {cluster.record.devices[index].name} is gone or unusable: {why}; "
+            f"check its driver, or restart the machine. {ACCEPT}"
+        )
+        if problem:
+            log.error("%s", problem)
+        cluster.report_problem(f"{LOST_GPU} {index}", problem)
+
+    @property
+    def _has_fallback(self) -> bool:
+        """Whether another executor takes over if this one fails. Then the node is not at fault."""
+        return self._selection is not None and self._selection.has_fallback
+
+    def _count_failure(self, what: str, *, died: bool) -> None:
+        name, now, backoff = self.assignment.model.name, trio.current_time(), self._host.backoff
+        if self._selection is not None:
+            self._host.selector.failed(name, self._selection, what, loaded=self._has_loaded)
+        if self.fault:
+            self._host.cluster.faults.add(name, "health-check", what)
+        if self._has_fallback:
+            return
+        if self.fault:
+            backoff.failed_check(name, now, what)
+        else:
+            backoff.failed(name, now, what, FAILURES if died else FAILED_LOADS)
+
+    @property
+    def _files(self) -> tuple[str, str, int, int]:
+        """All variants of a model have the same files."""
+        model, stage = self.assignment.model, self.assignment.stage
+        return model.name, model.spec.fingerprint, stage.start, stage.end
+
+    async def _load_and_serve(self, workload: Workload) -> None:
+        fetched = await self._fetch()
+        selection = self._select_executor()
+        try:
+            opened = self._host.open_executor(
+                fetched, self.assignment.stage.device, selection.executor
+            )
+            async with opened as executor:
+                try:
+                    info = await self._load(executor, selection, fetched)
+                    await self._serve(executor, selection, info, workload)
+                finally:
+                    self.executor = None
+                    self._hangs += executor.hung
+        finally:
+            self.within_budget.set()
+        self._reporter.set(state="loading", progress=0.0, kv_tokens=0)
+        await workload.abort_steps("not-ready", f"it loads again, {self._must_reload}")
+
+    async def _fetch(self) -> Path:
+        """Return a directory with the stage's files, which match their digests."""
+
+        def progress(step: LoadStep, done: float, doing: str = "") -> None:
+            self._progress(step, done * FETCH_SHARE, doing)
+
+        models = self._host.models
+        hub = not self._host.cluster.is_on_demand(self.assignment.model.name)
+        await models.directory(*self._files, partial(progress, "fetch"), hub=hub)
+        return await models.verified(*self._files, partial(progress, "verify"), hub=hub)
+
+    def _progress(self, step: LoadStep, done: float, doing: str = "") -> None:
+        reason = f"again, {self._must_reload}" if self._must_reload else doing
+        self._reporter.load_progress(step, done, reason)
+
+    def _select_executor(self) -> Selection:
+        host, index = self._host, self.assignment.stage.device
+        devices = host.cluster.record.devices
+        device = devices[index] if index < len(devices) else Device()
+        selection = host.selector.select(self.assignment.model, self.assignment.stage, device)
+        if selection.executor != self._reporter.report.executor:
+            self._reporter.reset_speeds()
+        self._selection = selection
+        self._reporter.set(executor=selection.executor, fast_paths=selection.passed_over)
+        return selection
+
+    def _memory(self) -> tuple[int, int]:
+        """`LoadSpec.working_bytes` and `memory_limit`; 0 unless the plan was made for a device."""
+        record = self._host.cluster.record
+        basis, index = self.assignment.model.basis, self.assignment.stage.device
+        if basis is None or index >= len(record.devices):
+            return 0, 0
+        device = record.devices[index]
+        usable = device.offer - record.reserved_on(index) - device.overhead
+        return working_bytes_on(basis.inputs.model, device.kind), max(0, usable)
+
+    async def _load(
+        self, executor: WorkerExecutor, selection: Selection, fetched: Path
+    ) -> StageInfo:
+        settings, (working_bytes, memory_limit) = self._host.settings, self._memory()
+        model, stage = self.assignment.model, self.assignment.stage
+        spec = LoadSpec(
+            path=str(fetched),
+            start=stage.start,
+            end=stage.end,
+            fingerprint=model.spec.fingerprint,
+            variant=model.variant,
+            kv_bytes=stage.kv_bytes,
+            host_layers=stage.host_layers,
+            working_bytes=working_bytes,
+            memory_limit=memory_limit,
+            offload_bytes=0 if self.assignment.is_draft else settings.kv_offload_bytes,
+            offload_directory=str(settings.files.kv_offload),
+            shard=self.assignment.shard,
+            collective=stage.collective,
+        )
+        info = await executor.load(
+            spec, lambda done: self._progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
+        )
+        # Raises if people replaced the files meanwhile, in which case some layers may be new.
+        directory = await self._host.models.directory(
+            *self._files, lambda _, __="": None, hub=False
+        )
+        if directory != fetched:
+            raise ModelError(f"the files of {model.name} were replaced while they were loaded")
+        expected = self._host.baselines.get((self.assignment.loaded, selection.executor))
+        if not agrees(info.baseline, expected):
+            self.fault = "a known computation gives another result than before its restart"
+            raise ExecutorDied(FAILED_CHECK + self.fault)
+        self.executor, self._must_reload = executor, ""
+        self._has_loaded = True
+        self._checked_at, self._check_after = trio.current_time(), math.inf
+        if skipped := self.assignment.skipped:
+            executor.skip_to(stage.start + skipped)
+        log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
+        self._report_lost_gpu("")
+        self._host.selector.loaded(model.name, selection)
+        self._reporter.set(
+            load_step=None,
+            progress=1.0,
+            kv_tokens=info.kv_tokens,
+            kv_bytes=spec.kv_bytes,
+            prefix_cache=info.prefix_cache,
+            offload_slots=info.offload_slots,
+            can_rollback=info.can_rollback,
+            shares_blocks=info.shares_blocks,
+            state_blocks=info.state_blocks,
+            max_requests=info.max_requests,
+            step_tokens=info.step_tokens,
+            step_samples=info.step_samples,
+            takes_images=info.takes_images,
+            fast_paths=(*selection.passed_over, *info.fast_paths),
+            kv_held=0,
+            kv_kept=0,
+        )
+        return info
+
+    async def _serve(
+        self, executor: WorkerExecutor, selection: Selection, info: StageInfo, workload: Workload
+    ) -> None:
+        """Serve until the executor dies, which raises `ExecutorDied`. Returns after `reload`."""
+        async with trio.open_nursery() as nursery:
+            self._serving = nursery.cancel_scope
+            workload.start(nursery, executor)
+            nursery.start_soon(self._watch_memory, executor)
+            size = CacheSize(info.kv_tokens, info.max_requests, clipped=info.clipped)
+            nursery.start_soon(self._follow_budget, executor, self._reporter.report.kv_bytes, size)
+            death = await executor.wait_died()
+            nursery.cancel_scope.cancel()
+        if self.fault:
+            self._host.baselines[self.assignment.loaded, selection.executor] = info.baseline
+            raise ExecutorDied(FAILED_CHECK + self.fault)
+        if not self._must_reload:
+            raise ExecutorDied(death)
+
+    async def _follow_budget(
+        self, executor: WorkerExecutor, kv_bytes: int, size: CacheSize
+    ) -> None:
+        """Resize the KV cache when the plan changes, and when memory that it lacked is free."""
+        while True:
+            if kv_bytes == self.assignment.stage.kv_bytes:
+                pause = MEASURED_EVERY_S if size.clipped else math.inf
+                if not size.shrinking:
+                    self.within_budget.set()
+                self._budget_changed = trio.Event()
+                with trio.move_on_after(SHRINK_POLL_S if size.shrinking else pause):
+                    await self._budget_changed.wait()
+            pipeline, members = self.assignment.pipeline, self._host.cluster.members
+            if size.shrinking and not pipeline_status(pipeline, members, tested=False).ready:
+                # The session is over, so no step will say that the memory is no longer used.
+                self._end_session()
+            kv_bytes = self.assignment.stage.kv_bytes
+            try:
+                size = await executor.resize(kv_bytes)
+            except ExecutorDied:
+                return  # `_serve` notices it too.
+            except ExecutorError as error:
+                log.warning("stage %s loads again: %s", self.assignment, error)
+                self.reload("with a smaller KV cache")
+                return
+            self.replied_at = trio.current_time()
+            self._memory_changed = True
+            self._reporter.set(
+                kv_tokens=size.kv_tokens, kv_bytes=kv_bytes, max_requests=size.max_requests
+            )
+
+    async def _watch_memory(self, executor: WorkerExecutor) -> None:
+        """Report the executor's KV memory whenever steps may have changed it."""
+        while True:
+            await trio.sleep(MEASURED_EVERY_S)
+            # The daemons of a group's other ranks do not see the steps that release blocks.
+            may_be_stale = not self.assignment.leads and self._reporter.report.kv_held
+            if not (self._memory_changed or may_be_stale):
+                continue
+            self._memory_changed = False
+            try:
+                memory = await executor.memory()
+            except ExecutorDied:
+                return  # `_serve` notices it too.
+            except ExecutorError as error:
+                log.warning("stage %s does not report its memory: %s", self.assignment, error)
+            else:
+                self._reporter.set(kv_held=memory.held, kv_kept=memory.kept)
+
+    def _end_session(self) -> None:
+        """Make the executor free what the requests of its session have left behind."""
+        if self.executor is not None:
+            tensor = Tensor("i32", (0,))
+            step = Step(
+                pipeline=self.assignment.pipeline.id, session=0, step=0, rows=(), tensor=tensor
+            )
+            self._memory_changed = True
+            with contextlib.suppress(ExecutorDied):
+                self.executor.submit(step, b"", lambda _: None)
