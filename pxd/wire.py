@@ -177,6 +177,8 @@ class LinkPeer(msgspec.Struct, frozen=True):
     """Whether this end dialled it, and so is the client in TLS."""
     here: LinkEnd = LinkEnd()
     there: LinkEnd = LinkEnd()
+    name: str = ""
+    """What errors call it."""
 
 
 class LinkSpec(msgspec.Struct, frozen=True):

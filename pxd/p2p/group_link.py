@@ -45,12 +45,19 @@ def new_link_id() -> bytes:
 
 
 async def open_link(
-    network: Network, link_id: bytes, nodes: Sequence[str], rank: int, *, ring: bool = False
+    network: Network,
+    link_id: bytes,
+    nodes: Sequence[str],
+    rank: int,
+    *,
+    ring: bool = False,
+    names: Sequence[str] = (),
 ) -> OpenLink:
     """Connect `rank` with all other ranks, and for a `ring` once more with its two neighbours.
-    `nodes` has the node of each rank. Raises `NetworkError`."""
+    `nodes` has the node of each rank, and `names` what errors call it. Raises `NetworkError`."""
     key, certificate = _new_certificate()
     size = len(nodes)
+    names = names or [f"rank {number}" for number in range(size)]
     # The rank at the other end of each socket, and what both ends call it.
     wanted: list[tuple[int, object]] = [(n, sorted((rank, n))) for n in range(size) if n != rank]
     if ring:
@@ -73,7 +80,7 @@ async def open_link(
                 for index, (other, name) in enumerate(wanted):
                     nursery.start_soon(connect, index, other, name)
         if missing := [other for index, (other, _) in enumerate(wanted) if index not in found]:
-            late = CallTimeout(f"no link to rank {missing[0]} within {LINK_TIMEOUT_S:g} s")
+            late = CallTimeout(f"no link to {names[missing[0]]} within {LINK_TIMEOUT_S:g} s")
             raise errors[0] if errors else late
     except BaseException:
         for each in found.values():
@@ -87,6 +94,7 @@ async def open_link(
             end.dialled,
             end.here,
             end.there,
+            names[other],
         )
         for (other, _), end in zip(wanted, ends, strict=True)
     )

@@ -94,7 +94,7 @@ class GroupMembership:
             while not self._frames.wait(IDLE_POLL_S):
                 if (sender := link.wait((), 0)) is not None:
                     link.receive(sender, 0)  # which says why, if it is gone
-                    raise GroupBroken(f"rank {sender} is out of step")
+                    raise GroupBroken(f"{link.names[sender]} is out of step")
         return False
 
     def _follow(self, link: SocketCollective) -> bool:

@@ -74,6 +74,8 @@ class SocketCollective:
         """Take over `sockets`, as in an `OpenLink`. Call `handshake` next."""
         self.ring = sockets[len(spec.peers) :]
         self.rank, self.size = spec.rank, len(spec.peers) + 1
+        self.names = {peer.rank: peer.name for peer in spec.peers}
+        """What errors call the other ranks."""
         self.timeout = timeout
         """Seconds for which a rank may be silent while this one waits for it."""
         self.spin_s = SPIN_S
@@ -114,7 +116,7 @@ class SocketCollective:
                 except ssl.SSLWantWriteError:
                     events[peer] = select.POLLOUT
                 except OSError as error:
-                    raise self._break(f"no TLS with rank {peer.rank}: {error}") from error
+                    raise self._break(f"no TLS with {self.names[peer.rank]}: {error}") from error
             wanted = ((peer.socket.fileno(), event) for peer, event in events.items())
             if events and not _poll(wanted, deadline - time.monotonic(), 0.0):
                 raise self._silent(next(iter(events)))
@@ -160,7 +162,9 @@ class SocketCollective:
         if (kind, number) != (_MESSAGE, self._number):
             raise self._unexpected(peer, header, (_MESSAGE, self._number, 0))
         if size > limit:
-            raise self._break(f"rank {rank} sent a message of {size} bytes; {limit} are allowed")
+            raise self._break(
+                f"{self.names[rank]} sent a message of {size} bytes; {limit} are allowed"
+            )
         return self._read(peer, size)
 
     def wait(self, descriptors: Iterable[int] = (), seconds: float = math.inf) -> int | None:
@@ -261,13 +265,13 @@ class SocketCollective:
     def _unexpected(self, peer: _Peer, begun: memoryview, header: Sequence[int]) -> GroupBroken:
         """`begun` is what has arrived of a frame that should have had `header`."""
         sent, due = _describe(*_HEADER.unpack_from(begun)), _describe(*header)
-        return self._break(f"rank {peer.rank} is out of step: it sent {sent}, not {due}")
+        return self._break(f"{self.names[peer.rank]} is out of step: it sent {sent}, not {due}")
 
     def _gone(self, peer: _Peer) -> GroupBroken:
-        return self._break(f"lost the link to rank {peer.rank}")
+        return self._break(f"lost the link to {self.names[peer.rank]}")
 
     def _silent(self, peer: _Peer) -> GroupBroken:
-        return self._break(f"rank {peer.rank} was silent for {self.timeout:.3g} s")
+        return self._break(f"{self.names[peer.rank]} was silent for {self.timeout:.3g} s")
 
     def _break(self, reason: str) -> GroupBroken:
         self.abort(reason)

@@ -7,7 +7,6 @@ that dies or hangs counts against its node; the others keep their weights.
 """
 
 import logging
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
@@ -177,15 +176,10 @@ class _Rank(Stage, ABC):
             return
         if event.own_failure is not None:
             self.supervisor.step_failed(event.own_failure)
-        self._break(self._with_names(event.reason), has_failed=event.own_failure is not None)
+        self._break(event.reason, has_failed=event.own_failure is not None)
 
     def _name_of(self, rank: int) -> str:
         return self._host.cluster.name_of(self.group.ranks[rank].node)
-
-    def _with_names(self, reason: str) -> str:
-        """Executors know each other only by rank."""
-        ranks = f"[0-{len(self.group.other_ranks)}]"
-        return re.sub(rf"rank ({ranks})\b", lambda at: self._name_of(int(at[1])), reason)
 
     async def _run_link(self, executor: WorkerExecutor, link_id: bytes) -> str:
         """Open a link and keep it until the group breaks. Returns why it did."""
@@ -200,7 +194,7 @@ class _Rank(Stage, ABC):
                         nursery.start_soon(self._watch_sockets, link)
                         await self._join(executor, link)
                     except (NetworkError, ExecutorError, ExecutorDied) as error:
-                        self._break(self._with_names(str(error)))
+                        self._break(str(error))
             finally:
                 if self._link is not None:  # The stage no longer serves.
                     has_failed = executor.has_ended or bool(self.supervisor.fault)
@@ -215,7 +209,10 @@ class _Rank(Stage, ABC):
             [rank.node for rank in self.group.ranks],
             self.assignment.stage.collective == "ring",
         )
-        return await open_link(self._host.network, link_id, nodes, self._rank, ring=ring)
+        names = [self._host.cluster.name_of(node) for node in nodes]
+        return await open_link(
+            self._host.network, link_id, nodes, self._rank, ring=ring, names=names
+        )
 
     async def _join(self, executor: WorkerExecutor, link: OpenLink) -> None:
         self._check_path(link.spec)
@@ -234,12 +231,11 @@ class _Rank(Stage, ABC):
         """Raises `NetworkError`. The path may have changed since the plan was made, as when a cable
         is pulled; and only this node knows which links its owner trusts."""
         for peer in (*link.peers, *link.ring):
-            name = self._name_of(peer.rank)
             if peer.here.wireless or peer.there.wireless:
-                raise NetworkError(f"the link to {name} is Wi-Fi; connect them with a cable")
+                raise NetworkError(f"the link to {peer.name} is Wi-Fi; connect them with a cable")
             if self._is_native and not peer.here.host:
                 raise NetworkError(
-                    f"{self.assignment.stage.collective} needs a trusted link to {name}"
+                    f"{self.assignment.stage.collective} needs a trusted link to {peer.name}"
                 )
 
     async def _leave(self, executor: WorkerExecutor) -> None:
@@ -266,7 +262,7 @@ class _Rank(Stage, ABC):
             await trio.sleep(WATCH_EVERY_S)
             for peer, each in zip((*link.spec.peers, *link.spec.ring), link.sockets, strict=True):
                 if is_cut(each):
-                    self._break(f"lost the link to {self._name_of(peer.rank)}")
+                    self._break(f"lost the link to {peer.name}")
 
     async def _watch_members(self) -> None:
         cluster, suspected = self._host.cluster, 0
