@@ -176,7 +176,7 @@ def _stages(node: NodeView, model: ModelView, names: set[str]) -> Iterator[Repor
                 draft=stage.model != model.name,
                 state=stage.state,
                 reason=redact(stage.reason, names),
-                prefix_cache=stage.prefix_cache,
+                prefix_cache=stage.capabilities.prefix_cache,
                 restarts=stage.restarts,
                 fast_paths=[FastPath(p.name, redact(p.reason, names)) for p in stage.fast_paths],
             )

@@ -9,8 +9,7 @@ from pxd.cluster.causes import MAX_NAMED, StageCondition, StageStatus
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
-from pxd.engine.scheduler_config import MAX_STEP_TOKENS
-from pxd.wire import MAX_SAMPLES
+from pxd.engine.capabilities import Capabilities, lowest_limit
 
 _LOST = ("dead", "left", "drained")
 _STATES = get_args(StageCondition)
@@ -20,32 +19,15 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """`states` has the worst state of each stage's ranks, and `unready` the details. `lost` means
     that a node is gone or drained by force, so that only another plan helps.
 
-    Once `ready`, `kv_tokens` is the capacity of the smallest stage or rank, and `offload_slots` the
-    smallest offloading capacity in blocks. `prefix_cache` says whether all stages can reuse the KV
-    blocks of earlier requests, and `can_rollback` whether all can roll back.
-    `decode_s` is the time of all stages together for one
-    token, 0 if not known. `warning` is what looks wrong with the model, though it serves."""
+    `decode_s` is the time of all stages together for one token, 0 if not known. `warning` is what
+    looks wrong with the model, though it serves."""
 
     ready: bool
     lost: bool
     states: tuple[StageCondition, ...]
     unready: tuple[StageStatus, ...]
-    kv_tokens: int
-    prefix_cache: bool
-    offload_slots: int
-    can_rollback: bool
-    shares_blocks: bool
-    """Whether several requests can share a KV block on all stages."""
-    state_blocks: int
-    """How many blocks a checkpoint of a request's state takes."""
-    max_requests: int
-    """How many requests may run at once, by the stages' memory and the nodes' `--max-requests`; 0
-    if only blocks limit that."""
-    step_tokens: int
-    """The max tokens of a step that the working memory of all stages allows."""
-    step_samples: int
-    takes_images: bool
-    """Whether all stages can run requests with images."""
+    capabilities: Capabilities
+    """Of all stages and ranks together, within the nodes' `--max-requests`. Empty unless ready."""
     decode_s: float
     warning: str
 
@@ -128,27 +110,23 @@ def pipeline_status(
     firsts = [ranks[0] for *_, ranks in stages if ranks]
     decode_s = [report.decode_s for report in firsts]
     ready = len(firsts) == len(stages)
-    nodes = (members[node].record for node in pipeline.nodes if node in members)
-    request_limits = [each.max_requests for each in reports] + [n.max_requests for n in nodes]
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return PipelineStatus(
         ready=ready,
         lost=any(state in _LOST for state in states),
         states=states,
         unready=tuple(each for _, unready, _ in stages for each in unready)[:MAX_NAMED],
-        kv_tokens=min(report.kv_tokens for report in reports) if ready else 0,
-        prefix_cache=ready and all(report.prefix_cache for report in reports),
-        offload_slots=min(report.offload_slots for report in reports) if ready else 0,
-        can_rollback=ready and all(report.can_rollback for report in reports),
-        shares_blocks=ready and all(report.shares_blocks for report in reports),
-        state_blocks=max((report.state_blocks for report in reports), default=0),
-        max_requests=min(filter(None, request_limits), default=0),
-        step_tokens=min([MAX_STEP_TOKENS, *filter(None, (each.step_tokens for each in reports))]),
-        step_samples=min([MAX_SAMPLES, *filter(None, (each.step_samples for each in reports))]),
-        takes_images=ready and all(report.takes_images for report in reports),
+        capabilities=_combine(reports, pipeline, members) if ready else Capabilities(),
         decode_s=sum(decode_s) if ready and all(decode_s) else 0.0,
         warning="; ".join(warnings) if ready else "",
     )
+
+
+def _combine(reports: list[StageReport], pipeline: PipelinePlan, members: Members) -> Capabilities:
+    stages = Capabilities.combine([report.capabilities for report in reports])
+    limits = (members[node].record.max_requests for node in pipeline.nodes)
+    max_requests = lowest_limit((stages.max_requests, *limits))
+    return msgspec.structs.replace(stages, max_requests=max_requests)
 
 
 def resumes(model: ModelPlan, before: ModelPlan | None, members: Members) -> bool:

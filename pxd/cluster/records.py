@@ -7,6 +7,7 @@ from typing import Annotated, Literal, TypedDict
 import msgspec
 
 from pxd.cluster.plans import Epoch
+from pxd.engine.capabilities import Capabilities
 from pxd.planning.links import GroupPath
 from pxd.units import MAX_LAYERS
 from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
@@ -140,10 +141,10 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """What it does while it loads."""
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     """The share of the weights that is loaded."""
-    kv_tokens: Count = 0
-    """The token positions that the KV cache can hold once the stage is ready."""
+    capabilities: Capabilities = Capabilities()
+    """Known once it has loaded."""
     kv_bytes: Count = 0
-    """The planned size that `kv_tokens` results from. It lags behind a new plan."""
+    """The planned size that its `kv_tokens` result from. It lags behind a new plan."""
     restarts: Count = 0
     """How often its executor died."""
     hangs: Count = 0
@@ -156,24 +157,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Steps that failed because the result was NaN or infinite."""
     reason: Reason = ""
     """Why the stage is in this state, for people."""
-    prefix_cache: bool = False
-    """Whether requests can reuse the KV blocks of earlier ones."""
-    offload_slots: Count = 0
-    """How many KV blocks KV offloading can hold."""
-    can_rollback: bool = False
-    """Whether positions can be removed from the end of the KV cache."""
-    shares_blocks: bool = False
-    """Whether several requests can share a KV block."""
-    state_blocks: Count = 0
-    """How many KV blocks a checkpoint of state fills; see `pxd.wire.StateCheckpoint`."""
-    max_requests: Count = 0
-    """How many requests may run at once; 0 if only KV blocks limit that."""
-    step_tokens: Count = 0
-    """The max tokens of a step that its working memory allows; 0 for no limit."""
-    step_samples: Count = 0
-    """The same for the tokens that a step samples or scores."""
-    takes_images: bool = False
-    """Whether it can run requests with images."""
     fast_paths: Annotated[tuple[FastPath, ...], msgspec.Meta(max_length=32)] = ()
     """Those that apply to its device and model."""
     requests: Count | None = None

@@ -39,9 +39,9 @@ class KVCacheManager:
     block is free."""
 
     def __init__(self, config: SchedulerConfig) -> None:
-        self._config = config
-        self.pool = BlockPool(config.kv_tokens // BLOCK_TOKENS)
-        slots = config.offload_slots if config.prefix_cache else 0
+        self._config, self._capabilities = config, config.capabilities
+        self.pool = BlockPool(config.capabilities.kv_tokens // BLOCK_TOKENS)
+        slots = config.capabilities.offload_slots if config.capabilities.prefix_cache else 0
         self.offload = OffloadManager(self.pool, slots=slots, stages=config.stages)
         # Sequences that wait for their turn to load offloaded blocks, and those that are loading.
         self._to_load: dict[int, Sequence] = {}
@@ -87,7 +87,11 @@ class KVCacheManager:
         Returns False, and allocates nothing, unless `watermark` blocks would stay free.
         """
         hashes, matched = self._prefix_hashes(sequence), self.longest_prefix(sequence)
-        pool, shares, size = self.pool, self._config.shares_blocks, self._config.state_blocks
+        pool, shares, size = (
+            self.pool,
+            self._capabilities.shares_blocks,
+            self._capabilities.state_blocks,
+        )
         restore_at, checkpoint = self._find_checkpoint(sequence, len(matched)) if size else (0, [])
         hits = matched[:restore_at] if size else matched
         for_load = size if restore_at and not checkpoint else 0
@@ -121,7 +125,7 @@ class KVCacheManager:
     def _find_checkpoint(self, sequence: Sequence, matched: int) -> tuple[int, list[int]]:
         """The position of the last checkpoint whose KV is cached or offloaded, 0 if there is none;
         and its blocks, unless it has to be loaded."""
-        hashes, size = self._prefix_hashes(sequence), self._config.state_blocks
+        hashes, size = self._prefix_hashes(sequence), self._capabilities.state_blocks
         if blocks_for(sequence.num_known) + size > self.pool.capacity:
             return 0, []  # It could never hold a checkpoint as well.
         for position in range(matched + len(self.offload.find(hashes[matched:])), 0, -1):
@@ -133,14 +137,14 @@ class KVCacheManager:
 
     def _checkpoint_in(self, pool: BlockPool, prefix: BlockHash) -> list[int]:
         """The blocks or slots of the checkpoint after `prefix`; empty unless all are there."""
-        size = self._config.state_blocks
+        size = self._capabilities.state_blocks
         if not pool.find(checkpoint_hashes(prefix, size, count=1)):
             return []
         found = pool.find(checkpoint_hashes(prefix, size))
         return found if len(found) == size else []
 
     def _plan_checkpoints(self, sequence: Sequence) -> None:
-        hashes, size = self._prefix_hashes(sequence), self._config.state_blocks
+        hashes, size = self._prefix_hashes(sequence), self._capabilities.state_blocks
         tokens, ends, start = sequence.tokens, sequence.request.message_ends, sequence.restore_at
         if hashes and not isinstance(sequence.request.task, Embed):
             positions = save_positions(
@@ -199,7 +203,7 @@ class KVCacheManager:
     def add_checkpoints(self, sequence: Sequence, step: PlannedStep) -> None:
         """Restore and save state as the sequence's row, just added to `step`, needs it. A save is
         left out if there is no room."""
-        number, size = sequence.number, self._config.state_blocks
+        number, size = sequence.number, self._capabilities.state_blocks
         if sequence.restore_at:
             position, sequence.restore_at = sequence.restore_at * BLOCK_TOKENS, 0
             step.restores.append(StateCheckpoint(number, position, tuple(sequence.restore_from)))
@@ -219,7 +223,7 @@ class KVCacheManager:
         """Record that all stages hold the KV of so many tokens, and cache the full blocks."""
         sequence.num_computed = num_computed
         first, full = sequence.num_committed_blocks, num_computed // BLOCK_TOKENS
-        if self._config.prefix_cache and full > first:
+        if self._capabilities.prefix_cache and full > first:
             hashes = sequence.hashes.of(sequence.tokens, full)
             for index in range(first, full):
                 self._register(sequence.blocks[index], hashes[index])
@@ -237,7 +241,7 @@ class KVCacheManager:
             self.pool.drop(blocks)
 
     def _register(self, block: int, block_hash: BlockHash) -> None:
-        if self._config.state_blocks:
+        if self._capabilities.state_blocks:
             # Cached blocks after a checkpoint are computed again. The older copy would be evicted
             # early, and all blocks after it could then not be found.
             self.pool.evict(block_hash)
@@ -275,7 +279,7 @@ class KVCacheManager:
     def _padding(self, running: Collection[Sequence]) -> int:
         """How many blocks to keep blank. Stages that cannot share blocks pad a batch to its longest
         sequence, and would have to run them one by one once cached prefixes fill their memory."""
-        if self._config.shares_blocks or len(running) < 2:
+        if self._capabilities.shares_blocks or len(running) < 2:
             return 0
         sizes = [len(sequence.blocks) for sequence in running]
         width, limit = max(sizes) + 1, int(MAX_PADDING_SHARE * self.pool.capacity)
@@ -284,7 +288,7 @@ class KVCacheManager:
 
     def add_evicted(self, step: PlannedStep) -> None:
         """Let such stages know which blocks have become blank, with a step that will be sent."""
-        if not self._config.shares_blocks:
+        if not self._capabilities.shares_blocks:
             step.evicted = tuple(islice(self.pool.blanked, MAX_EVICTED))
             self.pool.blanked.difference_update(step.evicted)
 
@@ -318,7 +322,7 @@ class KVCacheManager:
         """The blocks to load next, and their slots: up to `limit` of KV, and at last the whole
         checkpoint."""
         hashes, first = self._prefix_hashes(sequence), sequence.num_computed // BLOCK_TOKENS
-        if self._config.state_blocks:
+        if self._capabilities.state_blocks:
             hashes = hashes[: sequence.restore_at]
         if first == sequence.restore_at and sequence.must_load_checkpoint:
             return sequence.restore_from, self._checkpoint_in(self.offload.slots, hashes[-1])
@@ -366,7 +370,7 @@ class KVCacheManager:
         task = sequence.request.task
         # A mean needs the hidden states of all tokens, which the KV cache does not have.
         averages = isinstance(task, Embed) and task.pooling != "lasttoken"
-        if not self._config.prefix_cache or averages:
+        if not self._capabilities.prefix_cache or averages:
             return []
         # The last token must always be fed, because its logits are needed.
         return sequence.hashes.of(sequence.tokens, (len(sequence.tokens) - 1) // BLOCK_TOKENS)

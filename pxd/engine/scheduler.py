@@ -139,12 +139,14 @@ class Scheduler:
             self.cancel(number)
         return expired
 
-    def resize(self, kv_tokens: int, max_running: int) -> list[int]:
+    def resize(self, kv_tokens: int, max_requests: int) -> list[int]:
         """Follow a change of the stages' capacity. Ends the requests that no longer fit even alone,
         and returns them. Others are preempted only if they do not fit together."""
-        self.config = msgspec.structs.replace(
-            self.config, kv_tokens=kv_tokens, max_running=max_running
+        capabilities = msgspec.structs.replace(
+            self.config.capabilities, kv_tokens=kv_tokens, max_requests=max_requests
         )
+        self.config = msgspec.structs.replace(self.config, capabilities=capabilities)
+        max_running = self.config.max_running
         self.kv_cache.resize(kv_tokens // BLOCK_TOKENS, self._running.values())
         self.pressure.configure(max_running)
         self._cache_limits = CacheLimits(
@@ -335,7 +337,11 @@ class Scheduler:
     def _free_states(self) -> int:
         """How many more requests may run. A snapshot for draft tokens takes as much as one."""
         running = self._running.values()
-        snapshots = sum(each.has_snapshot for each in running) if self.config.state_blocks else 0
+        snapshots = (
+            sum(each.has_snapshot for each in running)
+            if self.config.capabilities.state_blocks
+            else 0
+        )
         return self.pressure.max_running - len(running) - snapshots
 
     def _victims_for(self, sequence: Sequence) -> list[Sequence]:
@@ -402,7 +408,7 @@ class Scheduler:
     def _can_snapshot(self, sequence: Sequence) -> bool:
         """Whether the stages have room to keep its state, and no waiting request needs that."""
         free = self._free_states + sequence.has_snapshot
-        return not self.config.state_blocks or free > bool(self._waiting)
+        return not self.config.capabilities.state_blocks or free > bool(self._waiting)
 
     def _can_decode(self, sequence: Sequence, step: PlannedStep) -> bool:
         ready = sequence.can_decode and not sequence.unscored and step.accepts(sequence)

@@ -5,6 +5,7 @@ import math
 import msgspec
 
 from pxd.engine.cache_sizes import MAX_RUNNING
+from pxd.engine.capabilities import Capabilities, lowest_limit
 from pxd.engine.draft_model import DraftModel
 from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_SAMPLES
@@ -13,33 +14,32 @@ MAX_STEP_TOKENS = 4096
 
 
 class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    kv_tokens: int
-    """The KV capacity of the smallest stage."""
+    capabilities: Capabilities
+    """Of the whole pipeline."""
     max_in_flight: int = 1
     """Steps in the pipeline at once."""
-    max_running: int = MAX_RUNNING
     max_waiting: int = 16384
     prefill_chunk: int = 2048
     """The max tokens of one prompt in a step."""
-    step_tokens: int = MAX_STEP_TOKENS
-    """The token budget of a step, as vLLM's `max_num_batched_tokens`."""
-    step_samples: int = MAX_SAMPLES
-    """The max tokens that a step samples or scores, each of which needs a row of logits."""
-    prefix_cache: bool = True
-    """Whether stages can start a request from the KV of an earlier one."""
-    shares_blocks: bool = False
-    """Whether requests share the blocks of a common prefix. Executors that keep a request's KV in
-    one piece cannot: they copy a block that is in use, and take over one that is not."""
     root: bytes = b""
     """The root of all block hashes; it names the model and revision."""
     stages: int = 1
-    offload_slots: int = 0
-    """How many blocks each stage can offload. Offloading needs the prefix cache."""
-    state_blocks: int = 0
-    """How many blocks a checkpoint fills, on the stage where that is most. Live state takes none:
-    the stages have room for `max_running` states, snapshots for draft tokens included."""
     image_cache_bytes: int = 0
     """For the encodings of images on the first stage's host, beside the newest one."""
+
+    @property
+    def max_running(self) -> int:
+        return lowest_limit((self.capabilities.max_requests, MAX_RUNNING))
+
+    @property
+    def step_tokens(self) -> int:
+        """The token budget of a step, as vLLM's `max_num_batched_tokens`."""
+        return lowest_limit((self.capabilities.step_tokens, MAX_STEP_TOKENS))
+
+    @property
+    def step_samples(self) -> int:
+        """The max tokens that a step samples or scores."""
+        return lowest_limit((self.capabilities.step_samples, MAX_SAMPLES))
 
 
 class StepLimits(msgspec.Struct, frozen=True, kw_only=True):

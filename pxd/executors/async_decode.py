@@ -134,7 +134,7 @@ class AsyncDecoder:
         )
 
     def _has_room_for_state(self, copies: int) -> bool:
-        return not 0 < self._runner.kv_cache.spec.max_requests < copies
+        return not 0 < self._runner.kv_cache.spec.capabilities.max_requests < copies
 
 
 class _TrialDecoder(AsyncDecoder):
@@ -164,9 +164,9 @@ def open_async_decoder(
     def trial() -> None:
         if switch == "off":
             raise RuntimeError(f"{SWITCH} is off")
-        if not runner.kv_cache.spec.can_rollback:
+        if not runner.kv_cache.spec.capabilities.can_rollback:
             raise RuntimeError("this model's caches cannot take a token back")
-        for size in range(1, min(2, runner.kv_cache.spec.max_requests or 2) + 1):
+        for size in range(1, min(2, runner.kv_cache.spec.capabilities.max_requests or 2) + 1):
             with runner.kv_cache.scratch():
                 wanted = _decode(size, run, None)
                 found = _decode(size, run, _TrialDecoder(runner, sampler, requests))
@@ -175,7 +175,7 @@ def open_async_decoder(
 
     if not try_fast_path(FAST_PATH, trial):
         return None
-    if runner.kv_cache.spec.max_requests == 1:
+    if runner.kv_cache.spec.capabilities.max_requests == 1:
         record_fast_path(FAST_PATH, "at load, there was no room for a second copy of the state")
     return AsyncDecoder(runner, sampler, requests)
 

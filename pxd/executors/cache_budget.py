@@ -60,7 +60,7 @@ class CacheBudget:
         return _within(sizes, possible) if grows else self.offered
 
     def _size(self) -> CacheLimits:
-        return CacheLimits(self._cache.spec.num_blocks, self._cache.spec.max_requests)
+        return CacheLimits(self._cache.spec.num_blocks, self._cache.spec.capabilities.max_requests)
 
 
 def _within(sizes: CacheSizes, kv_bytes: int) -> CacheLimits:

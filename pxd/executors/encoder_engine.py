@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.engine.blocks import whole_blocks
+from pxd.engine.capabilities import Capabilities
 from pxd.engine.sampling import Pooler
 from pxd.executors.checkpoints import explained, read_checkpoint
 from pxd.executors.encoder_files import Floats, describe_encoder, read_dense
@@ -101,7 +102,9 @@ class EncoderEngine:
             self._dense = [read_dense(path, layer) for layer in self._embedding.dense]
             size = sum(description.layer_bytes) + description.embedding_bytes
             self._model = load_encoder(spec, checkpoint, size)
-        self.info = StageInfo(kv_tokens=max(2 * whole_blocks(self._context), MIN_ADMITTED))
+        self.info = StageInfo(
+            capabilities=Capabilities(kv_tokens=max(2 * whole_blocks(self._context), MIN_ADMITTED))
+        )
         progress(1.0)
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
@@ -171,7 +174,7 @@ class EncoderEngine:
         return Tensor("f32", vectors.shape), vectors.tobytes()
 
     def resize(self, _kv_bytes: int) -> CacheSize:
-        return CacheSize(self.info.kv_tokens)
+        return CacheSize(self.info.capabilities.kv_tokens)
 
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=0)

@@ -10,6 +10,8 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import cast
 
+from msgspec.structs import replace
+
 from pxd.engine.blocks import blocks_for
 from pxd.executors.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
@@ -98,16 +100,15 @@ class Engine:
             )
         self._budget = CacheBudget(runner.kv_cache, spec.kv_bytes, spec.min_working_bytes)
         cache = runner.kv_cache.spec
-        return StageInfo(
-            kv_tokens=cache.kv_tokens,
-            prefix_cache=cache.prefix_cache,
-            offload_slots=self._offloader.slots if self._offloader is not None else 0,
-            can_rollback=cache.can_rollback,
-            shares_blocks=cache.shares_blocks,
+        capabilities = replace(
+            cache.capabilities,
             state_blocks=cache.state_blocks,
-            max_requests=cache.max_requests,
-            clipped=self._budget.is_clipped(spec.kv_bytes),
+            offload_slots=self._offloader.slots if self._offloader is not None else 0,
             takes_images=runner.config.takes_images,
+        )
+        return StageInfo(
+            capabilities=capabilities,
+            clipped=self._budget.is_clipped(spec.kv_bytes),
             fast_paths=take_fast_paths(),
         )
 
@@ -220,7 +221,7 @@ class Engine:
             return isolated.step(*probe_step(*_input_format(runner), block))
 
     def measure_steps(self, budget: int) -> tuple[int, int]:
-        """Before the first step: find `StageInfo.step_tokens` and `step_samples`, for `budget`
+        """Before the first step: find `Capabilities.step_tokens` and `step_samples`, for `budget`
         bytes. Raises `StepRejected`."""
         runner, trial = self._loaded(), copy.copy(self)
         trial._offloader, config = None, runner.config

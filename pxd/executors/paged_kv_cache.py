@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.block_tables import BlockTables, TableError
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import BlockFormat, CacheSpec, CannotOffload
@@ -26,10 +27,12 @@ class PagedKVCache(ABC):
     def __init__(self, num_blocks: int) -> None:
         self.num_blocks = self.num_allocated = num_blocks
         self.spec = CacheSpec(
-            kv_tokens=num_blocks * BLOCK_TOKENS,
-            prefix_cache=True,
-            can_rollback=True,
-            shares_blocks=True,
+            Capabilities(
+                kv_tokens=num_blocks * BLOCK_TOKENS,
+                prefix_cache=True,
+                can_rollback=True,
+                shares_blocks=True,
+            )
         )
         self._tables = BlockTables(num_blocks)
         self._in_scratch = False
@@ -43,9 +46,7 @@ class PagedKVCache(ABC):
 
     def resize(self, num_blocks: int, max_requests: int) -> None:
         self.num_blocks = num_blocks
-        self.spec = self.spec._replace(
-            kv_tokens=num_blocks * BLOCK_TOKENS, max_requests=max_requests
-        )
+        self.spec = self.spec.resized(num_blocks, max_requests)
         self._tables.resize(num_blocks)
 
     def free_memory(self) -> int:

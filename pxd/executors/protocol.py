@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.cluster.records import FastPath
+from pxd.engine.capabilities import Capabilities
 from pxd.engine.sampling import ConstraintError
 from pxd.planning.model import NO_SHARDING, Refusals, Sharding, Shardings
 from pxd.wire import (
@@ -88,23 +89,14 @@ class ProbeResult(msgspec.Struct, frozen=True):
 class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a loaded stage offers."""
 
-    kv_tokens: int  # the capacity of the KV cache
-    prefix_cache: bool = False  # it supports prefix caching
-    offload_slots: int = 0  # blocks that it can offload
-    can_rollback: bool = False  # it can roll back draft tokens
-    shares_blocks: bool = False  # several requests can have the same block in their tables
-    state_blocks: Count = 0  # blocks that a checkpoint of a request's state fills
-    max_requests: Count = 0  # how many requests may be open; 0 if only blocks limit that
+    capabilities: Capabilities
     clipped: bool = False  # see `CacheSize`
-    step_tokens: Count = 0  # the max tokens of a step; 0 for no limit
-    step_samples: Count = 0  # the max tokens that a step samples or scores; 0 for no limit
-    takes_images: bool = False
     fast_paths: tuple[FastPath, ...] = ()
     baseline: ProbeResult | None = None  # None if it was not finite or not repeatable
 
 
 class CacheSize(msgspec.Struct, frozen=True):
-    """What a stage offers after its budget has changed; see `StageInfo`."""
+    """What a stage offers after its budget has changed; see `Capabilities`."""
 
     kv_tokens: Count
     max_requests: Count = 0

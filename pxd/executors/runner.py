@@ -10,10 +10,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.array_ops import Array, ArrayOps
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.models.image_inputs import ImageInputs
@@ -100,29 +102,30 @@ class ForwardOutput:
 
 
 class CacheSpec(NamedTuple):
-    """The capacity and features of a `KVCache`; see `StageInfo`, which reports them to the head."""
+    """The capacity and features of a `KVCache`."""
 
-    kv_tokens: int
-    prefix_cache: bool
-    can_rollback: bool
-    shares_blocks: bool
+    capabilities: Capabilities
+    """Those that depend on the cache; `Engine.load` adds the others. `max_requests` counts the
+    states for which memory is set aside, outside the blocks."""
     state_bytes: int = 0
     """The max size of one request's state. If not 0, the cache is a `StatefulKVCache`."""
     block_bytes: int = 0
     """The size of one block, if there is state; see `CacheSizes`."""
-    max_requests: int = 0
-    """For how many states memory is set aside, outside the blocks; 0 if there is no state."""
     sizes: CacheSizes | None = None
     """How it divides a budget; None if it cannot be resized."""
 
     @property
     def num_blocks(self) -> int:
-        return self.kv_tokens // BLOCK_TOKENS
+        return self.capabilities.kv_tokens // BLOCK_TOKENS
 
     @property
     def state_blocks(self) -> int:
         """How many blocks a checkpoint fills."""
         return -(-self.state_bytes // self.block_bytes) if self.state_bytes else 0
+
+    def resized(self, num_blocks: int, max_requests: int) -> "CacheSpec":
+        size = {"kv_tokens": num_blocks * BLOCK_TOKENS, "max_requests": max_requests}
+        return self._replace(capabilities=replace(self.capabilities, **size))
 
 
 class BlockFormat(NamedTuple):

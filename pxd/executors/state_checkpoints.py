@@ -43,10 +43,11 @@ class StateCheckpoints:
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Raises `StepRejected` unless every row continues from the right state. `seq_lens` are
         those after the step."""
-        if 0 < self._spec.max_requests < len(seq_lens):
+        max_requests = self._spec.capabilities.max_requests
+        if 0 < max_requests < len(seq_lens):
             raise StepRejected(
                 "bad-step",
-                f"this stage has room for the state of {self._spec.max_requests} requests",
+                f"this stage has room for the state of {max_requests} requests",
                 tuple(new.request for new in step.new_requests),
             )
         if not self._spec.state_bytes:

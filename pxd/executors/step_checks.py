@@ -83,7 +83,9 @@ def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: 
     rows = tuple(row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored))
     drafting = any(new_request.drafts for new_request in step.new_requests)
     # State can return only to the last step, but a draft model may have to go further back.
-    if ((rows or drafting) and not cache.can_rollback) or (drafting and cache.state_bytes):
+    if ((rows or drafting) and not cache.capabilities.can_rollback) or (
+        drafting and cache.state_bytes
+    ):
         reason = "this model's caches cannot roll back draft tokens"
         raise StepRejected("bad-step", reason, requests_of(rows))
     for row in rows:

@@ -287,7 +287,9 @@ class Worker:
             self._images = ImageThread(encode, engine.encoded_images, self._frames.send)
         if spec.working_bytes:
             tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
-            info = msgspec.structs.replace(info, step_tokens=tokens, step_samples=samples)
+            limits = {"step_tokens": tokens, "step_samples": samples}
+            capabilities = msgspec.structs.replace(info.capabilities, **limits)
+            info = msgspec.structs.replace(info, capabilities=capabilities)
         memory.release()
         return msgspec.structs.replace(info, baseline=self._health_check.baseline)
 

@@ -44,7 +44,7 @@ def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> tup
     for stage, planned in planned_tokens(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
-        held = report.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
+        held = report.capabilities.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
         follows = held and report and report.kv_bytes == stage.kv_bytes
         then = min(then, held if follows else planned)
         now = min(now, then, held or then)
@@ -109,7 +109,7 @@ def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
         for stage, planned in planned_tokens(model, pipeline)
         if model.basis is not None and (member := members.get(stage.node))
         if (report := stage_report(member.record, pipeline.id, stage.device))
-        if report.kv_tokens == tokens < planned
+        if report.capabilities.kv_tokens == tokens < planned
     }
     return ", ".join(sorted(names))
 

@@ -19,7 +19,7 @@ def why_no_images(model: ModelPlan, members: Members) -> str:
 def stages_without_images(model: ModelPlan, members: Members) -> str:
     """Say which loaded stages keep a model from seeing; empty while a pipeline may take images."""
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
-    if not states or any(state.takes_images or not state.ready for state in states):
+    if not states or any(state.capabilities.takes_images or not state.ready for state in states):
         return ""
     reasons = {
         _reason(members[rank.node].record.name, report)
@@ -27,7 +27,7 @@ def stages_without_images(model: ModelPlan, members: Members) -> str:
         for stage in pipeline.stages
         for rank in stage.ranks
         if (report := stage_report(members[rank.node].record, pipeline.id, rank.device))
-        if not report.takes_images
+        if not report.capabilities.takes_images
     }
     return "; ".join(sorted(reasons))
 

@@ -19,6 +19,7 @@ from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
 from pxd.cluster.plan_acceptance import Members
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
+from pxd.engine.capabilities import Capabilities
 from pxd.p2p.network import Method, Network
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head_host import HeadHost
@@ -152,8 +153,12 @@ def _plan() -> Plan:
 
 def _members() -> Members:
     report = StageReport(
-        model="m", pipeline=PIPELINE.id, start=0, end=1, state="ready", kv_tokens=1 << 20,
-        prefix_cache=True,
-    )  # fmt: skip
+        capabilities=Capabilities(kv_tokens=1 << 20, prefix_cache=True),
+        model="m",
+        pipeline=PIPELINE.id,
+        start=0,
+        end=1,
+        state="ready",
+    )
     record = NodeRecord(id=SELF, name=SELF, stages=(report,))
     return {SELF: Member(record, "alive", since=0.0, incarnation=0)}

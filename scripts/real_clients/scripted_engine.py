@@ -11,6 +11,7 @@ from typing import cast
 import numpy as np
 
 from pxd.chat.tokenizer import ChatTokenizer
+from pxd.engine.capabilities import Capabilities
 from pxd.engine.sampling import SamplingState
 from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.backends import Backend
@@ -59,7 +60,7 @@ class ScriptedEngine:
         self._session = -1
         self._requests: dict[int, Request] = {}
         progress(1.0)
-        return StageInfo(kv_tokens=KV_TOKENS)
+        return StageInfo(capabilities=Capabilities(kv_tokens=KV_TOKENS))
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
         if step.session != self._session:

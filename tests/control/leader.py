@@ -13,6 +13,7 @@ from pxd.cluster.plan_acceptance import flaw
 from pxd.cluster.plan_memory import overcommitted
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
 from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import VisionCost
 from pxd.serving.cluster import Cluster
@@ -167,15 +168,16 @@ class Leader:
                 for stage, shard in ranks:
                     held = self._held(stage, pipeline)
                     report = held or StageReport(
+                        capabilities=Capabilities(
+                            kv_tokens=1024, takes_images=not model.why_no_images
+                        ),
                         model=model.name,
                         pipeline=pipeline.id,
                         device=stage.device,
                         start=stage.start,
                         end=stage.end,
                         shard=shard,
-                        state=state,  # type: ignore[arg-type]
-                        kv_tokens=1024,
-                        takes_images=not model.why_no_images,
+                        state=state,
                     )
                     told = requests.get(stage.node) if pipeline in model.retiring else None
                     stages[stage.node].append(msgspec.structs.replace(report, requests=told))

@@ -15,6 +15,7 @@ from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as Planner
 from pxd.serving.status.view import model_views, planning
 from tests.control.leader import Leader, Models, description, nodes
+from tests.engine.configs import with_capabilities
 from tests.serving.views import view
 
 
@@ -180,6 +181,6 @@ async def test_status_names_the_nodes_without_prefix_caching_or_rollback(clock: 
         leader.obey()
         for name in "ab":
             [report] = leader.cluster.members[name].record.stages
-            report = msgspec.structs.replace(report, prefix_cache=name == "a", can_rollback=True)
+            report = with_capabilities(report, prefix_cache=name == "a", can_rollback=True)
             leader.record(name, stages=(report,))
         assert leader.lacks == ["on b it has no prefix caching, so each prompt is computed in full"]

@@ -101,7 +101,7 @@ class Client:
         return [each for each in own if not each["pipeline"].startswith(SPARE_PREFIX)]
 
     def kv_tokens(self) -> int:
-        return int(min(each["kv_tokens"] for each in self.reports()))
+        return int(min(each["capabilities"]["kv_tokens"] for each in self.reports()))
 
     def restart(self, memory: float = MEMORY) -> None:
         for daemon in self.daemons:
@@ -250,7 +250,11 @@ def preemption(client: Client) -> Any:
     # More than once, if a spare has left its memory to the cache.
     while client.layout != ONE_NODE and client.kv_tokens() > 2 * TIGHT_TOKENS:
         report = min(client.reports(), key=lambda each: each["kv_bytes"])
-        memory -= report["kv_bytes"] * (1 - TIGHT_TOKENS / report["kv_tokens"]) / (1 << 30)
+        memory -= (
+            report["kv_bytes"]
+            * (1 - TIGHT_TOKENS / report["capabilities"]["kv_tokens"])
+            / (1 << 30)
+        )
         client.restart(memory)
     with ThreadPoolExecutor(16) as threads:
         return [*threads.map(lambda n: client.complete(text(n, 50), max_tokens=220), range(50, 66))]

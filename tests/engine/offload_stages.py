@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import BlockCopy, SampledToken
+from tests.engine.configs import scheduler_config
 
 from .pipeline import Pipeline, SharingPipeline
 
@@ -167,7 +167,7 @@ class Offloading:
         **options: object,
     ) -> None:
         """With `reports`, the stages have reported that their slots are empty."""
-        config = SchedulerConfig(
+        config = scheduler_config(
             kv_tokens=blocks * BLOCK_TOKENS,
             stages=stages,
             offload_slots=slots,

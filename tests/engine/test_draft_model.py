@@ -6,10 +6,10 @@ from collections.abc import Callable
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.draft_model import DraftModel
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.executors.block_tables import BlockTables
 from pxd.wire import SampledToken
+from tests.engine.configs import scheduler_config
 
 from .pipeline import EOS, LimitedScheduler, Pipeline, answer, next_token, request
 
@@ -65,7 +65,7 @@ class Drafting:
 
 class Run:
     def __init__(self, draw: Callable[[list[int]], int], *, blocks: int = 64) -> None:
-        config = SchedulerConfig(kv_tokens=64 * BLOCK_TOKENS, max_in_flight=3)
+        config = scheduler_config(kv_tokens=64 * BLOCK_TOKENS, max_in_flight=3)
         self.draft = DraftModel(blocks * BLOCK_TOKENS)
         self.scheduler, self.pipeline = LimitedScheduler(config), Pipeline()
         self.scheduler.limit(draft_model=self.draft, speculation=AlwaysPays())

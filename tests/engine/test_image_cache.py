@@ -6,8 +6,8 @@ import pytest
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import ImageSpan, SampledToken
+from tests.engine.configs import scheduler_config
 
 from .pipeline import LimitedScheduler, SharingPipeline, VisionStage, answer, image, request, seen
 
@@ -18,7 +18,7 @@ class System:
     def __init__(self, **config: int) -> None:
         config = {"image_cache_bytes": 1000, **config}
         self.scheduler = LimitedScheduler(
-            SchedulerConfig(kv_tokens=BLOCKS * BLOCK_TOKENS, shares_blocks=True, **config)
+            scheduler_config(kv_tokens=BLOCKS * BLOCK_TOKENS, shares_blocks=True, **config)
         )
         self.vision, self.stages = VisionStage(self.scheduler), SharingPipeline(BLOCKS)
         self.steps: list[PlannedStep] = []

@@ -5,12 +5,12 @@ import pytest
 from pxd.engine.batch import PlannedStep
 from pxd.engine.memory_pressure import EASE_STEPS, MIN_STEP_TOKENS, MemoryPressure
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
+from tests.engine.configs import scheduler_config
 from tests.engine.pipeline import Pipeline, answer, request
 
 
 def make_scheduler(**options: int) -> Scheduler:
-    return Scheduler(SchedulerConfig(kv_tokens=1 << 14, **options))
+    return Scheduler(scheduler_config(kv_tokens=1 << 14, **options))
 
 
 class Cramped:

@@ -7,7 +7,6 @@ from pxd.engine.batch import MAX_NEW_REQUEST_BYTES, PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import (
     MAX_CONTEXT,
     Embed,
@@ -18,6 +17,7 @@ from pxd.wire import (
     SampledToken,
     SamplingParams,
 )
+from tests.engine.configs import scheduler_config
 
 NEEDS_ANSWER = SamplingParams(temperature=0, repetition_penalty=1.2, grammar=b"{}")
 
@@ -37,7 +37,7 @@ def frame(step: PlannedStep) -> wire.Step:
 
 def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
     """Both one that was resubmitted by its ingress and one that was preempted."""
-    config = SchedulerConfig(kv_tokens=3 * BLOCK_TOKENS, prefix_cache=False)
+    config = scheduler_config(kv_tokens=3 * BLOCK_TOKENS, prefix_cache=False)
     scheduler = Scheduler(config)
     prompts = {0: [1, 1, 2], 1: [5, 6, 7, 8]}
     for number, generated in ((0, 0), (1, 2)):
@@ -68,7 +68,7 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
 
 def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
     size = 20_000
-    config = SchedulerConfig(kv_tokens=128 * size, prefill_chunk=16)
+    config = scheduler_config(kv_tokens=128 * size, prefill_chunk=16)
     scheduler = Scheduler(config)
     bias = tuple((token, 0.5) for token in range(100_000, 100_000 + wire.MAX_BIASES))
     for number in range(80):
@@ -113,7 +113,7 @@ def test_the_largest_new_request_fits_into_a_header_that_is_full_otherwise() -> 
 
 
 def test_a_request_without_a_next_token_ends_alone() -> None:
-    scheduler = Scheduler(SchedulerConfig(kv_tokens=1024))
+    scheduler = Scheduler(scheduler_config(kv_tokens=1024))
     for number in range(2):
         scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
     step = scheduler.schedule()
@@ -130,7 +130,7 @@ def test_a_request_without_a_next_token_ends_alone() -> None:
 
 
 def test_log_probabilities_go_with_their_token() -> None:
-    scheduler = Scheduler(SchedulerConfig(kv_tokens=1024))
+    scheduler = Scheduler(scheduler_config(kv_tokens=1024))
     scheduler.add(
         EngineRequest(
             number=0, tokens=[1], max_new=2, sampling=SamplingParams(logprobs=1), eos=frozenset({9})
@@ -150,7 +150,7 @@ def test_log_probabilities_go_with_their_token() -> None:
 
 def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
     """Their hidden states are not in the blocks that an earlier request has left."""
-    scheduler = Scheduler(SchedulerConfig(kv_tokens=1 << 15, shares_blocks=True))
+    scheduler = Scheduler(scheduler_config(kv_tokens=1 << 15, shares_blocks=True))
     tokens, cached = range(BLOCK_TOKENS + 1), {}
     poolings = ["mean", None, "lasttoken", *["mean"] * (2 * wire.MAX_VECTORS)]
     most = 0
@@ -183,7 +183,7 @@ def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
 
 
 def test_an_encoder_gets_each_prompt_in_one_row() -> None:
-    scheduler = Scheduler(SchedulerConfig(kv_tokens=8192, prefix_cache=False, step_tokens=64))
+    scheduler = Scheduler(scheduler_config(kv_tokens=8192, prefix_cache=False, step_tokens=64))
     for number, size in enumerate((3000, 1, 40, 30, 20)):
         sampling, task = SamplingParams(), wire.EncoderPass()
         scheduler.add(

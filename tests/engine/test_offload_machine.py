@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.engine.scheduler_config import SchedulerConfig
+from tests.engine.configs import scheduler_config
 
 from .offload_stages import Stages
 from .test_scheduler_machine import SchedulerMachine
@@ -26,7 +26,7 @@ class OffloadMachine(SchedulerMachine):
     )
     def begin(self, blocks, stages, slots, chunk, budget, shares) -> None:
         self.begin_with(
-            SchedulerConfig(
+            scheduler_config(
                 kv_tokens=blocks * BLOCK_TOKENS,
                 max_in_flight=stages,
                 prefill_chunk=chunk,

@@ -9,15 +9,15 @@ from msgspec.structs import replace
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.memory_pressure import MIN_STEP_TOKENS
 from pxd.engine.scheduler import NeverFits, Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.engine.waiting_queue import OLDEST_EVERY, QueueFull
 from pxd.wire import SampledToken, Score
+from tests.engine.configs import scheduler_config
 
 from .pipeline import EOS, LimitedScheduler, Pipeline, SharingPipeline, answer, request
 
 
 def make(kv_tokens: int = 10_000, in_flight: int = 1, **options: object) -> LimitedScheduler:
-    config = SchedulerConfig(kv_tokens=kv_tokens, max_in_flight=in_flight, **options)  # type: ignore[arg-type]
+    config = scheduler_config(kv_tokens=kv_tokens, max_in_flight=in_flight, **options)
     return LimitedScheduler(config)
 
 
@@ -201,7 +201,7 @@ def test_a_request_without_tokens_or_max_new_is_refused() -> None:
 
 
 def test_the_queue_is_bounded() -> None:
-    config = SchedulerConfig(kv_tokens=1000, max_waiting=2)
+    config = scheduler_config(kv_tokens=1000, max_waiting=2)
     scheduler = Scheduler(config)
     for number in range(2):
         scheduler.add(request(number, [1], 1))
@@ -506,7 +506,7 @@ def test_requests_that_wait_for_a_common_beginning_never_run_without_blocks() ->
 
 @pytest.mark.parametrize("shares", [False, True])
 def test_cached_prefixes_make_room_for_the_padding_of_a_batch(shares: bool) -> None:
-    scheduler = Scheduler(SchedulerConfig(kv_tokens=16 * BLOCK_TOKENS, shares_blocks=shares))
+    scheduler = Scheduler(scheduler_config(kv_tokens=16 * BLOCK_TOKENS, shares_blocks=shares))
     pool = scheduler.kv_cache.pool
     for block in pool.allocate(16):
         pool.register(block, bytes([block]))

@@ -21,6 +21,7 @@ from pxd.wire import (
     SamplingParams,
     Score,
 )
+from tests.engine.configs import scheduler_config
 
 from .pipeline import (
     EOS,
@@ -53,7 +54,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         shares=st.booleans(),
     )
     def begin(self, blocks, in_flight, chunk, budget, running, prefix_cache, shares) -> None:
-        config = SchedulerConfig(
+        config = scheduler_config(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
             prefill_chunk=chunk,
@@ -79,7 +80,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.now = 0.0
         self.largest = config
         self.capacities: dict[int, set[int]] = {}  # those that each request has seen
-        self.limits = CacheLimits(config.kv_tokens // BLOCK_TOKENS, config.max_running)
+        self.limits = CacheLimits(config.capabilities.kv_tokens // BLOCK_TOKENS, config.max_running)
 
     @rule(
         family=st.integers(0, 2),
@@ -117,8 +118,8 @@ class SchedulerMachine(RuleBasedStateMachine):
             deadline=float("inf") if timeout is None else self.now + timeout,
         )
         full = self.scheduler.waiting >= MAX_WAITING
-        never = len(tokens) >= self.scheduler.config.kv_tokens
-        self.capacities[number] = {self.scheduler.config.kv_tokens}
+        never = len(tokens) >= self.scheduler.config.capabilities.kv_tokens
+        self.capacities[number] = {self.scheduler.config.capabilities.kv_tokens}
         try:
             self.scheduler.add(asked)
         except NeverFits:
@@ -140,7 +141,9 @@ class SchedulerMachine(RuleBasedStateMachine):
 
     @rule(fewer_blocks=st.integers(0, 12), running=st.integers(1, 6))
     def the_plan_changes(self, fewer_blocks: int, running: int) -> None:
-        kv_tokens = max(self.largest.kv_tokens - fewer_blocks * BLOCK_TOKENS, 2 * BLOCK_TOKENS)
+        kv_tokens = max(
+            self.largest.capabilities.kv_tokens - fewer_blocks * BLOCK_TOKENS, 2 * BLOCK_TOKENS
+        )
         for number in self.scheduler.requests:
             self.capacities[number].add(kv_tokens)
         for number in self.scheduler.resize(kv_tokens, running):
@@ -285,7 +288,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         assert self.scheduler.kv_cache.pool.used == 0
         assert not self.scheduler.kv_cache.pool.excess
         config = self.scheduler.config
-        assert self.limits == CacheLimits(config.kv_tokens // BLOCK_TOKENS, config.max_running)
+        assert self.limits == CacheLimits(
+            config.capabilities.kv_tokens // BLOCK_TOKENS, config.max_running
+        )
         for number, (tokens, new, eos) in self.prompts.items():
             how, got = self.ended[number], self.answers.get(number, [])
             expected = answer(tokens, new if eos is None else eos) if tokens else []

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from pxd.engine.batch import PlannedStep
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import Generated
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.wire import Logprobs, SampledToken, SamplingParams
+from tests.engine.configs import scheduler_config
 
 from .pipeline import EOS, LimitedScheduler, Pipeline, answer, next_token, request
 
@@ -37,7 +37,7 @@ class Run:
         step_tokens: int = 4096,
     ) -> None:
         self.proposer = Fixed(wrong)
-        config = SchedulerConfig(
+        config = scheduler_config(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
             step_tokens=step_tokens,

@@ -8,9 +8,10 @@ import pytest
 
 from pxd.engine.draft_model import DraftModel
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.engine.scheduler_config import StepLimits
 from pxd.engine.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_DRAFT_TOKENS, Row, SampledToken
+from tests.engine.configs import scheduler_config
 
 from .pipeline import request
 
@@ -44,7 +45,7 @@ def bursts(position: int) -> float:
 class Simulation:
     def __init__(self, machine: Machine, *, lookup: bool = False) -> None:
         self.machine, self.dice, self.number = machine, random.Random(1), 0
-        self.scheduler = Scheduler(SchedulerConfig(kv_tokens=16384, prefix_cache=False))
+        self.scheduler = Scheduler(scheduler_config(kv_tokens=16384, prefix_cache=False))
         self.policy, self.draft = SpeculationPolicy(), DraftModel(16384)
         self.limits = StepLimits(
             speculation=self.policy,

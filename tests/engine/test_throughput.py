@@ -7,13 +7,13 @@ import pytest
 
 from pxd.engine.batch import PlannedStep
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.planning.auto.estimate import estimate, score, stage_seconds
 from pxd.planning.auto.problem import Problem
 from pxd.planning.links import Link
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs, Workload
 from pxd.wire import SampledToken
+from tests.engine.configs import scheduler_config
 from tests.planning.clusters import SETTINGS
 
 from .pipeline import Pipeline, request
@@ -54,7 +54,7 @@ def tokens_per_s(problem: Problem, order: Sequence[int], ends: Sequence[int], co
     """Of `count` requests, from when all decode until the first of them ends."""
     hops = problem.hops(order)
     scheduler = Scheduler(
-        SchedulerConfig(kv_tokens=100_000, max_in_flight=len(order), prefix_cache=False)
+        scheduler_config(kv_tokens=100_000, max_in_flight=len(order), prefix_cache=False)
     )
     model = Pipeline()
     for number in range(count):

@@ -260,16 +260,16 @@ def try_out(architecture: str, directory: Path) -> Row:
     check_random_batches(subject)
     whole = load_stage(path, describe_checkpoint(path), 0, description.layers, lambda _: None)
     (info,) = subject.pipelines[0][1].infos
-    check_draft_tokens(subject, can_rollback=info.can_rollback)
-    if info.prefix_cache:
+    check_draft_tokens(subject, can_rollback=info.capabilities.can_rollback)
+    if info.capabilities.prefix_cache:
         check_prefixes(subject)
     return Row(
         name=architecture,
         layers=description.layers,
         cuts=description.splits,
         batches=supports_batches(whole.stage, whole.dtype),
-        prefixes=info.prefix_cache,
-        draft_tokens=info.can_rollback,
+        prefixes=info.capabilities.prefix_cache,
+        draft_tokens=info.capabilities.can_rollback,
         reason=description.unsupported,
     )
 

@@ -102,7 +102,7 @@ def _print(path: Path, details: bool) -> None:
             if name.startswith(("kernel:", "wait:")):
                 print(f"{count:12} {name}")
     print(f"  weights take {memory_share(pipeline, path):.2f} times their files")
-    if not pipeline.infos[0].state_blocks:
+    if not pipeline.infos[0].capabilities.state_blocks:
         share = copied_context(pipeline)
         print(f"  8 requests of 16,384 positions write {share:.0%} of the size of their KV")
     for each in pipeline.infos[0].fast_paths:

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from pxd.cluster.records import Device
+from pxd.engine.capabilities import Capabilities
 from pxd.executors import worker
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
@@ -61,7 +62,7 @@ class FakeEngine:
             self.runner = SimpleNamespace(config=config)
         for done in (0.25, 0.5, 2.0):
             progress(done)
-        return StageInfo(kv_tokens=spec.kv_bytes)
+        return StageInfo(capabilities=Capabilities(kv_tokens=spec.kv_bytes))
 
     def encode_image(self, inputs: ImageInputs) -> np.ndarray:
         [(action, array)] = inputs.arrays.items()

@@ -89,7 +89,7 @@ def load(path: Path, kinds: Sequence[str], **spec: Any) -> ScheduledPipeline:
         raise ExecutorError(f"it cannot be cut into {len(kinds)} stages")
     cuts = [splits[n * len(splits) // (len(kinds) - 1)] for n in range(len(kinds) - 1)]
     pipeline = ScheduledPipeline.load(path, (0, *cuts, layers), kinds, **spec)
-    if not all(info.takes_images for info in pipeline.infos):
+    if not all(info.capabilities.takes_images for info in pipeline.infos):
         raise ExecutorError("a stage takes no images")
     return pipeline
 

@@ -63,9 +63,13 @@ def run_rank(spec: LinkSpec, sockets: list[socket.socket], models: list[Path]) -
         engine: Any = ShardEngine(load_runner)
         own = LoadSpec(path=str(path), start=start, end=end, shard=Shard(spec.rank, shares))
         info = engine.load(own, lambda _: None)
-        # A checkpoint must fit on every rank, as in `readiness`.
-        needed = link.all_reduce(np.eye(link.size, dtype=np.float32)[spec.rank] * info.state_blocks)
-        info = replace(info, state_blocks=int(needed.max()))
+        # A checkpoint must fit on every rank, as in `Capabilities.combine`.
+        needed = link.all_reduce(
+            np.eye(link.size, dtype=np.float32)[spec.rank] * info.capabilities.state_blocks
+        )
+        info = replace(
+            info, capabilities=replace(info.capabilities, state_blocks=int(needed.max()))
+        )
         engine.join(link, spec, "tls")
         engine.runner.set_collective(ring)  # which starts only once in a process
         if spec.rank:

@@ -56,7 +56,7 @@ class Pipeline:
 
     def __init__(self, engines: Sequence[Engine], infos: Sequence[StageInfo] = ()) -> None:
         self.engines, self.infos = list(engines), infos
-        self.can_rollback = bool(infos) and all(info.can_rollback for info in infos)
+        self.can_rollback = bool(infos) and all(info.capabilities.can_rollback for info in infos)
         self._steps = itertools.count()
         self._blocks: dict[int, list[int]] = {}
         self._free = list(reversed(range(2048)))

@@ -12,17 +12,19 @@ from typing import Any
 from msgspec.structs import replace
 
 from pxd.engine.batch import PlannedStep
+from pxd.engine.capabilities import Capabilities
 from pxd.engine.image_cache import ImageJob
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.executors.step_checks import sample_positions
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import CopyDone, ImageSpan, SampledToken, SamplingParams
+from tests.engine.configs import scheduler_config
 
 TIMEOUT_S = 60
 
@@ -78,33 +80,27 @@ class ScheduledPipeline:
 
     @property
     def state_blocks(self) -> int:
-        return max(info.state_blocks for info in self.infos)
+        return max(info.capabilities.state_blocks for info in self.infos)
 
     def start(self, proposer: Callable[[], Any] = PromptLookup, **config: Any) -> None:
         """Begin a session. `config` overrides what the stages offer."""
-        offered = SchedulerConfig(
-            kv_tokens=min(1 << 16, *(info.kv_tokens for info in self.infos)),
-            max_in_flight=len(self.engines),
-            stages=len(self.engines),
-            prefix_cache=all(info.prefix_cache for info in self.infos),
-            shares_blocks=all(info.shares_blocks for info in self.infos),
-            offload_slots=min(info.offload_slots for info in self.infos),
-            max_running=min(info.max_requests or 256 for info in self.infos),
-            state_blocks=self.state_blocks,
-        )
-        self.scheduler = Scheduler(replace(offered, **config), proposer)
+        capabilities = Capabilities.combine([info.capabilities for info in self.infos])
+        stages, kv_tokens = len(self.engines), min(1 << 16, capabilities.kv_tokens)
+        config = {"kv_tokens": kv_tokens, "max_in_flight": stages, "stages": stages} | config
+        self.scheduler = Scheduler(scheduler_config(capabilities, **config), proposer)
         self.session = next(self._numbers)
         self.steps: list[PlannedStep] = []
         self.scheduler.announce_session()
         self.run([], 0)
-        for _ in filter(lambda info: info.offload_slots, self.infos):
+        for _ in filter(lambda info: info.capabilities.offload_slots, self.infos):
             self._take_report()
 
     def resize(self, tokens: int) -> bool:
         """Give each stage a budget for so many tokens. Returns whether all keep to it already."""
         sizes = [e.resize(e.runner.kv_cache.spec.sizes.bytes_for(tokens)) for e in self.engines]
         offered = min(s.kv_tokens for s in sizes), min(s.max_requests or 256 for s in sizes)
-        if offered != (self.scheduler.config.kv_tokens, self.scheduler.config.max_running):
+        config = self.scheduler.config
+        if offered != (config.capabilities.kv_tokens, config.max_running):
             assert not self.scheduler.resize(*offered)
         return not any(size.shrinking for size in sizes)
 

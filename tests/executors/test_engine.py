@@ -16,7 +16,6 @@ import pytest
 from pxd import hardware
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.engine import Engine
 from pxd.executors.kv_offload import HOST_RESERVE
 from pxd.executors.paged_kv_cache import PagedKVCache
@@ -38,6 +37,7 @@ from pxd.wire import (
     Step,
     Tensor,
 )
+from tests.engine.configs import scheduler_config
 from tests.engine.pipeline import request as new_request
 from tests.executors.numpy_ops import NumpyOps
 from tests.executors.steps import sampled_tokens, wire_step
@@ -161,7 +161,10 @@ def opened(request: int, *blocks: int, **more: Any) -> dict[str, Any]:
 
 def test_what_is_sampled_follows_from_all_positions_before() -> None:
     driven = Driven()
-    assert (driven.info.kv_tokens, driven.info.can_rollback) == (BLOCKS * BLOCK_TOKENS, True)
+    assert (driven.info.capabilities.kv_tokens, driven.info.capabilities.can_rollback) == (
+        BLOCKS * BLOCK_TOKENS,
+        True,
+    )
     assert driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0)) == ()
     assert driven.step([(1, 70, [3, 5], 2)]) == (23, 28)
     # The second was a draft token, and rejected.
@@ -212,7 +215,9 @@ def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
     driven, prefix = Driven(), [1] * (2 * BLOCK_TOKENS)
     info = driven.info
     scheduler = Scheduler(
-        SchedulerConfig(kv_tokens=info.kv_tokens, shares_blocks=info.shares_blocks)
+        scheduler_config(
+            kv_tokens=info.capabilities.kv_tokens, shares_blocks=info.capabilities.shares_blocks
+        )
     )
     answers: dict[int, list[int]] = {1: [], 2: []}
 
@@ -298,7 +303,7 @@ in_memory = pytest.mark.skipif(sys.platform != "linux", reason="memory as a file
 @in_memory
 def test_a_block_goes_to_the_memory_of_the_host_and_comes_back() -> None:
     driven = Driven(make=OffloadableSlots, offload_bytes=1 << 20)
-    assert driven.info.offload_slots == (1 << 20) // OffloadableSlots.block_bytes
+    assert driven.info.capabilities.offload_slots == (1 << 20) // OffloadableSlots.block_bytes
     driven.step([(1, 0, [1] * 70, 0)], **opened(1, 4, 0))
     # The second block is not full.
     driven.step([], store=BlockCopy(7, (4, 0), (2, 3), (bytes(32),) * 2))
@@ -331,14 +336,14 @@ def test_offloading_takes_no_more_than_the_memory_that_is_free(
 ) -> None:
     room = 3 * OffloadableSlots.block_bytes + 1
     monkeypatch.setattr(hardware, "memory_available", lambda: HOST_RESERVE + room)
-    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.offload_slots == 3
+    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.capabilities.offload_slots == 3
     monkeypatch.setattr(hardware, "memory_available", lambda: HOST_RESERVE - 1)
-    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.offload_slots == 0
+    assert Driven(make=OffloadableSlots, offload_bytes=1 << 20).info.capabilities.offload_slots == 0
 
 
 def test_a_cache_without_a_block_format_is_not_offloaded() -> None:
     driven = Driven(offload_bytes=1 << 20)
-    assert driven.info.offload_slots == 0
+    assert driven.info.capabilities.offload_slots == 0
     error = driven.refused([], store=BlockCopy(0, (0,), (0,)))
     assert "no KV offloading" in error.reason
 

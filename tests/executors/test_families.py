@@ -43,9 +43,9 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
         True,
         bool(description.splits),
         kind == "torch" or runner.batch_decodes,  # PyTorch has no other way to run a step
-        info.prefix_cache,
-        info.offload_slots > 0,
-        info.can_rollback,
+        info.capabilities.prefix_cache,
+        info.capabilities.offload_slots > 0,
+        info.capabilities.can_rollback,
         family.gguf in ARCHITECTURES,
         family.architecture in vision_models.FAMILIES,  # which `image_matrix` tries on both
         description.sharding.units > 1,

@@ -14,7 +14,6 @@ import pytest
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig
 from pxd.executors.backends import Backend
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.kv_offload_storage import SlotFile
@@ -32,6 +31,7 @@ from pxd.wire import (
     Step,
     Tensor,
 )
+from tests.engine.configs import scheduler_config
 from tests.executors.test_under_load import LAYERS, Engines, answer_alone, make_requests
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
@@ -80,10 +80,10 @@ class Served:
     def __init__(self, engines: Engines, **options: Any) -> None:
         self.engines = engines
         self.scheduler = Scheduler(
-            SchedulerConfig(
+            scheduler_config(
                 stages=len(engines.stages),
-                offload_slots=engines.info.offload_slots,
-                shares_blocks=engines.info.shares_blocks,
+                offload_slots=engines.info.capabilities.offload_slots,
+                shares_blocks=engines.info.capabilities.shares_blocks,
                 **options,
             )
         )
@@ -293,7 +293,7 @@ def test_no_directory_and_no_space_mean_no_offloading(model: Path, tmp_path: Pat
         spec = LoadSpec(
             path=str(model), start=0, end=3, offload_bytes=size, offload_directory=str(directory)
         )
-        assert engine.load(spec, lambda _: None).offload_slots == 0
+        assert engine.load(spec, lambda _: None).capabilities.offload_slots == 0
 
 
 def test_caches_of_unknown_kinds_are_not_offloaded(tmp_path: Path) -> None:
@@ -303,7 +303,7 @@ def test_caches_of_unknown_kinds_are_not_offloaded(tmp_path: Path) -> None:
         path=str(path), start=0, end=LAYERS, offload_bytes=32 << 20, offload_directory=str(tmp_path)
     )
     info = engine.load(spec, lambda _: None)
-    assert (info.offload_slots, info.prefix_cache) == (0, False)
+    assert (info.capabilities.offload_slots, info.capabilities.prefix_cache) == (0, False)
     for kind in ("store", "load"):
         with pytest.raises(StepRejected, match="no KV offloading"):
             engine.step(empty_step(**{kind: BlockCopy(0, (0,), (0,))}), b"")
@@ -318,7 +318,7 @@ def empty_step(number: int = 0, **more: Any) -> Step:
 def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind: str) -> None:
     engines = open_engines(model, (), tmp_path, kind)
     [engine] = engines.stages
-    slots = engines.info.offload_slots
+    slots = engines.info.capabilities.offload_slots
     engine.step(
         empty_step(store=BlockCopy(5, (99,), (0,), NAMES[:1]), load=BlockCopy(6, (98,), (0,))), b""
     )

@@ -168,7 +168,7 @@ def test_text_is_served_where_images_cannot_be(
     assert "scripts/install vlm" in description.why_no_images
     assert description.splits == (1, 2, 3, 4, 5)
     pipeline = ScheduledPipeline.load(path, (0, 3, 6))
-    assert [info.takes_images for info in pipeline.infos] == [False, True]
+    assert [info.capabilities.takes_images for info in pipeline.infos] == [False, True]
     assert "scripts/install vlm" in pipeline.infos[0].fast_paths[0].reason
     pipeline.start()
     assert len(pipeline.run([[1, 2, 3]], 2)[0].tokens) == 2

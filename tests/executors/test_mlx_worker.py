@@ -171,7 +171,7 @@ async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
         )
         async with open_executor("mlx") as executor:
             info = await executor.load(spec, lambda _: None)
-            assert info.offload_slots > 3
+            assert info.capabilities.offload_slots > 3
             await run(executor, 0, [Row(1, 0, BLOCK_TOKENS, 0)], **opened(1))
             wanted = await run(executor, 1, [Row(1, BLOCK_TOKENS, 1, 1)])
             await run(executor, 2, [], store=BlockCopy(0, (1,), (3,), (NAME,)))

@@ -56,7 +56,7 @@ def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: P
     checkpoint = describe_checkpoint(whole)
     part = keep_part("m", whole, tmp_path / "part", checkpoint.tensors_for(3, 6))
     spec = LoadSpec(path=str(part), start=3, end=6, kv_bytes=1 << 26)
-    assert Backend("mlx").engine().load(spec, lambda _: None).kv_tokens > 0
+    assert Backend("mlx").engine().load(spec, lambda _: None).capabilities.kv_tokens > 0
 
 
 def test_the_indexer_is_that_of_transformers_or_refused(

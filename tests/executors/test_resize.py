@@ -44,7 +44,9 @@ def test_no_row_reaches_beyond_a_pool_that_has_shrunk() -> None:
     (engine,), (info,) = pipeline.engines, pipeline.infos
     for request in (1, 2):
         pipeline.prefill(request, [5] * 100)
-    assert engine.resize((1 << 30) // info.kv_tokens * 3 * BLOCK_TOKENS).kv_tokens == 192
+    assert (
+        engine.resize((1 << 30) // info.capabilities.kv_tokens * 3 * BLOCK_TOKENS).kv_tokens == 192
+    )
     pipeline.step([(1, 99, [5], 1)])
     with pytest.raises(StepRejected, match="not open"):
         pipeline.step([(2, 99, [5], 1)])

@@ -64,5 +64,6 @@ def test_the_engine_computes_what_it_takes_and_keeps_to_what_is_free(
 
     monkeypatch.setattr(loader, "free_memory", lambda: RESERVE + (1 << 25))
     less = load_demo(1 << 26)
-    half = plenty.kv_tokens // 128 * 64
-    assert less == msgspec.structs.replace(plenty, kv_tokens=half, clipped=True)
+    half = plenty.capabilities.kv_tokens // 128 * 64
+    assert less.clipped
+    assert less.capabilities == msgspec.structs.replace(plenty.capabilities, kv_tokens=half)

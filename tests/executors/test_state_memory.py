@@ -43,7 +43,7 @@ def max_held(path: Path, kind: str, tokens: int, long: int) -> tuple[int, int]:
     sizes = CacheSizes(sum(model.kv_bytes_per_token), sum(model.state_bytes), model.hidden_size)
     planned = sizes.bytes_for(tokens)
     pipeline = ScheduledPipeline.load(path, (0, model.layers), [kind], kv_bytes=planned)
-    assert pipeline.infos[0].kv_tokens >= tokens
+    assert pipeline.infos[0].capabilities.kv_tokens >= tokens
     pipeline.start(lambda: Guesser([5] * 99))
     pipeline.run([[1]], 2)
     gc.collect()

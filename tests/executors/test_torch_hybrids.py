@@ -216,7 +216,7 @@ def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path
     spec = LoadSpec(path=str(make("qwen3_5", tmp_path)), start=0, end=LAYERS, kv_bytes=budget)
     info = engine.load(spec, lambda _: None)
     pipeline = Pipeline([engine])
-    pipeline.step([(request, 0, [1, 2], 1) for request in range(info.max_requests)])
+    pipeline.step([(request, 0, [1, 2], 1) for request in range(info.capabilities.max_requests)])
     cache = engine.runner.kv_cache
     states = [one for state in cache.states.values() for one in state.values()]
     held = [
@@ -225,6 +225,6 @@ def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path
     spare = cache.spec.block_bytes  # for health checks
     assert 0.9 * budget < sum(one.untyped_storage().nbytes() for one in held) - spare <= budget
     with pytest.raises(StepRejected, match="room for the state of"):
-        pipeline.step([(info.max_requests, 0, [1, 2], 1)])
-    pipeline.release(range(info.max_requests))
+        pipeline.step([(info.capabilities.max_requests, 0, [1, 2], 1)])
+    pipeline.release(range(info.capabilities.max_requests))
     assert not cache.states

@@ -109,7 +109,7 @@ def test_only_a_model_that_sees_keeps_its_deepstack_layers_together(references: 
     with pytest.raises(ModelRefused, match="cannot be cut after layer 2"):
         ScheduledPipeline.load(path, (0, 2), ["torch"])
     [info] = ScheduledPipeline.load(path, (0, 2), ["torch"], variant=text_only).infos
-    assert not info.takes_images
+    assert not info.capabilities.takes_images
 
 
 def test_steps_go_on_during_an_encoding(
@@ -186,7 +186,7 @@ def test_a_vision_encoder_that_does_not_fit_leaves_text(
     cut = edited(reference.path, tmp_path / "cut", lambda all: all | {lost: all[lost][1:]})
     pipeline = ScheduledPipeline.load(cut, (0, 6), ["torch"])
     [info] = pipeline.infos
-    assert not info.takes_images
+    assert not info.capabilities.takes_images
     assert any(re.search(f"wrong shape: {lost}", path.reason) for path in info.fast_paths)
     pipeline.start()
     assert run(reference, pipeline, reference.text)[1] < TOLERANCE

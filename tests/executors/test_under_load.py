@@ -19,12 +19,13 @@ import pytest
 from pxd.engine.batch import PlannedStep
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import CopyDone, OffloadedBlocks, SampledToken, SamplingParams
+from tests.engine.configs import scheduler_config
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
@@ -99,7 +100,7 @@ def alone(model: Path, requests: list[EngineRequest]) -> list[list[int]]:
 
 def answer_alone(engines: Engines, request: EngineRequest) -> list[int]:
     engines.session += 1
-    scheduler = Scheduler(SchedulerConfig(kv_tokens=4096))
+    scheduler = Scheduler(scheduler_config(kv_tokens=4096))
     scheduler.add(request)
     tokens: list[int] = []
     while (step := scheduler.schedule()) is not None:
@@ -160,14 +161,14 @@ def test_everybody_gets_what_it_would_get_alone(
     texts = [[*r.tokens, *a] for r, a in zip(requests, alone, strict=True)]
     knowing = Knowing(texts, random.Random(chunk))
     scheduler = Scheduler(
-        SchedulerConfig(
+        scheduler_config(
             kv_tokens=blocks * 64,
             # All running requests get draft tokens while there are no more than this.
             max_in_flight=6 if draft_tokens else len(cuts) + 1,
             max_running=8 if draft_tokens else 16,
             prefill_chunk=chunk,
             step_tokens=max(chunk, 16),
-            shares_blocks=engines.info.shares_blocks,
+            shares_blocks=engines.info.capabilities.shares_blocks,
         ),
         lambda: knowing,
     )

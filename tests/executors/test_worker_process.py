@@ -53,7 +53,7 @@ async def test_load_reports_progress_and_what_was_loaded() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             info = await executor.load(SPEC, seen.append)
-    assert info.kv_tokens == 77
+    assert info.capabilities.kv_tokens == 77
     assert seen == [0.25, 0.5, 1.0]
 
 
@@ -65,7 +65,7 @@ async def test_a_failed_load_leaves_the_worker_usable(path: str, message: str) -
         async with fake_executor() as executor:
             with pytest.raises(ExecutorError, match=message):
                 await executor.load(LoadSpec(path=path, start=0, end=1), lambda _: None)
-            assert (await executor.load(SPEC, lambda _: None)).kv_tokens == 77
+            assert (await executor.load(SPEC, lambda _: None)).capabilities.kv_tokens == 77
 
 
 async def test_copies_are_reported_besides_the_replies() -> None:

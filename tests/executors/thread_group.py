@@ -12,6 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.backends import Backend
 from pxd.executors.group.collective import GroupBroken
 from pxd.executors.protocol import LoadSpec
@@ -60,12 +61,8 @@ class ThreadGroup:
             self.ranks.append(engine)
             engine.encoded_images = self.ranks[0].encoded_images
         self.runner, self.encoded_images = self.ranks[0].runner, self.ranks[0].encoded_images
-        self.info = replace(
-            infos[0],
-            kv_tokens=min(info.kv_tokens for info in infos),
-            max_requests=min(info.max_requests for info in infos),
-            state_blocks=max(info.state_blocks for info in infos),
-        )
+        capabilities = Capabilities.combine([info.capabilities for info in infos])
+        self.info = replace(infos[0], capabilities=capabilities)
 
     def step(self, step: Step, body: Buffer) -> Any:
         """Return the output of rank 0."""

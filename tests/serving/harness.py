@@ -26,6 +26,7 @@ from pxd.chat.tool_formats import PLAIN
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.engine.blocks import blocks_for
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import (
     CacheSize,
     ExecutorDied,
@@ -270,9 +271,11 @@ class ArithmeticExecutor:
         self.start, self._last = spec.start, spec.end == LAYERS
         node = self.node
         return StageInfo(
-            kv_tokens=node.kv_tokens,
-            can_rollback=node.can_rollback,
-            takes_images=node.takes_images,
+            capabilities=Capabilities(
+                kv_tokens=node.kv_tokens,
+                can_rollback=node.can_rollback,
+                takes_images=node.takes_images,
+            ),
             baseline=node.baseline,
         )
 

@@ -15,9 +15,10 @@ from pxd.engine.batch import PlannedStep
 from pxd.engine.prompt_lookup import PromptLookup
 from pxd.engine.requests import EngineRequest
 from pxd.engine.scheduler import Scheduler
-from pxd.engine.scheduler_config import SchedulerConfig, StepLimits
+from pxd.engine.scheduler_config import StepLimits
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import MAX_DRAFT_TOKENS, Buffer, SampledToken, Step
+from tests.engine.configs import scheduler_config
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.sglang.remote import RemoteEngine, opened
 
@@ -53,7 +54,7 @@ class Stages:
         """Each request's output. Up to two steps are in flight, or more with speculation."""
         self.session += 1
         flights = 2 if proposer is None else 6
-        config = SchedulerConfig(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
+        config = scheduler_config(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
         scheduler = Scheduler(config, PromptLookup if proposer is None else lambda: proposer)
         limits = StepLimits(max_lookup_tokens=0 if proposer is None else MAX_DRAFT_TOKENS)
         answers: dict[int, list[int]] = {request.number: [] for request in requests}
@@ -83,7 +84,9 @@ def pipeline(
         for start, end in itertools.pairwise([0, *cuts, LAYERS])
     ]
     with opened(specs, kinds) as stages:
-        yield Stages([engine for engine, _ in stages], min(info.kv_tokens for _, info in stages))
+        yield Stages(
+            [engine for engine, _ in stages], min(info.capabilities.kv_tokens for _, info in stages)
+        )
 
 
 class Reference:

@@ -122,6 +122,6 @@ def test_a_multimodal_checkpoint_runs_with_the_sizes_described(tmp_path: Path) -
     # Keys and values of one layer. Two with three inputs of 128 channels and four matrices.
     assert sizes[:2] == (2 * 2 * 16 * 4, 2 * (3 * 128 + 4 * 16 * 16) * 4)
     with loaded(reference.path, (3,), ["sglang"]) as pipeline:
-        assert pipeline.infos[0].kv_tokens == sizes.num_blocks(KV_BYTES) * BLOCK_TOKENS
+        assert pipeline.infos[0].capabilities.kv_tokens == sizes.num_blocks(KV_BYTES) * BLOCK_TOKENS
         pipeline.start(offload_slots=0)
         assert difference(reference, prompt, pipeline.run([prompt], 3)[0]) < TOLERANCE

@@ -44,7 +44,7 @@ def loaded(path: Path, kinds: Sequence[str]) -> Iterator[RemotePipeline]:
                 info = engine.load(spec, lambda _: None)
             engines.append(engine)
             infos.append(info)
-            assert info.takes_images
+            assert info.capabilities.takes_images
             assert kind != "sglang" or info.fast_paths == WITH_GRAPHS
         yield RemotePipeline(engines, infos)
 

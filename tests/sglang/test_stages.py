@@ -254,7 +254,7 @@ def test_what_a_checkpoint_lacks_is_named(tmp_path: Path) -> None:
         engine.close()
     # The stage of the other layers lacks nothing.
     with opened([msgspec.structs.replace(spec, start=0, end=3)]) as [(_, info)]:
-        assert 0 < info.kv_tokens * 3 * 2 * 2 * 16 * 4 <= KV_BYTES
+        assert 0 < info.capabilities.kv_tokens * 3 * 2 * 2 * 16 * 4 <= KV_BYTES
 
 
 def test_a_model_is_described(tmp_path: Path) -> None:

@@ -90,7 +90,9 @@ def test_a_fault_that_only_images_meet_is_refused_unless_vision_is_off(
     ):
         load(engine, path, 0, 2)
     with closing(RemoteEngine(prepare=prepare)) as engine:
-        assert not load(engine, path, 0, 2, variant=ModelVariant(vision=False)).takes_images
+        assert not load(
+            engine, path, 0, 2, variant=ModelVariant(vision=False)
+        ).capabilities.takes_images
 
 
 def capture_runs_out_of_memory() -> None:

@@ -15,6 +15,7 @@ import trio
 from pxd.cluster.member_list import DROP_AFTER_S
 from pxd.cluster.plans import Plan, spare_stages
 from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.operations.former_members import FormerMembers
@@ -187,12 +188,12 @@ class History:
         for name in self.running:
             reports = [
                 StageReport(
+                    capabilities=Capabilities(kv_tokens=1024),
                     model=model.name,
                     pipeline=line.id,
                     start=stage.start,
                     end=stage.end,
-                    state=self.held[name].get((model.name, stage.start, stage.end), "loading"),  # type: ignore[arg-type]
-                    kv_tokens=1024,
+                    state=self.held[name].get((model.name, stage.start, stage.end), "loading"),
                     requests=0,
                 )
                 for model in (plan.models if plan and not self.drained.get(name) else ())

@@ -44,11 +44,11 @@ class MlxKVCache:
     """Implements `pxd.executors.runner.StatefulKVCache`."""
 
     def __init__(self, stage: MlxStage, dtype: mx.Dtype, spec: CacheSpec, *, limited: bool) -> None:
-        """Steps beyond `spec.kv_tokens` are rejected only if the cache is `limited`."""
+        """Steps beyond its `kv_tokens` are rejected only if the cache is `limited`."""
         self._stage, self._dtype, self.spec, self._limited = stage, dtype, spec, limited
         self._token_bytes = spec.sizes.token_bytes if spec.sizes else 0
         self._requests: dict[int, RequestCaches] = {}
-        self._prefixes = PrefixCache(self._requests) if spec.prefix_cache else None
+        self._prefixes = PrefixCache(self._requests) if spec.capabilities.prefix_cache else None
         self._saved: dict[int, Buffer] = {}  # the blocks of checkpoints
         self._layouts: dict[int, state.CacheLayout | None] = {}  # by the number of layers that run
 
@@ -89,7 +89,7 @@ class MlxKVCache:
         elif any(new_request.cached for new_request in step.new_requests):
             raise StepRejected("bad-step", "this model's caches cannot be shared")
         if step.rows and self._limited:
-            check_capacity(step, seq_lens, self.spec.kv_tokens)
+            check_capacity(step, seq_lens, self.spec.capabilities.kv_tokens)
 
     def open(self, step: Step) -> None:
         hits = self._prefixes.assign(step) if self._prefixes is not None else {}
@@ -121,7 +121,7 @@ class MlxKVCache:
             return math.inf
         used = sum(entry.num_blocks for entry in self._requests.values()) + len(self._saved)
         used += self._prefixes.live_blocks if self._prefixes is not None else 0
-        return self.spec.kv_tokens - used * BLOCK_TOKENS
+        return self.spec.capabilities.kv_tokens - used * BLOCK_TOKENS
 
     def _batches(self) -> list[DecodeBatch]:
         return [*dict.fromkeys(entry.batch for entry in self._requests.values() if entry.batch)]
@@ -176,9 +176,7 @@ class MlxKVCache:
         return held, self._prefixes.blocks_kept if self._prefixes is not None else 0
 
     def resize(self, num_blocks: int, max_requests: int) -> None:
-        self.spec = self.spec._replace(
-            kv_tokens=num_blocks * BLOCK_TOKENS, max_requests=max_requests
-        )
+        self.spec = self.spec.resized(num_blocks, max_requests)
         self._drop_saved([block for block in self._saved if block >= num_blocks])
         if self._prefixes is not None:
             self._prefixes.forget_from(num_blocks)

@@ -20,6 +20,7 @@ from mlx_lm.utils import load_model, maybe_set_recommended_wired_limit
 from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.checkpoints import (
     check_cuts,
     check_tensors,
@@ -147,13 +148,14 @@ def _cache_spec(
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, context, _advice())
     layout = layout_of(stage, dtype)
     return CacheSpec(
-        kv_tokens=num_blocks * BLOCK_TOKENS,
-        prefix_cache=layout is not None,
-        can_rollback=can_rollback,
-        shares_blocks=False,
+        Capabilities(
+            kv_tokens=num_blocks * BLOCK_TOKENS,
+            prefix_cache=layout is not None,
+            can_rollback=can_rollback,
+            max_requests=max_requests,
+        ),
         state_bytes=layout.state_bytes if layout else 0,
         block_bytes=max(sizes.block_bytes, layout.token_bytes * BLOCK_TOKENS if layout else 0),
-        max_requests=max_requests,
         sizes=sizes,
     )
 

@@ -64,10 +64,9 @@ class StatefulSglangKVCache(SglangKVCache):
         self._states = [each.view(torch.uint8).flatten(2) for each in states]
         self._slots: dict[int, int] = {}
         self._free_slots = list(range(1, states[0].shape[1]))
-        self.spec = self.spec._replace(
+        self.spec = self.spec.resized(num_blocks, max_requests)._replace(
             state_bytes=sum(each[:, 0].numel() for each in self._states),
             block_bytes=super().block_format().nbytes,
-            max_requests=max_requests,
         )
 
     def slot(self, request: int) -> int:

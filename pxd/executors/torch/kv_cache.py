@@ -161,10 +161,9 @@ class StatefulTorchKVCache(TorchKVCache):
     ) -> None:
         super().__init__(shapes, num_blocks, dtype, device)
         self.state_layout = layout
-        self.spec = self.spec._replace(
+        self.spec = self.spec.resized(num_blocks, max_requests)._replace(
             state_bytes=state_bytes(layout),
             block_bytes=super().block_format().nbytes,
-            max_requests=max_requests,
         )
 
     def open(self, step: Step) -> None:

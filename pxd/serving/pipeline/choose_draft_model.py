@@ -102,7 +102,7 @@ class DraftModelChooser:
                 continue
             state = pipeline_status(pipeline, self._cluster.members, tested=False)
             own = head_report(pipeline, self._cluster.members, DRAFT_PREFIX)
-            unable = [model.name] if state.ready and not state.can_rollback else []
+            unable = [model.name] if state.ready and not state.capabilities.can_rollback else []
             unable += [draft.name] if own and own.state == "ready" and not can_draft(own) else []
             found += [
                 f"{name} cannot roll back its KV cache, so a draft model is no use"

@@ -22,7 +22,7 @@ than expected."""
 
 def can_draft(report: StageReport) -> bool:
     """Whether a stage can roll back any of its tokens. State returns only to the last step."""
-    return report.can_rollback and not report.state_blocks
+    return report.capabilities.can_rollback and not report.capabilities.state_blocks
 
 
 class DraftRunner:
@@ -43,8 +43,11 @@ class DraftRunner:
         """Start or stop drafting, according to the report of the draft model's stage."""
         if report is None or report.state != "ready" or not can_draft(report):
             self.draft = None
-        elif self.draft is None or report.kv_tokens != self._kv_tokens:
-            self.draft, self._kv_tokens = DraftModel(report.kv_tokens), report.kv_tokens
+        elif self.draft is None or report.capabilities.kv_tokens != self._kv_tokens:
+            self.draft, self._kv_tokens = (
+                DraftModel(report.capabilities.kv_tokens),
+                report.capabilities.kv_tokens,
+            )
             self._session, self.late_at = secrets.randbits(47), math.inf
             log.info(
                 "%s is the draft model of %s",

@@ -16,7 +16,7 @@ import trio
 from pxd.cluster.pipeline_status import Members, PipelineStatus, head_report, pipeline_status
 from pxd.cluster.plans import DRAFT_PREFIX, PipelinePlan
 from pxd.cluster.records import KvUsage
-from pxd.engine.cache_sizes import MAX_RUNNING
+from pxd.engine.capabilities import Capabilities
 from pxd.engine.image_cache import ImageJob
 from pxd.engine.requests import EngineRequest, Generated
 from pxd.engine.scheduler import NeverFits, Scheduler
@@ -80,10 +80,6 @@ class _Client:
         self.index = submission.generated
         held = len(submission.tokens) + len(scored_tokens(submission.task))
         self.tokens = max(held, MIN_TOKENS)
-
-
-def _max_running(state: PipelineStatus) -> int:
-    return min(state.max_requests or MAX_RUNNING, MAX_RUNNING)
 
 
 class Head:
@@ -340,7 +336,7 @@ class Head:
                 else "the pipeline is being set up"
             )
             raise CallFailed("not-ready", reason)
-        if submission.images and not (self._state and self._state.takes_images):
+        if submission.images and not (self._state and self._state.capabilities.takes_images):
             raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
         if (ingress, submission.request) in self._numbers:
             raise CallFailed("duplicate", "the head already has a request of this name")
@@ -412,19 +408,19 @@ class Head:
                     Failure("session-closed", explain_stages(state.unready)[:MAX_REASON])
                 )
         elif self._scheduler is not None:
-            self._resize(self._scheduler, state)
+            self._resize(self._scheduler, state.capabilities)
         draft = self._draft_runner.draft
         self._draft_runner.on_change(head_report(self.pipeline, members, DRAFT_PREFIX))
         if self._draft_runner.draft is not draft:
             self._wake.set()
 
-    def _resize(self, scheduler: Scheduler, state: PipelineStatus) -> None:
+    def _resize(self, scheduler: Scheduler, capabilities: Capabilities) -> None:
         """Follow the capacity of the stages, which changes with the plan."""
-        size = state.kv_tokens, _max_running(state)
-        if size == (scheduler.config.kv_tokens, scheduler.config.max_running):
+        kv_tokens, before = capabilities.kv_tokens, scheduler.config.capabilities
+        if (kv_tokens, capabilities.max_requests) == (before.kv_tokens, before.max_requests):
             return
-        log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, state.kv_tokens)
-        for number in scheduler.resize(*size):
+        log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, kv_tokens)
+        for number in scheduler.resize(kv_tokens, capabilities.max_requests):
             reason = f"the KV cache has shrunk to {scheduler.kv_cache.capacity} tokens"
             self._fail(number, Failure.of("never-fits", reason))
         self._wake.set()
@@ -436,16 +432,9 @@ class Head:
 
     def _open_session(self, state: PipelineStatus) -> None:
         config = SchedulerConfig(
-            kv_tokens=state.kv_tokens,
+            capabilities=state.capabilities,
             max_in_flight=len(self.pipeline.stages),
-            prefix_cache=state.prefix_cache,
-            shares_blocks=state.shares_blocks,
             stages=len(self.pipeline.stages),
-            offload_slots=state.offload_slots,
-            state_blocks=state.state_blocks,
-            max_running=_max_running(state),
-            step_tokens=state.step_tokens,
-            step_samples=state.step_samples,
             image_cache_bytes=self._images.cache_bytes,
             root=self.pipeline.id.encode(),
         )
@@ -461,8 +450,8 @@ class Head:
         log.debug(
             "pipeline %s serves: KV cache of %d tokens, %d blocks for offloading",
             self.pipeline.id,
-            state.kv_tokens,
-            state.offload_slots,
+            state.capabilities.kv_tokens,
+            state.capabilities.offload_slots,
         )
 
     def close_session(self, failure: Failure) -> None:

@@ -54,7 +54,7 @@ def step_limits(
     """`speculate` is the value of that option. `shared` says that several tenants are active, and
     `alone` that one request runs."""
     # Beside others, a request's draft tokens would take their time, and nothing would count that.
-    speculates = state.can_rollback and speculate != "off" and alone
+    speculates = state.capabilities.can_rollback and speculate != "off" and alone
     looks_up = speculates and (
         speculate == "on" or links_dominate(state.decode_s, timings.token.value)
     )

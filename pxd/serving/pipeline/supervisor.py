@@ -14,10 +14,10 @@ import trio
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import FETCH_SHARE, Device, LoadStep
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.executor_per_model import Selection
 from pxd.executors.health_check import agrees
 from pxd.executors.protocol import (
-    CacheSize,
     ExecutorDied,
     ExecutorError,
     GpuUnusable,
@@ -241,7 +241,7 @@ class Supervisor:
                     self._hangs += executor.hung
         finally:
             self.within_budget.set()
-        self._reporter.set(state="loading", progress=0.0, kv_tokens=0)
+        self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
         await workload.abort_steps("not-ready", f"it loads again, {self._must_reload}")
 
     async def _fetch(self) -> Path:
@@ -324,17 +324,8 @@ class Supervisor:
         self._reporter.set(
             load_step=None,
             progress=1.0,
-            kv_tokens=info.kv_tokens,
+            capabilities=info.capabilities,
             kv_bytes=spec.kv_bytes,
-            prefix_cache=info.prefix_cache,
-            offload_slots=info.offload_slots,
-            can_rollback=info.can_rollback,
-            shares_blocks=info.shares_blocks,
-            state_blocks=info.state_blocks,
-            max_requests=info.max_requests,
-            step_tokens=info.step_tokens,
-            step_samples=info.step_samples,
-            takes_images=info.takes_images,
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,
             kv_kept=0,
@@ -349,8 +340,7 @@ class Supervisor:
             self._serving = nursery.cancel_scope
             workload.start(nursery, executor)
             nursery.start_soon(self._watch_memory, executor)
-            size = CacheSize(info.kv_tokens, info.max_requests, clipped=info.clipped)
-            nursery.start_soon(self._follow_budget, executor, self._reporter.report.kv_bytes, size)
+            nursery.start_soon(self._follow_budget, executor, info.clipped)
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
@@ -359,20 +349,19 @@ class Supervisor:
         if not self._must_reload:
             raise ExecutorDied(death)
 
-    async def _follow_budget(
-        self, executor: WorkerExecutor, kv_bytes: int, size: CacheSize
-    ) -> None:
+    async def _follow_budget(self, executor: WorkerExecutor, clipped: bool) -> None:
         """Resize the KV cache when the plan changes, and when memory that it lacked is free."""
+        kv_bytes, shrinking = self._reporter.report.kv_bytes, False
         while True:
             if kv_bytes == self.assignment.stage.kv_bytes:
-                pause = MEASURED_EVERY_S if size.clipped else math.inf
-                if not size.shrinking:
+                pause = MEASURED_EVERY_S if clipped else math.inf
+                if not shrinking:
                     self.within_budget.set()
                 self._budget_changed = trio.Event()
-                with trio.move_on_after(SHRINK_POLL_S if size.shrinking else pause):
+                with trio.move_on_after(SHRINK_POLL_S if shrinking else pause):
                     await self._budget_changed.wait()
             pipeline, members = self.assignment.pipeline, self._host.cluster.members
-            if size.shrinking and not pipeline_status(pipeline, members, tested=False).ready:
+            if shrinking and not pipeline_status(pipeline, members, tested=False).ready:
                 # The session is over, so no step will say that the memory is no longer used.
                 self._end_session()
             kv_bytes = self.assignment.stage.kv_bytes
@@ -386,9 +375,13 @@ class Supervisor:
                 return
             self.replied_at = trio.current_time()
             self._memory_changed = True
-            self._reporter.set(
-                kv_tokens=size.kv_tokens, kv_bytes=kv_bytes, max_requests=size.max_requests
+            clipped, shrinking = size.clipped, size.shrinking
+            capabilities = msgspec.structs.replace(
+                self._reporter.report.capabilities,
+                kv_tokens=size.kv_tokens,
+                max_requests=size.max_requests,
             )
+            self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes)
 
     async def _watch_memory(self, executor: WorkerExecutor) -> None:
         """Report the executor's KV memory whenever steps may have changed it."""

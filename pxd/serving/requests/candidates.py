@@ -27,7 +27,7 @@ def _check_sees(model: ModelPlan, states: list[PipelineStatus], members: Members
     there is none."""
     if why := stages_without_images(model, members):
         raise InvalidRequest(cannot_see(model.name, why), param="messages")
-    if not any(state.takes_images for state in states):
+    if not any(state.capabilities.takes_images for state in states):
         reasons = " | ".join(explain_stages(each.unready) for each in states if not each.ready)
         raise NotReady(f"model {model.name} is not ready for images: {reasons}")
 
@@ -63,7 +63,11 @@ def candidates_of(
     has_images: bool = False,
 ) -> list[PipelineCandidate]:
     """Describe the model's pipelines from their nodes' records."""
-    usable = [state for state in states if (state.takes_images if has_images else state.ready)]
+    usable = [
+        state
+        for state in states
+        if (state.capabilities.takes_images if has_images else state.ready)
+    ]
     any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
     candidates, slower = [], _slower_pipelines(model)
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
@@ -85,7 +89,7 @@ def candidates_of(
             fits=_fits(state, tokens),
             degraded=degraded,
             retires=pipeline in model.retiring,
-            prefix_cache=state.prefix_cache,
+            prefix_cache=state.capabilities.prefix_cache,
             is_slower=pipeline.id in slower,
         )
         candidates.append(candidate)
@@ -93,7 +97,7 @@ def candidates_of(
 
 
 def _fits(state: PipelineStatus, tokens: int) -> bool:
-    return blocks_for(tokens) <= state.kv_tokens // BLOCK_TOKENS
+    return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS
 
 
 def _slower_pipelines(model: ModelPlan) -> set[str]:

@@ -322,9 +322,11 @@ def _missing_features(model: ModelPlan, members: Members) -> list[str]:
         return []
     without = {
         "prefix caching, so each prompt is computed in full": [
-            name for name, report in ready if not report.prefix_cache
+            name for name, report in ready if not report.capabilities.prefix_cache
         ],
-        "speculative decoding": [name for name, report in ready if not report.can_rollback],
+        "speculative decoding": [
+            name for name, report in ready if not report.capabilities.can_rollback
+        ],
     }
     return [
         f"on {', '.join(dict.fromkeys(names))} it has no {feature}"

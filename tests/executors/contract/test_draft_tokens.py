@@ -95,7 +95,7 @@ def test_each_sample_has_its_log_probabilities(kind: str, model: Path) -> None:
 def loaded(kind: str, path: Path) -> tuple[Engine, bool]:
     engine = new_engine(kind)
     info = engine.load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
-    return engine, info.can_rollback
+    return engine, info.capabilities.can_rollback
 
 
 def run(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewRequest] = ()) -> object:
@@ -155,7 +155,7 @@ def test_positions_rolled_back_do_not_count_as_capacity(kind: str, model: Path) 
     kv_bytes = 2 * BLOCK_TOKENS * per_token
     spec = LoadSpec(path=str(model), start=0, end=LAYERS, kv_bytes=kv_bytes)
     info = engine.load(spec, lambda _: None)
-    assert info.kv_tokens == 2 * BLOCK_TOKENS == 128
+    assert info.capabilities.kv_tokens == 2 * BLOCK_TOKENS == 128
     run(engine, [Row(0, 0, 126, 4)], [NewRequest(0, GREEDY)])
     assert "129 positions" in refused(engine, [Row(0, 126, 3, 1)])
     run(engine, [Row(0, 123, 5, 5)])

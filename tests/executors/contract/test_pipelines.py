@@ -129,7 +129,7 @@ def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     # Two heads of 16 numbers, keys and values, in float32.
     assert described.kv_bytes_per_token == (2 * 2 * 16 * 4,) * LAYERS
     engine, info = load(kind, model, 1, 3)
-    assert info.kv_tokens == (1 << 26) // (2 * 256)
+    assert info.capabilities.kv_tokens == (1 << 26) // (2 * 256)
     assert engine.memory().requests == 0
 
 
@@ -165,7 +165,7 @@ def test_a_request_begins_with_blocks_that_others_have_or_had(
 ) -> None:
     bounds = [0, *cuts, LAYERS]
     loaded = [load(kind, model, a, b) for a, b in itertools.pairwise(bounds)]
-    if not all(info.prefix_cache for _, info in loaded):
+    if not all(info.capabilities.prefix_cache for _, info in loaded):
         pytest.skip(f"{kind} shares no prefixes")
     text = [(7 * i) % 250 for i in range(2 * BLOCK_TOKENS + 5)]
     numbers = iter(range(100))

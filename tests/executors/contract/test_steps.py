@@ -134,7 +134,7 @@ def test_a_step_beyond_the_kv_budget_is_rejected(kind: str, model: Path) -> None
     info = engine.load(
         LoadSpec(path=str(model), start=0, end=LAYERS, kv_bytes=per_token * 128), lambda _: None
     )
-    assert info.kv_tokens == 128
+    assert info.capabilities.kv_tokens == 128
     tensor, body = tokens(100)
     engine.step(make_step([Row(0, 0, 100, 0)], tensor, [0]), body)
     step = make_step([Row(1, 0, 100, 0)], tensor, [1])

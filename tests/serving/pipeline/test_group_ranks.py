@@ -231,7 +231,7 @@ async def test_a_group_refuses_a_path_that_plans_must_not_use(
         cluster.nodes["b"].kv_tokens = 128
         pipeline = publish(cluster, pair("ab", kind=kind))
         await cluster.until(
-            lambda: any(each.kv_tokens for each in cluster.members["b"].record.stages)
+            lambda: any(each.capabilities.kv_tokens for each in cluster.members["b"].record.stages)
         )
         model = cluster.nodes["a"].view.planned("sums")
         assert context_limits(model, cluster.members).advertised == 128, "the least of all ranks"

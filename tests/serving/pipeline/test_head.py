@@ -16,6 +16,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pxd.cluster.plans import PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.step_checks import sample_positions
 from pxd.p2p.network import CallFailed
 from pxd.serving.pipeline import head as head_module
@@ -23,13 +24,19 @@ from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.submission import Submission
 from pxd.settings import Settings
 from pxd.wire import Buffer, Nack, Output, Sampled, SampledToken, SamplingParams, Step
+from tests.engine.configs import with_capabilities
 from tests.serving.views import Member
 
 EOS = 96
 STAGES = (StagePlan("a", 0, 3), StagePlan("b", 3, 6))
 PIPELINE = PipelinePlan("p", STAGES)
 READY = StageReport(
-    model="m", pipeline="p", start=0, end=3, state="ready", kv_tokens=8 * BLOCK_TOKENS
+    capabilities=Capabilities(kv_tokens=8 * BLOCK_TOKENS),
+    model="m",
+    pipeline="p",
+    start=0,
+    end=3,
+    state="ready",
 )
 CAUSES = {
     "deadline",
@@ -247,9 +254,9 @@ async def test_blocks_are_shared_where_all_stages_can(
 ) -> None:
     watched = Watched(clock)
     for stage, can in zip(STAGES, (True, last), strict=True):
-        report = replace(READY, prefix_cache=True, shares_blocks=can)
+        report = with_capabilities(READY, prefix_cache=True, shares_blocks=can)
         record = NodeRecord(id=stage.node, name=stage.node, stages=(report,))
         watched.members[stage.node] = Member(record)
     watched.head.on_change(watched.members)
     assert watched.head._scheduler
-    assert watched.head._scheduler.config.shares_blocks == shares
+    assert watched.head._scheduler.config.capabilities.shares_blocks == shares

@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable
 
-import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
@@ -13,6 +12,7 @@ from pxd.executors.mlx.block_mirror import BlockMirror
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.pipeline.head import STEP_DEADLINE_S
 from pxd.wire import BlockCopy, CopyDone, OffloadedBlocks, Step
+from tests.engine.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import NAMES, ask, expected
 
@@ -40,7 +40,7 @@ class OffloadExecutor(ArithmeticExecutor):
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
         info = await super().load(spec, progress)
-        return msgspec.structs.replace(
+        return with_capabilities(
             info, prefix_cache=True, offload_slots=SLOTS, kv_tokens=BLOCKS * BLOCK_TOKENS
         )
 

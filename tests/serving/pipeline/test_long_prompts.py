@@ -2,12 +2,12 @@
 
 import pytest
 import trio
-from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, Tenant
 from pxd.wire import Buffer, Nack, Sampled, Step
+from tests.engine.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
 from tests.serving.test_serving import NAMES, ask, expected, prompt
@@ -71,7 +71,7 @@ async def test_steps_fit_the_working_memory_of_every_stage(clock: MockClock) -> 
 
     class Tight(ArithmeticExecutor):
         async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-            return replace(await super().load(spec, progress), step_tokens=128)
+            return with_capabilities(await super().load(spec, progress), step_tokens=128)
 
         async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
             sizes.append(sum(row.count for row in step.rows))

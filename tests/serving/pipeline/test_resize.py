@@ -18,6 +18,7 @@ from pxd.executors.stage_memory import RESERVE
 from pxd.serving.pipeline.stage_host import SHRINK_TIMEOUT_S
 from pxd.serving.requests.generation import ContextExceeded
 from pxd.wire import Buffer, CacheLimits, Nack, Output, Sampled, Step
+from tests.engine.configs import with_capabilities
 from tests.serving.harness import LAYERS, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import ask, expected
 
@@ -46,7 +47,10 @@ class Budgeted(ArithmeticExecutor):
         self.budget = CacheBudget(self.pool, spec.kv_bytes)
         self.blocks_at_load = blocks_of(self.node)
         info, clipped = await super().load(spec, progress), self.budget.is_clipped(spec.kv_bytes)
-        return replace(info, kv_tokens=self.pool.spec.kv_tokens, clipped=clipped)
+        return replace(
+            with_capabilities(info, kv_tokens=self.pool.spec.capabilities.kv_tokens),
+            clipped=clipped,
+        )
 
     async def resize(self, kv_bytes: int) -> CacheSize:
         return self.budget.resize(kv_bytes, self.limits)
@@ -176,7 +180,10 @@ async def test_memory_that_was_not_free_at_load_is_taken_later(
         for free, blocks in ((17, 16), (30, 30), (0, 30), (99, 40)):
             monkeypatch.setattr(Pool, "free_tokens", free * BLOCK_TOKENS)
             await trio.sleep(10)
-            assert cluster.members["b"].record.stages[0].kv_tokens == blocks * BLOCK_TOKENS
+            assert (
+                cluster.members["b"].record.stages[0].capabilities.kv_tokens
+                == blocks * BLOCK_TOKENS
+            )
 
 
 async def test_a_fixed_pool_is_loaded_again_only_to_shrink(

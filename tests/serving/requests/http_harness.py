@@ -29,6 +29,7 @@ from pxd.executors.structured_output import GrammarMask, mask_server
 from pxd.process.fork_server import ForkServer
 from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
 from tests.api.fakes import FakeDaemon
+from tests.engine.configs import with_capabilities
 from tests.serving.harness import (
     ArithmeticExecutor,
     FakeModels,
@@ -77,7 +78,7 @@ class ScriptedExecutor(ArithmeticExecutor):
         self.script = script
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        return msgspec.structs.replace(await super().load(spec, progress), prefix_cache=True)
+        return with_capabilities(await super().load(spec, progress), prefix_cache=True)
 
     def open(self, step: Step) -> None:
         super().open(step)

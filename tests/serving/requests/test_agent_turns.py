@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 from transformers import AutoTokenizer
 
 from pxd.chat.tokenizer import ChatTokenizer
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.protocol import LoadSpec, StageInfo
+from tests.engine.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.requests import http_harness
 from tests.serving.requests.http_harness import Client, ScriptedExecutor, encode, serving
@@ -43,7 +43,7 @@ OPENS_REASONING = "{%- if add_generation_prompt %}{{- '<think>\\n' }}{%- endif %
 
 class HybridExecutor(ScriptedExecutor):
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        return replace(await super().load(spec, progress), state_blocks=2)
+        return with_capabilities(await super().load(spec, progress), state_blocks=2)
 
 
 def use_template(monkeypatch: pytest.MonkeyPatch, template: str) -> None:

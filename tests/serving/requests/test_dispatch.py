@@ -7,6 +7,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.serving.pipeline import head as head_module
 from pxd.serving.requests.choose_pipeline import rendezvous
@@ -20,6 +21,7 @@ from pxd.serving.requests.generation import (
     UnknownModel,
 )
 from pxd.wire import Buffer, Nack, Output, Step
+from tests.engine.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.test_serving import ask, expected, prompt
 from tests.serving.views import view
@@ -101,7 +103,7 @@ class Caching(ArithmeticExecutor):
     """One whose pipeline tells that requests may begin with what others have left."""
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        return replace(await super().load(spec, progress), prefix_cache=True)
+        return with_capabilities(await super().load(spec, progress), prefix_cache=True)
 
 
 async def test_a_conversation_goes_on_where_it_began(
@@ -113,7 +115,7 @@ async def test_a_conversation_goes_on_where_it_began(
     monkeypatch.setattr(
         head_module,
         "SchedulerConfig",
-        lambda **options: config(**{**options, "prefix_cache": False}),
+        lambda **options: config(**options | {"capabilities": Capabilities(kv_tokens=4096)}),
     )
     async with ServingCluster("a", "b", "c").running() as cluster:
         for node in cluster.nodes.values():

@@ -17,6 +17,7 @@ from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
 from pxd.executors.step_checks import sample_positions
 from pxd.serving.requests.generation import Message
 from pxd.wire import Buffer, Sampled, SampledToken, Step
+from tests.engine.configs import with_capabilities
 from tests.executors.pipeline import Pipeline
 from tests.serving import harness
 from tests.serving.harness import (
@@ -57,7 +58,7 @@ class EngineExecutor(ArithmeticExecutor):
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
         spec = replace(spec, path=str(self.path), start=0, end=1, fingerprint="", kv_bytes=0)
-        return replace(self.engine.load(spec, lambda _: None), kv_tokens=KV_TOKENS)
+        return with_capabilities(self.engine.load(spec, lambda _: None), kv_tokens=KV_TOKENS)
 
     async def release(self, requests: tuple[int, ...]) -> None:
         self.engine.release(requests)

@@ -16,6 +16,7 @@ from pxd.serving.requests.generation import Generation, InvalidRequest
 from pxd.serving.requests.omitted_images import images_of, new_images, omit, omit_oldest
 from pxd.serving.status.view import model_views
 from pxd.wire import MAX_IMAGES
+from tests.engine.configs import with_capabilities
 from tests.serving.harness import InThisProcess
 from tests.serving.requests.http_harness import DemoModels, ScriptedExecutor, demo, serving
 
@@ -96,7 +97,7 @@ async def test_the_ingress_refuses_new_images_and_omits_old_ones(
 
     class Executor(ScriptedExecutor):
         async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-            info = replace(await super().load(spec, progress), takes_images=takes_images)
+            info = with_capabilities(await super().load(spec, progress), takes_images=takes_images)
             return replace(info, fast_paths=(FastPath(VISION_ENCODER, "it lacks x"),))
 
     monkeypatch.setattr(DemoModels, "tokenizer", tokenizer)

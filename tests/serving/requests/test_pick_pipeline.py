@@ -5,9 +5,11 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
+from pxd.engine.capabilities import Capabilities
 from pxd.serving.requests.candidates import pick_pipeline
 from pxd.serving.requests.choose_pipeline import Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
+from tests.engine.configs import with_capabilities
 from tests.serving.views import Member
 from tests.specs import spec
 
@@ -28,12 +30,12 @@ def members(
 ) -> dict[str, Member]:
     def record(node: str) -> NodeRecord:
         stage = StageReport(
+            capabilities=Capabilities(kv_tokens=(kv_tokens or {}).get(node, 1024)),
             model="m",
             pipeline=f"on-{node}",
             start=0,
             end=4,
             state="ready",
-            kv_tokens=(kv_tokens or {}).get(node, 1024),
             kv_pressure=(kv_pressure or {}).get(node, 0),
         )
         return NodeRecord(
@@ -62,7 +64,7 @@ def test_images_go_only_where_all_stages_take_them() -> None:
     seen, hints = members(running={"b": 9}), RoutingHints(has_images=True)
     with pytest.raises(InvalidRequest, match="cannot see images: the executor on a takes none"):
         pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0)
-    stages = (replace(seen["b"].record.stages[0], takes_images=True),)
+    stages = (with_capabilities(seen["b"].record.stages[0], takes_images=True),)
     seen["b"] = Member(replace(seen["b"].record, stages=stages), "alive")
     assert pick_pipeline(Router(), MODEL, seen, hints, tokens=9, now=0).head == "b"
     seen["b"].state = "dead"

@@ -1,0 +1,55 @@
+"""What a loaded stage can do. It travels whole: from the executor into the stage's report, from
+there into the pipeline's status, and on to the scheduler."""
+
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Self, get_type_hints
+
+import msgspec
+
+from pxd.wire import Count
+
+
+def lowest_limit(limits: Iterable[int]) -> int:
+    """0 stands for no limit."""
+    return min(filter(None, limits), default=0)
+
+
+class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Of a stage, or of a pipeline. Each field's annotation ends with the function that makes the
+    pipeline's value from those of its stages."""
+
+    kv_tokens: Annotated[Count, min] = 0
+    """The token positions that the KV cache holds."""
+    prefix_cache: Annotated[bool, all] = False
+    """Whether a request can start from the KV of an earlier one."""
+    shares_blocks: Annotated[bool, all] = False
+    """Whether requests share the blocks of a common prefix. Executors that keep a request's KV in
+    one piece cannot: they copy a block that is in use, and take over one that is not."""
+    can_rollback: Annotated[bool, all] = False
+    """Whether positions, such as draft tokens, can be removed from the end of the KV cache."""
+    offload_slots: Annotated[Count, min] = 0
+    """How many blocks it can offload. Offloading needs the prefix cache."""
+    state_blocks: Annotated[Count, max] = 0
+    """How many blocks a `pxd.wire.StateCheckpoint` fills. Live state takes none: there is memory
+    for `max_requests` states, snapshots for draft tokens included."""
+    max_requests: Annotated[Count, lowest_limit] = 0
+    """How many requests may run at once; 0 if only blocks limit that."""
+    step_tokens: Annotated[Count, lowest_limit] = 0
+    """The max tokens of a step that the working memory allows; 0 for no limit."""
+    step_samples: Annotated[Count, lowest_limit] = 0
+    """The same for the tokens that a step samples or scores, each of which needs its logits."""
+    takes_images: Annotated[bool, all] = False
+    """Whether it runs requests with images."""
+
+    @classmethod
+    def combine(cls, stages: Sequence[Self]) -> Self:
+        """What a pipeline of these stages or ranks can do. There must be at least one."""
+        return cls(
+            **{name: rule(getattr(each, name) for each in stages) for name, rule in _RULES.items()}
+        )
+
+
+_RULES = {
+    name: hint.__metadata__[-1]
+    for name, hint in get_type_hints(Capabilities, include_extras=True).items()
+}
