@@ -32,7 +32,7 @@ _SPARSE = {
     "index_n_heads": 32,
     "index_head_dim": 16,
 }
-TORCH_ONLY: dict[str, Config] = {
+MLX_VLM_ONLY: dict[str, Config] = {
     "deepseek_v4": {
         **_SPARSE,
         "model_type": "deepseek_v4",
@@ -82,8 +82,8 @@ TORCH_ONLY: dict[str, Config] = {
         "indexer_compress_ratio": 4,
     },
 }
-"""Architectures that mlx-lm lacks. With few indexer heads, many positions would score 0, and any of
-them could be chosen."""
+"""Architectures that only MLX runs, with mlx-vlm's code. With few indexer heads, many positions
+would score 0, and any of them could be chosen."""
 
 
 def auto_class(config: Any) -> Any:
@@ -95,20 +95,15 @@ def make_torch_model(
     architecture: str, directory: Path, *, dtype: str = "float32", seed: int = 0, **changes: Any
 ) -> Path:
     """Make a model in this process and return `directory`. `changes` are to its settings."""
-    config = (CONFIGS | TORCH_ONLY)[architecture] | changes
+    config = CONFIGS[architecture] | changes
     made = AutoConfig.for_model(**config)
     torch.manual_seed(seed)
-    model = auto_class(made).from_config(made, dtype=torch.float32)
+    model = AutoModelForCausalLM.from_config(made, dtype=torch.float32)
     with torch.no_grad():
         for parameter in model.parameters():
             if parameter.ndim > 1:
                 # Larger than the usual initial values: the output must depend on every layer.
                 parameter.add_(0.3 * torch.randn_like(parameter))
-        for name, table in model.named_buffers():
-            if name.endswith("tid2eid"):  # the experts of each token
-                table.copy_(
-                    torch.rand(len(table), made.n_routed_experts).topk(table.shape[1]).indices
-                )
     model.to(getattr(torch, dtype)).save_pretrained(directory)
     path = directory / "config.json"
     saved = json.loads(path.read_text())

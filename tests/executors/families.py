@@ -19,7 +19,7 @@ from transformers.utils.logging import disable_progress_bar
 
 from tests.tiny_configs import CONFIGS, THREE_KINDS, YARN, Config
 from tests.tiny_models import save_tokenizer
-from tests.torch_models import TORCH_ONLY, auto_class
+from tests.torch_models import MLX_VLM_ONLY, auto_class
 
 LAYERS = 6
 
@@ -127,7 +127,7 @@ class Reference:
     """Saves a random model in `path` as its makers would, and keeps transformers' model of it."""
 
     def __init__(self, family: Family, path: Path) -> None:
-        config = copy.deepcopy((CONFIGS | TORCH_ONLY)[family.architecture])
+        config = copy.deepcopy((CONFIGS | MLX_VLM_ONLY)[family.architecture])
         common = {"max_position_embeddings": 131072, "pad_token_id": 0}
         config.get("text_config", config).update(common | family.changes)
         made = AutoConfig.for_model(**copy.deepcopy(config))

@@ -24,6 +24,7 @@ from pxd.executors.protocol import ExecutorError
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.torch_models import MLX_VLM_ONLY
 
 KINDS = ("mlx", "torch")
 TOLERANCE = 1e-3
@@ -138,7 +139,7 @@ def check(name: str, reference: Reference, kind: str, stages: int, *, daemons: b
         pipeline = load(reference.path, kind, stages)
     except ExecutorError as error:
         print(f"refused: {error}")
-        return name in FURTHER
+        return name in FURTHER or (kind == "torch" and FAMILIES[name].architecture in MLX_VLM_ONLY)
     try:
         errors = dict(cases(reference, pipeline))
         if daemons:

@@ -53,7 +53,7 @@ from tests.tiny_configs import (
     Config,
 )
 from tests.tiny_models import QUANTIZATIONS
-from tests.torch_models import TORCH_ONLY, make_torch_model
+from tests.torch_models import MLX_VLM_ONLY, make_torch_model
 
 LENGTH = 3 * BLOCK_TOKENS - 2
 FOUR_KV_HEADS = {"num_attention_heads": 8, "num_key_value_heads": 4}
@@ -90,7 +90,7 @@ class Model(NamedTuple):
 
 def with_four_kv_heads(family: Family) -> Family:
     """So that shares can be unequal. Latent attention has as many as it has heads."""
-    if family.architecture.startswith(("deepseek", "glm_moe_dsa", "glm5", "kimi", "qwen4")):
+    if family.architecture.startswith(("deepseek", "glm_moe_dsa", "kimi")):
         return family
     heads = dict(FOUR_KV_HEADS)
     if "num_global_key_value_heads" in family.changes:
@@ -103,30 +103,32 @@ def families() -> Iterator[Model]:
         return image_matrix.ImageReference(vision_models.make_vision_model(name, path))
 
     for name, family in (FAMILIES | OTHERS | FURTHER).items():
-        yield Model(name, KINDS, partial(Reference, with_four_kv_heads(family)))
+        if family.architecture not in MLX_VLM_ONLY:
+            yield Model(name, KINDS, partial(Reference, with_four_kv_heads(family)))
     for name in vision_models.FAMILIES:
         yield Model(f"{name} with images", KINDS, partial(seeing, name))
 
 
 def make_transformers_model(model_type: str, path: Path) -> Path:
     """A tiny one, with the default of every setting but its sizes."""
-    if model_type in CONFIGS | TORCH_ONLY:
+    if model_type in CONFIGS:
         family = Family(model_type)
     else:
         fields = {field.name for field in dataclasses.fields(CONFIG_MAPPING[model_type])}
         sizes = LINEAR_ATTENTION | (MLA if "kv_lora_rank" in fields else EXPERTS)
         own = {name: value for name, value in sizes.items() if name in fields}
         family = Family("llama", own | {"model_type": model_type})
-    if "kv_lora_rank" not in (CONFIGS | TORCH_ONLY)[family.architecture] | family.changes:
+    if "kv_lora_rank" not in CONFIGS[family.architecture] | family.changes:
         family = with_four_kv_heads(family)
     changes = family.changes | SETTINGS.get(model_type, {})
     return Reference(family._replace(changes=changes), path).path
 
 
 def architectures() -> Iterator[Model]:
+    left_out = {"phi4_multimodal", "qwen4_exp", *MLX_VLM_ONLY}  # The first is as phi3.
     for name in sorted(mlx_sharding.CHECKED):
         yield Model(name, ("mlx",), partial(shard_cases.make_model, name), must_group=True)
-    for name in sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.keys() - {"phi4_multimodal"}):  # as phi3
+    for name in sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.keys() - left_out):
         if getattr(CONFIG_MAPPING[name], "base_model_tp_plan", None):
             yield Model(name, ("torch",), partial(make_transformers_model, name))
 

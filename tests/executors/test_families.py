@@ -15,6 +15,7 @@ from pxd.models.convert.gguf_architectures import ARCHITECTURES
 from tests import vision_models
 from tests.executors.families import FAMILIES, Family, Reference
 from tests.executors.family_matrix import KINDS, TOLERANCE, cases, load
+from tests.torch_models import MLX_VLM_ONLY
 
 pytestmark = pytest.mark.slow
 
@@ -35,6 +36,8 @@ CELLS = {(True, True): "both", (True, False): "MLX", (False, True): "PyTorch", (
 
 def features(family: Family, path: Path, kind: str) -> list[bool]:
     """What an executor offers for a model, in the order of `COLUMNS`."""
+    if kind == "torch" and family.architecture in MLX_VLM_ONLY:
+        return [False] * len(COLUMNS)
     description = Backend(kind).describe(path)
     pipeline = load(path, kind, 1)
     (info,) = pipeline.infos

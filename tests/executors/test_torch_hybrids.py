@@ -19,7 +19,7 @@ from tests.executors.pipeline import Pipeline, new_engine
 torch = pytest.importorskip("torch")
 
 from safetensors.torch import load_file, save_file  # noqa: E402
-from transformers import AutoConfig  # noqa: E402
+from transformers import AutoModelForCausalLM  # noqa: E402
 from transformers.integrations.hub_kernels import use_kernel_func_from_hub_with_fallback  # noqa: E402
 from transformers.models.lfm2 import modeling_lfm2  # noqa: E402
 
@@ -29,7 +29,7 @@ from pxd.executors.torch import (  # noqa: E402
     split_attention,
 )
 from pxd.executors.torch.describe import describe  # noqa: E402
-from tests.torch_models import auto_class, make_torch_model  # noqa: E402
+from tests.torch_models import make_torch_model  # noqa: E402
 
 LAYERS = 6
 TEXTS = {request: [(7 * n * request + n * n) % 250 for n in range(80)] for request in (1, 2, 3)}
@@ -49,9 +49,7 @@ class Compared:
     """A pipeline whose every sample is compared with transformers."""
 
     def __init__(self, path: Path) -> None:
-        own = auto_class(AutoConfig.from_pretrained(path)).from_pretrained(
-            path, dtype=torch.float32
-        )
+        own = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
         with torch.inference_mode():
             logits = own(torch.tensor([*TEXTS.values()]), use_cache=False).logits
         self.wanted = dict(zip(TEXTS, logits.log_softmax(-1).numpy(), strict=True))
@@ -102,14 +100,9 @@ def make(architecture: str, directory: Path) -> Path:
         ("glm_moe_dsa", [1, 3]),
         ("gemma3_text", [2, 3]),  # The first stage has only windows.
         ("gpt_oss", []),
-        ("deepseek_v4", [2, 4]),
-        ("glm5_next", [1, 4]),
-        ("qwen4_exp_text", [2, 3]),
     ],
 )
-@pytest.mark.extended(
-    "qwen3_5", "nemotron_h", "glm_moe_dsa", "gemma3_text", "gpt_oss", "deepseek_v4"
-)
+@pytest.mark.extended("qwen3_5", "nemotron_h", "glm_moe_dsa", "gemma3_text", "gpt_oss")
 def test_logits_are_those_of_transformers(
     tmp_path: Path, architecture: str, cuts: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,33 +114,8 @@ def test_logits_are_those_of_transformers(
     Compared(make(architecture, tmp_path)).load(cuts).mixed_batches()
 
 
-@pytest.mark.parametrize(
-    ("architecture", "splits", "streams"),
-    [
-        ("glm_moe_dsa", (1, 3, 4), 1),
-        ("glm5_next", (1, 2, 3, 4), 4),
-        ("deepseek_v4", (2, 3, 4, 5), 4),
-        ("qwen4_exp_text", (2, 3, 4, 5), 4),
-    ],
-)
-def test_no_cut_parts_a_layer_from_its_indexer_or_from_token_ids(
-    tmp_path: Path, architecture: str, splits: tuple[int, ...], streams: int
-) -> None:
-    description = describe(make(architecture, tmp_path))
-    assert (description.splits, description.hidden_size) == (splits, 64 * streams)
-
-
-def test_deepseek_v4_loads_with_the_names_of_its_makers(tmp_path: Path) -> None:
-    path = make("deepseek_v4", tmp_path)
-    compared = Compared(path)
-    tensors = {
-        name.removeprefix("model.")
-        .replace("embed_tokens", "embed")
-        .replace("head.hc_", "head_"): one
-        for name, one in load_file(path / "model.safetensors").items()
-    }
-    save_file(tensors, path / "model.safetensors", {"format": "pt"})
-    compared.load([2, 4]).step((1, 0, 20, 1))
+def test_no_cut_parts_a_layer_from_its_indexer(tmp_path: Path) -> None:
+    assert describe(make("glm_moe_dsa", tmp_path)).splits == (1, 3, 4)
 
 
 @pytest.mark.parametrize(

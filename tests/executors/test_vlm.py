@@ -5,13 +5,10 @@ import re
 import shutil
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import mlx.core as mx
-import mlx.nn as nn
 import numpy as np
 import pytest
-from mlx.utils import tree_flatten
 
 pytest.importorskip("torch")
 
@@ -19,16 +16,15 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from pxd.executors.backends import Backend
-from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.skeleton import make_skeleton
 from pxd.executors.mlx.vlm import has_vlm
-from pxd.executors.protocol import ExecutorError
-from pxd.models.describe import describe_checkpoint
+from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.torch.skeleton import read_config
 from tests.executors.families import Family, Reference
 from tests.executors.family_matrix import TOLERANCE, cases
-from tests.executors.scheduled import Output, ScheduledPipeline
+from tests.executors.scheduled import ScheduledPipeline
 from tests.tiny_configs import YARN
-from tests.torch_models import TORCH_ONLY
+from tests.torch_models import MLX_VLM_ONLY
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not has_vlm(), reason="needs mlx-vlm")]
 
@@ -49,59 +45,27 @@ SHARED = {"index_topk": 8, "index_n_heads": 32, "indexer_types": ["full", "share
     ids=lambda value: getattr(value, "architecture", ""),
 )
 @pytest.mark.extended("deepseek_v4", "qwen4_exp")
-def test_stages_around_one_of_pytorch_compute_what_transformers_does(
-    tmp_path: Path, family: Family, length: int
-) -> None:
+def test_stages_compute_what_transformers_does(tmp_path: Path, family: Family, length: int) -> None:
     reference = Reference(family, tmp_path / "model")
-    one, other = (Backend(kind).describe(reference.path) for kind in ("mlx", "torch"))
-    assert (one.splits, one.hidden_size) == (other.splits, other.hidden_size)
-    pipeline = ScheduledPipeline.load(reference.path, (0, 2, 4, 6), ("mlx", "torch"))
+    kinds = ("mlx",) if family.architecture in MLX_VLM_ONLY else ("mlx", "torch")
+    pipeline = ScheduledPipeline.load(reference.path, (0, 2, 4, 6), kinds)
     for case, error in islice(cases(reference, pipeline, length), 2):  # alone, and a prefix hit
         assert error < TOLERANCE, case
     assert mx.get_active_memory() < 1 << 40, "something was written outside of an array"
 
 
-def same_logprobs(path: Path, kind: str, wanted: Output, tolerance: float = TOLERANCE) -> Any:
-    """Compare two stages with `wanted`, and return their first runner."""
-    pipeline = ScheduledPipeline.load(path, (0, 2, 6), (kind,))
+@pytest.mark.parametrize("architecture", MLX_VLM_ONLY)
+def test_pytorch_refuses_them_by_name(tmp_path: Path, architecture: str) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(MLX_VLM_ONLY[architecture]))
+    with pytest.raises(ModelRefused, match=r"^(DeepSeek|GLM|Qwen).* runs only on MLX: use"):
+        read_config(tmp_path)
+
+
+def likeliest(path: Path) -> dict[int, float]:
+    """The five likeliest tokens after the prompt in two stages, with their log probabilities."""
+    pipeline = ScheduledPipeline.load(path, (0, 2, 6), ("mlx",))
     pipeline.start()
-    [found] = pipeline.run([PROMPT], 1)
-    assert dict(found.top[0][:5]) == pytest.approx(dict(wanted.top[0][:5]), abs=tolerance)
-    return pipeline.engines[0].runner
-
-
-def output_of(path: Path, kind: str) -> Output:
-    pipeline = ScheduledPipeline.load(path, (0, 6), (kind,))
-    pipeline.start()
-    return pipeline.run([PROMPT], 1)[0]
-
-
-def plain_weights(runner: Any) -> list[str]:
-    """The projections that PyTorch holds as floats."""
-    names = (name for name, _ in runner.stage.model.named_parameters())
-    return [name for name in names if re.search(r"_proj(\.weight)?$", name)]
-
-
-@pytest.mark.parametrize(
-    "family", [DEEPSEEK_V4, Family("glm5_next"), Family("qwen4_exp_text")], ids=lambda one: one[0]
-)
-@pytest.mark.extended("qwen4_exp")
-def test_pytorch_reads_mlx_vlms_copies(tmp_path: Path, family: Family) -> None:
-    path = Reference(family, tmp_path).path
-    model = check_weights(path, describe_checkpoint(path))
-    nn.quantize(model, 32, 4, class_predicate=lambda _, module: _can_quantize(module))
-    weights = dict(tree_flatten(model.parameters()))
-    mx.eval(weights)
-    mx.save_safetensors(str(path / "model.safetensors"), weights, {"format": "mlx"})
-    config = json.loads((path / "config.json").read_text())
-    config["quantization"] = {"group_size": 32, "bits": 4}
-    (path / "config.json").write_text(json.dumps(config))
-    runner = same_logprobs(path, "torch", output_of(path, "mlx"))
-    assert not [name for name in plain_weights(runner) if ".mlp." in name]
-
-
-def _can_quantize(module: Any) -> bool:
-    return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
+    return dict(pipeline.run([PROMPT], 1)[0].top[0][:5])
 
 
 def test_deepseek_v4_is_read_as_its_makers_publish_it(tmp_path: Path) -> None:
@@ -129,10 +93,8 @@ def test_deepseek_v4_is_read_as_its_makers_publish_it(tmp_path: Path) -> None:
     config = json.loads((meant / "config.json").read_text()) | {"expert_dtype": "fp4"}
     fp8 = {"quant_method": "fp8", "scale_fmt": "ue8m0", "weight_block_size": [128, 128]}
     (published / "config.json").write_text(json.dumps(config | {"quantization_config": fp8}))
-    wanted = output_of(meant, "torch")
-    runner = same_logprobs(published, "torch", wanted)
-    assert not [name for name in plain_weights(runner) if ".experts." in name]
-    same_logprobs(published, "mlx", wanted, 0.05)  # which requantises FP8 to 8 bits
+    # MLX requantises FP8 to 8 bits.
+    assert likeliest(published) == pytest.approx(likeliest(meant), abs=0.05)
 
 
 def test_deepseek_v4_keeps_only_compressed_entries_for_each_token(tmp_path: Path) -> None:
@@ -154,6 +116,6 @@ def test_deepseek_v4_keeps_only_compressed_entries_for_each_token(tmp_path: Path
 def test_settings_that_mlx_vlm_would_not_follow_are_refused(
     tmp_path: Path, architecture: str, changes: dict[str, object], reason: str
 ) -> None:
-    (tmp_path / "config.json").write_text(json.dumps(TORCH_ONLY[architecture] | changes))
+    (tmp_path / "config.json").write_text(json.dumps(MLX_VLM_ONLY[architecture] | changes))
     with pytest.raises(ExecutorError, match=reason):
         make_skeleton(tmp_path)

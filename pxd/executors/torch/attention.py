@@ -5,11 +5,9 @@ configuration names. Both lead to the same `AttentionBackend`, which knows the r
 token.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -19,7 +17,6 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from pxd.executors.torch.cpu.linear import is_slow
 from pxd.executors.torch.recurrent import LayerState, Mixer, MixerCache
 from pxd.executors.torch.sparse import Indexer, extra_key
-from pxd.executors.torch.windows import RING
 
 NAME = "pxd"
 MASKED = -1e30
@@ -69,20 +66,8 @@ class AttentionBackend(Protocol):
         """For float queries ``(1, heads, tokens, head_dim)``, return ``(tokens, heads, head_dim)``
         of the same dtype."""
 
-    def mix(self, layer: int, mixer: Mixer, *inputs: torch.Tensor) -> torch.Tensor:
-        """Run a recurrent layer's mixer on `inputs` ``(1, tokens, ...)``; returns float ``(1,
-        tokens, hidden)`` like the first."""
-
-    def sequences(self, hidden: torch.Tensor, /) -> list[tuple[slice, torch.Tensor]]:
-        """Divide the tokens of float ``(1, tokens, hidden)`` into short runs. Each comes with the
-        slots of the sequence that it ends, int64 ``(seq_len,)``."""
-
-    def pool(self, key: int, values: torch.Tensor, /) -> torch.Tensor:
-        """The float storage ``(slots, 1, dim)`` of an `extra_key`, for `values` ``(n, dim)``."""
-
-    def slide(self, key: int, size: int, token: int, values: torch.Tensor, /) -> torch.Tensor:
-        """Append float `values` ``(n, dim)``, of the tokens from `token` on, to a window of their
-        request under an `extra_key`. Returns them after up to `size` earlier ones."""
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """Run a recurrent layer's mixer on float ``(1, tokens, hidden)``; returns the same."""
 
     def index(self, layer: int, indexer: Indexer, count: int, /) -> torch.Tensor:
         """Run a sparse layer's indexer on all `count` tokens; returns int32 ``(1, tokens, k)``."""
@@ -94,11 +79,6 @@ class TransformersCacheShim:
 
     is_compileable = False
     is_sliding = (False,)
-
-    @property
-    def layers(self) -> dict[int, Any]:
-        """Qwen3.8-Flash-Next looks here for the positions of earlier passes."""
-        return defaultdict(lambda: SimpleNamespace(indexer_position_ids=None))
 
     def get_seq_length(self, *_args: Any, **_kwargs: Any) -> int:
         return 0
@@ -331,26 +311,11 @@ class UncachedAttention(TransformersCacheShim):
         keys, values = params.expanded(*self._kv[layer])
         return causal(queries, keys, values, params)[0].transpose(0, 1)
 
-    def sequences(self, hidden: torch.Tensor) -> list[tuple[slice, torch.Tensor]]:
-        """See `AttentionBackend.sequences` for shapes and dtypes."""
-        self._count = count = hidden.shape[1]
-        return [(slice(0, count), torch.arange(count, device=hidden.device))]
-
-    def pool(self, key: int, values: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.pool` for shapes and dtypes."""
-        self.shapes[key] = 1, values.shape[1], 0
-        return values.new_empty(self._count, 1, values.shape[1])
-
-    def slide(self, key: int, size: int, _token: int, values: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.slide` for shapes and dtypes."""
-        self.states[key] = {RING: values.new_empty(size, values.shape[1])}
-        return values
-
-    def mix(self, layer: int, mixer: Mixer, *inputs: torch.Tensor) -> torch.Tensor:
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
         """See `AttentionBackend.mix` for shapes and dtypes."""
         if layer in self.states:
             raise ValueError(f"layer {layer} has several recurrent parts")
-        return mixer(inputs, MixerCache(self.states.setdefault(layer, {})))
+        return mixer(hidden, MixerCache(self.states.setdefault(layer, {})))
 
     def index(self, layer: int, indexer: Indexer, count: int) -> torch.Tensor:
         """See `AttentionBackend.index` for shapes and dtypes."""

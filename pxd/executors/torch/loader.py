@@ -56,7 +56,6 @@ from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import TorchStage, stage_class
 from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
-from pxd.executors.torch.vlm_layout import from_vlm
 from pxd.models.describe import Checkpoint
 from pxd.models.vision import Vision
 from pxd.wire import Shard
@@ -115,9 +114,8 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
 
 def _is_elsewhere(unused: str, known: Collection[str]) -> bool:
     """Whether a tensor belongs to another stage of the model with the `known` names. transformers
-    completes names only for modules that are present, and mistakes DeepSeek V4's last norm for one
-    of attention."""
-    return unused in known or f"model.{unused}" in known or unused == "model.kv_norm.weight"
+    completes names only for modules that are present."""
+    return unused in known or f"model.{unused}" in known
 
 
 def load_stage(
@@ -139,7 +137,7 @@ def load_stage(
     skeleton = make_skeleton(config)
     known = skeleton.state_dict().keys()
     tensors = StageTensors(directory, checkpoint, start, end, quantization, progress)
-    tensors.named = from_vlm(language_model_names(tensors.named, known), skeleton)
+    tensors.named = language_model_names(tensors.named, known)
     tensors.named = from_mlx(tensors.named, skeleton, checkpoint.shards)
     layout, tied = None, skeleton.get_expanded_tied_weights_keys(all_submodels=True)
     if shard is not None:

@@ -21,7 +21,7 @@ from pxd.executors.torch.recurrent import Mixer, RecurrentBatch
 from pxd.executors.torch.sparse import Indexer, extra_key
 from pxd.executors.torch.split_attention import ReadKV, max_keys, split_attention
 from pxd.executors.torch.tensors import as_bytes, upload
-from pxd.executors.torch.windows import RING, WindowBatch, slide, window_key
+from pxd.executors.torch.windows import WindowBatch, window_key
 from pxd.models.vision import Vision
 
 INDEX_BYTES = 512
@@ -337,26 +337,17 @@ class PagedAttention(TransformersCacheShim):
     def _window_decodes(self) -> _Decodes:
         return _Decodes(self.positions, np.array([*self._windows.decodes]))
 
-    def slide(self, key: int, _size: int, token: int, values: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.slide` for shapes and dtypes."""
-        state = self.kv_cache.states[self.batch.rows[self.batch.row_indices[token]].request]
-        like = self.kv_cache.state_layout[key][RING]
-        return slide(state, key, like, int(self.batch.positions[token]), values).to(values.dtype)
-
-    def mix(self, layer: int, mixer: Mixer, *inputs: torch.Tensor) -> torch.Tensor:
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
         """See `AttentionBackend.mix` for shapes and dtypes."""
-        return self._recurrent.mix(layer, mixer, *inputs)
+        return self._recurrent.mix(layer, mixer, hidden)
 
     @cached_property
     def _recurrent(self) -> RecurrentBatch:
         return RecurrentBatch(self.batch.rows, self.kv_cache.states)
 
-    def sequences(self, _hidden: torch.Tensor) -> list[tuple[slice, torch.Tensor]]:
-        """See `AttentionBackend.sequences` for shapes and dtypes."""
-        return self._sequences
-
     @cached_property
     def _sequences(self) -> list[tuple[slice, torch.Tensor]]:
+        """The batch's tokens in short runs, each with the slots of the sequence that it ends."""
         runs = []
         for index, row in enumerate(self.batch.rows):
             tokens, slots = self._tokens_of(index), self._slots_of(index)
@@ -367,10 +358,6 @@ class PagedAttention(TransformersCacheShim):
                 end = min(begin + size, tokens.stop)
                 runs.append((slice(begin, end), slots[0, : row.position + end - tokens.start]))
         return runs
-
-    def pool(self, key: int, _values: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.pool` for shapes and dtypes."""
-        return self.kv_cache.keys[key]
 
     def index(self, layer: int, indexer: Indexer, _count: int) -> torch.Tensor:
         """See `AttentionBackend.index` for shapes and dtypes."""

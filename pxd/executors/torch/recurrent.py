@@ -19,7 +19,6 @@ import torch.nn.functional as F
 from torch import nn
 from transformers.integrations import hub_kernels
 
-from pxd.executors.torch.sparse import extra_key
 from pxd.wire import Row
 
 MAX_TOKENS = 512
@@ -35,8 +34,8 @@ State = dict[int, LayerState]
 """A request's state by layer; empty before its first token. A pass replaces a layer's entry and
 never writes into it, so a shallow copy is a snapshot."""
 
-Mixer = Callable[[Sequence[torch.Tensor], "MixerCache"], torch.Tensor]
-"""Takes float ``(requests, tokens, hidden)``, perhaps with token ids, and returns the same."""
+Mixer = Callable[[torch.Tensor, "MixerCache"], torch.Tensor]
+"""Takes float ``(requests, tokens, hidden)``, and returns the same."""
 
 
 def state_bytes(state: State) -> int:
@@ -124,15 +123,15 @@ class RecurrentBatch:
             run = slice(some[0], some[-1] + 1) if some[-1] - some[0] < len(some) else some
             self._calls.append(_Call([decodes[token] for token in some], run))
 
-    def mix(self, layer: int, mixer: Mixer, *inputs: torch.Tensor) -> torch.Tensor:
+    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
         """See `AttentionBackend.mix` for shapes and dtypes."""
-        output = torch.empty_like(inputs[0])
+        output = torch.empty_like(hidden)
         for states, tokens in self._calls:
             before = [state.get(layer, {}) for state in states]
             cache = MixerCache(
                 {name: torch.cat([one[name] for one in before]) for name in before[0]}
             )
-            some = [each[0, tokens].unflatten(0, (len(states), -1)) for each in inputs]
+            some = hidden[0, tokens].unflatten(0, (len(states), -1))
             output[0, tokens] = mixer(some, cache).flatten(0, 1).to(output.dtype)
             for index, state in enumerate(states):
                 # A view would keep the memory of all requests, or of all chunks of a row.
@@ -157,7 +156,7 @@ def widen_convolutions(layer: nn.Module) -> None:
     type. In 16 bits a CPU convolves each channel apart, which takes longer than the whole layer."""
     for mixer in mixers_of(layer):
         for part in mixer.children():
-            if isinstance(part, nn.Conv1d) and not takes_tokens(mixer):
+            if isinstance(part, nn.Conv1d):
                 part.float()
 
 
@@ -168,30 +167,19 @@ def route_mixers(layer: nn.Module) -> None:
 
 
 def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
-    parameters = _parameters(type(module).forward)
-    kwargs |= zip(parameters, args, strict=False)
-    inputs = [kwargs[name] for name in ("hidden_states", "input_ids") if name in parameters]
-    return call_mixer(module, inputs, kwargs[_cache_argument(module)])
+    kwargs |= zip(_parameters(type(module).forward), args, strict=False)
+    return call_mixer(module, kwargs["hidden_states"], kwargs[_cache_argument(module)])
 
 
-def call_mixer(module: Any, inputs: Sequence[torch.Tensor], backend: Any) -> torch.Tensor:
-    """Run a mixer on float ``(1, tokens, hidden)``, and on token ids ``(1, tokens)`` if it
-    `takes_tokens`, through the `mix` of a `backend` if there is one. It needs no mask, as nothing
-    is padded. Returns the shape of the first."""
+def call_mixer(module: Any, hidden: torch.Tensor, backend: Any) -> torch.Tensor:
+    """Run a mixer on float ``(1, tokens, hidden)``, through the `mix` of a `backend` if there is
+    one. It needs no mask, as nothing is padded. Returns the same shape."""
 
-    def mixer(some: Sequence[torch.Tensor], cache: MixerCache | None) -> torch.Tensor:
+    def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
         with _library_kernels(getattr(module, "uses_library_kernels", False)):
-            own = type(module).forward
-            output: torch.Tensor = own(module, *some, **{_cache_argument(module): cache})
-        return output
+            return type(module).forward(module, some, **{_cache_argument(module): cache})
 
-    key = extra_key(module.layer_idx) if takes_tokens(module) else module.layer_idx
-    return mixer(inputs, None) if backend is None else backend.mix(key, mixer, *inputs)
-
-
-def takes_tokens(mixer: nn.Module) -> bool:
-    """Whether it embeds n-grams. Its layer then has another mixer, too."""
-    return "input_ids" in _parameters(type(mixer).forward)
+    return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
 
 
 def _cache_argument(mixer: nn.Module) -> str:

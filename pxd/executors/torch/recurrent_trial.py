@@ -9,7 +9,7 @@ from pxd.executors.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch.attention import UncachedAttention
 from pxd.executors.torch.attention_trial import MAX_ROUNDING, nudged
-from pxd.executors.torch.recurrent import RecurrentBatch, call_mixer, mixers_of, takes_tokens
+from pxd.executors.torch.recurrent import RecurrentBatch, call_mixer, mixers_of
 from pxd.executors.torch.stage import TorchStage
 from pxd.wire import Row
 
@@ -33,9 +33,9 @@ def choose_recurrent_kernels(stage: TorchStage) -> None:
 
     def run(mixer: Any, allowed: bool) -> torch.Tensor:
         mixer.uses_library_kernels, states = allowed, {0: dict[int, Any]()}
-        inputs, parts = _inputs(stage, mixer, 13, torch.Generator().manual_seed(0)), []
+        inputs, parts = _inputs(stage, 13, torch.Generator().manual_seed(0)), []
         for row in (*CHUNKS, Row(0, 12, 1, 0)):
-            some = [each[:, row.position : row.position + row.count] for each in inputs]
+            some = inputs[:, row.position : row.position + row.count]
             parts.append(call_mixer(mixer, some, RecurrentBatch([row], states)))
         return torch.cat(parts, dim=1).float()
 
@@ -50,16 +50,9 @@ def choose_recurrent_kernels(stage: TorchStage) -> None:
         mixer.uses_library_kernels = allowed
 
 
-def _inputs(
-    stage: TorchStage, mixer: Any, count: int, source: torch.Generator
-) -> list[torch.Tensor]:
-    """Random hidden states ``(1, count, hidden)``, and token ids if the mixer takes them."""
-    hidden = torch.randn(1, count, stage.hidden_size, generator=source).to(
-        stage.device, stage.dtype
-    )
-    if takes_tokens(mixer):
-        return [hidden, torch.arange(count, device=stage.device)[None]]
-    return [hidden[..., : stage.stream_size]]
+def _inputs(stage: TorchStage, count: int, source: torch.Generator) -> torch.Tensor:
+    """Random hidden states ``(1, count, hidden)``."""
+    return torch.randn(1, count, stage.stream_size, generator=source).to(stage.device, stage.dtype)
 
 
 def try_recurrence(stage: TorchStage) -> None:
@@ -72,11 +65,11 @@ def try_recurrence(stage: TorchStage) -> None:
     tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
     for number, layer in stage.own_layers.items():
         for mixer in mixers_of(layer):
-            inputs = _inputs(stage, mixer, count, source.manual_seed(0))
+            inputs = _inputs(stage, count, source.manual_seed(0))
             with torch.inference_mode():
                 whole = call_mixer(mixer, inputs, UncachedAttention()).float()
                 chunked = call_mixer(mixer, inputs, RecurrentBatch(CHUNKS, {0: {}})).float()
-                inputs[0] = nudged(inputs[0], stage.dtype, source)
+                inputs = nudged(inputs, stage.dtype, source)
                 rounded = call_mixer(mixer, inputs, UncachedAttention()).float()
             error, rounding = (_distance(found, whole) for found in (chunked, rounded))
             # Steps will report values that are not finite.

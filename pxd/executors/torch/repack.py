@@ -130,13 +130,6 @@ class QuantizedTensor:
         one._shape, one.transposed = self._shape[1:], False
         return one
 
-    def rows(self, rows: slice) -> "QuantizedTensor":
-        """Consecutive rows of a weight ``(out, in)`` that can be indexed `by_rows`."""
-        some = copy.copy(self)
-        some._parts = [_Rows(part, rows) for part in self._parts]
-        some._shape = [rows.stop - rows.start, *self._shape[1:]]
-        return some
-
     def cut(self, axis: int, spans: Sequence[slice]) -> "QuantizedTensor":
         """Some rows (`axis` -2), or one span of columns (-1), of each matrix, with the same values.
         Raises `ModelRefused`."""
@@ -218,20 +211,6 @@ class Expert:
 
     def __getitem__(self, index: Any) -> torch.Tensor:
         return self._stacked[self._index][index]
-
-
-class _Rows:
-    def __init__(self, whole: LazyTensor, rows: slice) -> None:
-        self._whole, self._rows = whole, rows
-
-    def get_shape(self) -> list[int]:
-        return [self._rows.stop - self._rows.start, *self._whole.get_shape()[1:]]
-
-    def get_dtype(self) -> str:
-        return self._whole.get_dtype()
-
-    def __getitem__(self, index: Any) -> torch.Tensor:
-        return self._whole[self._rows][index].clone()
 
 
 def _numpy(tensor: torch.Tensor) -> np.ndarray:

@@ -10,8 +10,8 @@ from transformers.initialization import no_init_weights
 from transformers.utils import logging as transformers_logging
 
 from pxd.executors.checkpoints import UNREADABLE
-from pxd.executors.protocol import ExecutorError
-from pxd.executors.torch import own_attention, sparse
+from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.torch import sparse
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.split import FEED_FORWARD
 from pxd.models.config import read_json
@@ -27,8 +27,16 @@ _KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention", *FEED_FORWARD}
 _PLAIN_WRAPPERS = ("gemma4", "idefics3", "kimi_k25", "mistral3", "smolvlm")
 """Multimodal models that pass text to their language model as it is, though transformers does not
 list that as their class for text."""
-_NO_TEXT_CLASS = ("glm5_next", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
+_NO_TEXT_CLASS = ("qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
 """Multimodal models that run as a whole, without their vision encoder."""
+_MLX_ONLY = {
+    "deepseek_v4": "DeepSeek V4",
+    "glm5_next": "GLM-5.3",
+    "glm5_next_text": "GLM-5.3",
+    "qwen4_exp": "Qwen3.8-Flash-Next",
+    "qwen4_exp_text": "Qwen3.8-Flash-Next",
+}
+"""Only the model's own code can compute their attention, eagerly and a request at a time."""
 
 
 def read_config(path: Path, yarn: Yarn | None = None, *, tied: bool = False) -> Any:
@@ -49,6 +57,11 @@ def read_whole_config(path: Path, yarn: Yarn | None = None) -> Any:
         raw = read_json(path / "config.json")
     except ModelError as error:
         raise ExecutorError(str(error)) from error
+    if title := _MLX_ONLY.get(str(raw.get("model_type"))):
+        raise ModelRefused(
+            f"{title} runs only on MLX: use Macs, or on a CPU `scripts/install vlm` and "
+            "`pxd start --executor mlx`"
+        )
     try:
         if raw.get("model_type") == "kimi_k2":  # DeepSeek V3, by a name that transformers lacks
             config = AutoConfig.for_model(**raw | {"model_type": "deepseek_v3"})
@@ -99,7 +112,6 @@ def model_class(config: Any) -> type[nn.Module]:
     text = config.get_text_config()
     kinds = {*(getattr(text, "layer_types", None) or ())}
     indexed = {"indexed_attention"} if text.model_type in sparse.FAMILIES else set()
-    indexed |= own_attention.FAMILIES.get(text.model_type, set())
     unknown = sorted(kinds - _KNOWN_LAYERS - _RECURRENT_LAYERS - indexed)
     if unknown:
         raise ExecutorError(

@@ -18,7 +18,6 @@ from torch.fx.experimental import _config as fx_config
 from pxd.engine.blocks import MAX_STATE_WINDOW
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch.attention import UncachedAttention, attention_backend
-from pxd.executors.torch.own_attention import own_attention_of, route_own_attention
 from pxd.executors.torch.recurrent import State, route_mixers
 from pxd.executors.torch.sparse import extra_key, layer_of, route_indexers
 from pxd.executors.torch.windows import RING, window_key
@@ -73,9 +72,7 @@ class TorchSplitPlan(NamedTuple):
 def route(layer: nn.Module) -> None:
     """Make the parts of a decoder layer that must see one request at a time ask the backend."""
     route_mixers(layer)
-    if own_attention_of(layer) is None:
-        route_indexers(layer)
-    route_own_attention(layer)
+    route_indexers(layer)
 
 
 def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
@@ -155,8 +152,6 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         if params.chosen is not None and extra_key(layer) not in backend.shapes
     }
     for number, layer in enumerate(layers):
-        if getattr(own_attention_of(layer), "indexer", True) is None:
-            crossed.add(number)
         if _needs_tokens(layer):
             crossed.update(range(1, number + 1))
     for user, result in enumerate([*run.hidden, logits]):
@@ -222,11 +217,9 @@ def _keep_windows_as_state(backend: UncachedAttention) -> None:
 
 
 def _needs_tokens(layer: nn.Module) -> bool:
-    """Whether a layer embeds token ids, or chooses experts by them. Only the first stage has them,
-    and they leave no gradient."""
-    return any(
-        isinstance(part, nn.Embedding) or hasattr(part, "tid2eid") for part in layer.modules()
-    )
+    """Whether a layer embeds token ids. Only the first stage has them, and they leave no
+    gradient."""
+    return any(isinstance(part, nn.Embedding) for part in layer.modules())
 
 
 class _Run:

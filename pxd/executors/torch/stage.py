@@ -168,11 +168,7 @@ class TorchStage:
         self.input_width, self.output_width = plan.width(start), plan.width(end)
         self.per_layer_size = plan.per_layer_size
         self.shapes = plan.kv_shapes(start, end)
-        text = model.config.get_text_config()
-        self.stream_size: int = (
-            text.hidden_size if hasattr(text, "hc_count") else plan.hidden_shape[-1]
-        )
-        self._embeds_ngrams = bool(getattr(text, "ple_layer_ids", None))
+        self.stream_size = plan.hidden_shape[-1]
         self.dtype: torch.dtype = model.config.dtype  # Some weights may be kept in float32.
         self.device: torch.device = model.device
         self.state_layout = plan.state_layout(start, end, self.dtype)
@@ -230,8 +226,6 @@ class TorchStage:
                 kwargs["per_layer_inputs"] = every.unflatten(2, (-1, size))
             self._boundary.incoming = hidden.unflatten(2, self._plan.hidden_shape)
             kwargs["inputs_embeds"] = hidden[..., : self.stream_size]
-            if self._embeds_ngrams:  # only in the first stage, but the model asks for token ids
-                kwargs["ple_input_ids"] = positions[None]
         if not self.has_lm_head:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None

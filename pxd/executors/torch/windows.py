@@ -22,7 +22,7 @@ def window_key(layer: int) -> int:
     return extra_key(layer, 1)
 
 
-def slide(
+def _slide(
     state: State, key: int, like: torch.Tensor, start: int, values: torch.Tensor
 ) -> torch.Tensor:
     """Append `values` ``(n, ...)`` at position `start` to a ring that is like `like` when full.
@@ -76,5 +76,5 @@ class WindowBatch:
             self.of_decodes = stacked.transpose(1, 2)
         for token, row in self.others.items():
             own = both[token : token + row.count]
-            joined = slide(self._states[row.request], key, like, row.position, own)
+            joined = _slide(self._states[row.request], key, like, row.position, own)
             self.of_others.append(joined.transpose(0, 1)[None])
