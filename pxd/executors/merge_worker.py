@@ -24,7 +24,7 @@ def loaded_by_mlx(
 ) -> dict[str, np.ndarray]:
     """Up to `count` first values ``(values,)`` in float32 of each parameter in `names`, as mlx-lm
     computes with them. Raises `ModelError`."""
-    from pxd.executors.mlx.stored_views import first_values  # PEFT's adapters need no MLX.
+    from pxd.executors.mlx.loader import first_values  # PEFT's adapters need no MLX.
 
     try:
         return first_values(model, checkpoint, names, count)

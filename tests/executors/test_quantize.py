@@ -8,9 +8,9 @@ import mlx.core as mx
 import pytest
 from mlx_lm.convert import convert
 
+from pxd.executors.mlx import quantize as quantizer
 from pxd.executors.mlx.quantize import quantize
-from pxd.models.convert import copy_process
-from pxd.models.describe import INDEX_NAME
+from pxd.models.describe import describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from tests.models.files import write_model
@@ -37,26 +37,25 @@ def experts_apart(directory: Path) -> None:
 
 
 def content(directory: Path) -> dict[str, object]:
-    left_out = ("README.md", INDEX_NAME, "model.safetensors")
-    files = {p.name: p.read_bytes() for p in directory.iterdir() if p.name not in left_out}
-    tensors = mx.load(str(directory / "model.safetensors"))
-    return files | {name: (each.dtype, each.shape, bytes(each)) for name, each in tensors.items()}
+    others = [p for p in directory.iterdir() if p.name != "README.md" and "safet" not in p.name]
+    shards = describe_checkpoint(directory).shards
+    tensors = {name: mx.load(str(directory / file))[name] for name, file in shards.items()}
+    return {path.name: path.read_bytes() for path in others} | {
+        name: (each.dtype, each.shape, bytes(each)) for name, each in tensors.items()
+    }
 
 
 @pytest.mark.parametrize(("write", "bits"), [(demo, 4), (experts_apart, 3)])
 def test_a_copy_is_what_mlx_lm_makes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write, bits: int
 ) -> None:
-    monkeypatch.setattr(copy_process, "SLICE", 1000)
+    monkeypatch.setattr(quantizer, "SHARD_GIB", 0 if bits == 3 else 1)  # a file for each tensor
     source, ours, theirs = (tmp_path / name for name in ("source", "ours", "theirs"))
     write(source)
-    needs: list[tuple[int, int]] = []
-    seen = list(quantize(source, ours, bits, lambda *sizes: needs.append(sizes) or 3))
+    seen = list(quantize(source, ours, bits))
     with mx.stream(mx.cpu):
         convert(str(source), str(theirs), quantize=True, q_bits=bits)
     assert content(ours) == content(theirs)
-    # No tensor is read whole.
-    assert needs == [((ours / "model.safetensors").stat().st_size, 0)]
     assert seen == sorted(seen)
     assert seen[-1] == 1.0
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import mlx.core as mx
 import mlx.nn as nn
+import numpy as np
 from mlx.utils import tree_flatten
 from mlx_lm.utils import load_model, maybe_set_recommended_wired_limit
 
@@ -226,6 +227,22 @@ def check_weights(directory: Path, checkpoint: Checkpoint) -> nn.Module:
     """Check that the files, which must all be present, fit the model's code. Reads only headers,
     and returns the model. Raises `ExecutorError`."""
     return _Loading(directory, checkpoint, 0, checkpoint.layers).run()
+
+
+def first_values(
+    directory: Path, checkpoint: Checkpoint, names: Collection[str], count: int
+) -> dict[str, np.ndarray]:
+    """Up to `count` first values of each parameter in `names`, as float32 ``(values,)``, as mlx-lm
+    computes with them. Reads one whole parameter at a time. Raises `ExecutorError`."""
+    parameters = dict(tree_flatten(check_weights(directory, checkpoint).parameters()))
+    if unknown := {*names} - parameters.keys():
+        raise ExecutorError(f"mlx-lm's model has no {listed(unknown)}")
+    gc.collect()  # Or the model would keep what is read.
+    values = {}
+    for name in names:
+        values[name] = np.array(parameters.pop(name).reshape(-1)[:count].astype(mx.float32))
+        mx.clear_cache()
+    return values
 
 
 class _Loading:

@@ -9,7 +9,7 @@ import math
 import re
 import shutil
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -120,11 +120,12 @@ def merge(
     headers = {file: read_header(model / file) for file in files}
     stored = {name: info for header in headers.values() for name, info in header.items()}
     fitted = _fitted(changes, checkpoint, stored, config)
+    total = sum((model / file).stat().st_size for file in files)
+    threads = admit(total, 0 if peft else _loading_bytes(fitted, stored))
     if peft:
         _check_tied(fitted, checkpoint)
     else:
         _check_loaded(model, changes, fitted, checkpoint, load)
-    total = sum((model / file).stat().st_size for file in files)
     make_empty(target)
     _copy_metadata(model, adapter, target)
     tasks = (
@@ -132,7 +133,7 @@ def merge(
         for file in files
         for task in _tasks(model / file, target / file, headers[file], fitted, rounds=not peft)
     )
-    yield from run_tasks(tasks, total, admit(total, 0))
+    yield from run_tasks(tasks, total, threads)
 
 
 def _tasks(
@@ -328,6 +329,14 @@ def _check_tied(fitted: Deltas, checkpoint: Checkpoint) -> None:
     two."""
     if checkpoint.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
         raise ModelError(f"the model also projects with {_listed(odd)}, which it changes")
+
+
+def _loading_bytes(fitted: Deltas, stored: Mapping[str, TensorInfo]) -> int:
+    """The memory in which mlx-lm reads the largest changed parameter, and stacks its experts."""
+    sizes = Counter[str]()
+    for name in fitted:
+        sizes[re.sub(r"\.experts\.\d+", "", name)] += stored[name].nbytes
+    return 2 * max(sizes.values(), default=0)
 
 
 def _check_loaded(

@@ -99,4 +99,4 @@ async def test_a_copy_that_does_not_fit_is_not_written(
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
     with pytest.raises(DiskFull, match="no space left for the copy: it needs"):
         await Converter(view("a")).quantize(DEMO_DIRECTORY, tmp_path / "copy", 4, print)
-    assert (tmp_path / "copy/model.safetensors").stat().st_size < usage.free
+    assert not (tmp_path / "copy/model.safetensors").exists()
