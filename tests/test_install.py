@@ -137,13 +137,11 @@ def test_what_suits_the_gpus(
 def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     machine.has("550.54", "8.9")
-    assert machine.install("cuda", "vlm")[0] == ["cu126 vlm torch"]
+    assert machine.install("vlm")[0] == ["cu126 vlm torch"]
     machine.has("580.95", "8.9")
-    assert machine.install()[0] == ["cu130 vlm torch cuda", "sglang"]
+    assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
     machine.has("")
-    assert machine.install()[0] == ["cu130 vlm torch cuda", "sglang"]
-    # MLX may then be the executor, and needs mlx-vlm for images.
-    assert machine.install("cuda")[0] == ["cu130 torch vlm cuda", "sglang"]
+    assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
     machine.has("580.95", "8.9")
     for arguments in (["--no-sglang"], []):
         assert machine.install(*arguments)[0] == ["cu130 torch"]

@@ -21,7 +21,7 @@ jobs:
       - name: every extra resolves on every platform
         run: |
           for extra in torch vlm test dev; do scripts/install --dry-run=macos $extra; done
-          for extra in torch vlm test dev cuda sglang; do
+          for extra in torch vlm test dev sglang; do
             scripts/install --dry-run=x86_64 $extra
             scripts/install --dry-run=aarch64 $extra
           done

@@ -30,7 +30,6 @@ from pxd.api.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint,
 from pxd.api.sign_in import SignIn, cookie_name, is_encrypted
 from pxd.chat.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
-from pxd.page.advice import advice
 from pxd.page.agents import AgentsQuery, agent_cards
 from pxd.page.dashboard import build_dashboard
 from pxd.page.markdown_process import MarkdownRenderer
@@ -107,7 +106,7 @@ class Page:
         self._templates.globals |= {"settings": daemon.settings, "add_slash": ADD_SLASH}
         self._templates.globals["image_limits"] = IMAGE_LIMITS
         self._templates.filters["day"] = lambda at: f"{datetime.fromtimestamp(at):%Y-%m-%d}"
-        self._render_lock, self._advice_lock = trio.Lock(), trio.Lock()
+        self._render_lock = trio.Lock()
         # Long texts take long, and others need threads, too.
         self._markdown_limiter = trio.CapacityLimiter(2)
         self._renderer = MarkdownRenderer()
@@ -130,7 +129,6 @@ class Page:
             RuledRoute("/page/agents", self.agents, RENDER, "POST"),
             RuledRoute("/page/enter", self.enter, PUBLIC),
             self._private("doctor", self._daemon.doctor),
-            self._private("advice", self._advice),
             self._private("invite", self._invitation),
             self._private("recommendations", self._daemon.recommendations),
             self._private("keys", self._keys),
@@ -222,10 +220,6 @@ class Page:
             return self._html(f"{name}.html", found=await find())
 
         return RuledRoute(f"/page/{name}", respond, CONTROL)
-
-    async def _advice(self) -> object:
-        async with self._advice_lock:
-            return await advice(self._daemon.planning(), self._daemon.settings.data_dir)
 
     async def _invitation(self) -> object:
         line = f"pxd start --join {self._daemon.ticket()}"

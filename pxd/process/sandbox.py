@@ -34,7 +34,7 @@ _GPU_CACHES = (
     "comgr", "deep_gemm", "flashinfer", "miopen", "sglang", "torch", "torch_extensions", "tvm-ffi",
 )  # fmt: skip
 _CACHE_VARIABLES = (
-    "NUMBA_CACHE_DIR", "CUDA_CACHE_PATH", "MLX_PTX_CACHE_DIR", "SGLANG_CACHE_DIR",
+    "NUMBA_CACHE_DIR", "CUDA_CACHE_PATH", "SGLANG_CACHE_DIR",
     "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
 )  # fmt: skip
 

@@ -30,7 +30,6 @@ async def best(*found: Device | Exception) -> Device:
 async def test_a_gpu_goes_before_a_cpu_and_the_faster_before_the_slower() -> None:
     slow_gpu = device("torch", "cuda", 0.1)
     assert await best(device("mlx"), slow_gpu) == slow_gpu
-    assert await best(slow_gpu, device("mlx", "cuda", 0.2)) == device("mlx", "cuda", 0.2)
     assert await best(device("mlx"), device("torch", speed=2.0)) == device("torch", speed=2.0)
     assert await best(device("mlx"), device("torch")) == device("mlx")
 
@@ -39,9 +38,8 @@ async def test_one_that_takes_images_goes_before_a_faster_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(executor_choice, "is_in_this_environment", lambda name: name != "mlx-vlm")
-    mlx, torch = device("mlx", "cuda", 2.0), device("torch", "cuda")
+    mlx, torch = device("mlx", speed=2.0), device("torch")
     assert await best(mlx, torch) == torch
-    assert await best(mlx, device("torch")) == mlx
     [finding] = executor_check.images(mlx)
     assert "mlx-vlm" in finding.text
     assert executor_check.images(torch) == []

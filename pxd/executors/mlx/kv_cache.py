@@ -19,7 +19,7 @@ from pxd.executors.block_tables import move_keys
 from pxd.executors.mlx import state
 from pxd.executors.mlx.batching_trial import dummy_inputs
 from pxd.executors.mlx.block_mirror import BlockRun
-from pxd.executors.mlx.measure import free_memory, has_own_memory
+from pxd.executors.mlx.measure import free_memory
 from pxd.executors.mlx.prefix_cache import PrefixCache
 from pxd.executors.mlx.request_caches import (
     DecodeBatch,
@@ -199,7 +199,7 @@ class MlxKVCache:
         """A block holds the keys and values of one cache after the other. It is padded while the
         stage skips layers."""
         self._blocks()
-        return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}", has_own_memory())
+        return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}", False)
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
         return self._blocks().owners(blocks)
