@@ -10,6 +10,7 @@ first, the pass is undone. So every token comes from the same computation as wit
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol, runtime_checkable
 
 import numpy as np
@@ -19,11 +20,11 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.array_ops import Array
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.fast_paths import record_fast_path, try_fast_path
-from pxd.executors.protocol import StepOutput, TokenWithLogprobs
 from pxd.executors.request_state import RequestState
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
 from pxd.executors.sampler import PendingSamples, Sampler
-from pxd.wire import Buffer, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.executors.validate import TOLERANCE, Validator
+from pxd.wire import Buffer, Row, Step
 
 FAST_PATH = "asynchronous decoding"
 SWITCH = "PXD_ASYNC_DECODE"
@@ -32,10 +33,6 @@ SWITCH = "PXD_ASYNC_DECODE"
 MIN_HITS, MAX_PAUSE = 8, 64
 """An undone pass costs about what so many used ones save. After fewer, it pauses for a number of
 steps that doubles."""
-
-TRIAL_STEPS, TRIAL_MISS = 6, 3
-TRIAL_TOLERANCE = 0.05
-"""Of a log probability. GPU kernels may add in another order each time."""
 
 Undo = Callable[[], None]
 
@@ -123,7 +120,7 @@ class AsyncDecoder:
         """Whether all requests decode, and can go on within the memory that they were given."""
         return (
             len(rows) == len(self._requests)
-            and self._has_room_for_state(2 * len(rows))
+            and not 0 < self._runner.kv_cache.spec.max_requests < 2 * len(rows)  # for undoing
             and all(
                 row.count == row.num_samples == 1
                 and (row.position + 1) % BLOCK_TOKENS  # else the head must allocate a block first
@@ -133,70 +130,38 @@ class AsyncDecoder:
             )
         )
 
-    def _has_room_for_state(self, copies: int) -> bool:
-        return not 0 < self._runner.kv_cache.spec.capabilities.max_requests < copies
-
-
-class _TrialDecoder(AsyncDecoder):
-    """Never pauses, and counts on the memory of a KV cache that is still empty."""
-
-    def start(self, step: Step, samples: PendingSamples) -> None:
-        self._pause = 0
-        super().start(step, samples)
-
-    def _has_room_for_state(self, _copies: int) -> bool:
-        return True
-
-
-RunSteps = Callable[[Step, Buffer, AsyncDecoder | None], StepOutput]
-
 
 def open_async_decoder(
-    runner: ModelRunner, sampler: Sampler, requests: Mapping[int, RequestState], run: RunSteps
+    runner: ModelRunner, sampler: Sampler, requests: Mapping[int, RequestState]
 ) -> AsyncDecoder | None:
-    """A decoder if it pays for this stage and passes its trial. `run` runs a step on the new
-    engine, with another decoder than its own."""
+    """A decoder if it pays for this stage and passes validation."""
     switch = os.environ.get(SWITCH)
     is_whole = runner.config.first and runner.config.last
     if not (is_whole and isinstance(runner, AsyncRunner)) or (runner.ops.on_cpu and switch != "on"):
         return None
 
-    def trial() -> None:
+    def validate() -> None:
         if switch == "off":
             raise RuntimeError(f"{SWITCH} is off")
         if not runner.kv_cache.spec.capabilities.can_rollback:
             raise RuntimeError("this model's caches cannot take a token back")
         for size in range(1, min(2, runner.kv_cache.spec.capabilities.max_requests or 2) + 1):
             with runner.kv_cache.scratch():
-                wanted = _decode(size, run, None)
-                found = _decode(size, run, _TrialDecoder(runner, sampler, requests))
-            if not np.allclose(found, wanted, rtol=0, atol=TRIAL_TOLERANCE):
-                raise RuntimeError("its tokens differ from those of plain decoding")
+                forward = partial(_forward_after_a_miss, runner)
+                Validator(runner, TOLERANCE).check_decoding(FAST_PATH, forward, size)
 
-    if not try_fast_path(FAST_PATH, trial):
+    if not try_fast_path(FAST_PATH, validate):
         return None
     if runner.kv_cache.spec.capabilities.max_requests == 1:
         record_fast_path(FAST_PATH, "at load, there was no room for a second copy of the state")
     return AsyncDecoder(runner, sampler, requests)
 
 
-def _decode(size: int, run: RunSteps, decoder: AsyncDecoder | None) -> list[tuple[int, float]]:
-    """The tokens and log probabilities of `size` requests, one of whose steps is unexpected."""
-    requests, sampling = range(size), SamplingParams(temperature=0, logprobs=0)
-    tokens, results = [*requests], []
-    for position in range(TRIAL_STEPS):
-        rows = tuple(Row(request, position, 1, 1) for request in requests)
-        step = Step(pipeline="trial", session=0, step=0, rows=rows, tensor=Tensor("i32", (size,)))
-        if position == 0:
-            new_requests = tuple(NewRequest(request, sampling) for request in requests)
-            new_blocks = tuple(NewBlocks(request, (request,)) for request in requests)
-            step = replace(step, new_requests=new_requests, new_blocks=new_blocks)
-        elif position == TRIAL_MISS:
-            tokens = [int(not token) for token in tokens]
-        output = run(step, np.array(tokens, "<i4").tobytes(), decoder)
-        samples = [each for each in output if isinstance(each, TokenWithLogprobs)]
-        tokens = [each.token for each in samples]
-        results += [(each.token, each.logprobs.token) for each in samples]
-    end = replace(step, rows=(), tensor=Tensor("i32", (0,)), releases=tuple(requests))
-    run(end, b"", decoder)
-    return results
+def _forward_after_a_miss(runner: AsyncRunner, batch: ForwardBatch) -> ForwardOutput:
+    """Decode a batch early, after an early pass with other tokens has been undone."""
+    if not batch.positions.all():
+        return runner.forward(batch)
+    tokens = np.frombuffer(batch.body, "<i4")
+    _, undo = runner.forward_async(batch, runner.ops.asarray(tokens ^ 1), ())
+    undo()
+    return runner.forward_async(batch, runner.ops.asarray(tokens), ())[0]

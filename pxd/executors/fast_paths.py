@@ -14,13 +14,13 @@ log = logging.getLogger("pxd.executors")
 _outcomes: dict[str, FastPath] = {}
 
 
-def try_fast_path(name: str, trial: Callable[[], object]) -> bool:
-    """Whether the path `name` may be used. `trial` raises if it cannot run, or if its results
+def try_fast_path(name: str, validate: Callable[[], object]) -> bool:
+    """Whether the path `name` may be used. `validate` raises if it cannot run, or if its results
     differ from those of the plain path."""
     try:
-        trial()
+        validate()
     except Exception as error:
-        log.info("the trial of %s failed", name, exc_info=True)
+        log.info("the validation of %s failed", name, exc_info=True)
         record_fast_path(name, str(error).strip().partition("\n")[0] or type(error).__name__)
         return False
     record_fast_path(name)

@@ -21,11 +21,10 @@ def prompt_step(
     """Like `probe_step`, for any prompt. Hidden states are random."""
     count = len(tokens)
     if dtype == "i32":
-        tensor, body = Tensor(dtype, (count,)), np.array(tokens, "<i4").tobytes()
+        tensor, body = encode_inputs(np.array(tokens), dtype)
     else:
         values = np.random.default_rng(0).standard_normal((count, width), np.float32)
-        typed = {"f32": values, "f16": values.astype("<f2"), "bf16": values.view("<u2")[:, 1::2]}
-        tensor, body = Tensor(dtype, (count, width)), typed[dtype].tobytes()
+        tensor, body = encode_inputs(values, dtype)
     step = Step(
         pipeline="health-check",
         session=0,
@@ -36,3 +35,11 @@ def prompt_step(
         new_blocks=(NewBlocks(0, tuple(blocks)),),
     )
     return step, body
+
+
+def encode_inputs(values: np.ndarray, dtype: DType) -> tuple[Tensor, bytes]:
+    """Encode token ids ``(tokens,)``, or float32 hidden states ``(tokens, width)``."""
+    if dtype == "bf16":
+        return Tensor(dtype, values.shape), values.view("<u2")[:, 1::2].tobytes()
+    typed = values.astype({"i32": "<i4", "f32": "<f4", "f16": "<f2"}[dtype])
+    return Tensor(dtype, values.shape), typed.tobytes()

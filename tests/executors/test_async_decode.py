@@ -149,7 +149,7 @@ def test_it_pauses_while_its_predictions_fail(whole: ScheduledPipeline) -> None:
     assert 0 < sum(wait.queued > 0 for wait in waits) <= 5
 
 
-def test_it_is_off_on_a_cpu_and_if_it_fails_its_trial(
+def test_it_is_off_on_a_cpu_and_if_it_fails_validation(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert Pipeline.load(path, LAYERS).infos[0].fast_paths == ()

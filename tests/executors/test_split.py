@@ -8,10 +8,10 @@ import mlx.nn as nn
 import pytest
 from mlx_lm.models.cache import KVCache, RotatingKVCache
 
-from pxd.executors.mlx.batching_trial import supports_batches
 from pxd.executors.mlx.layers import CannotSplit
 from pxd.executors.mlx.split import BATCH, TOKENS, MlxSplitPlan, axes_of, plan_split
 from pxd.executors.mlx.stage import PartialMlxStage
+from pxd.executors.mlx.validation import supports_batches
 
 HIDDEN, VOCABULARY, LAYERS = 8, 32, 4
 
@@ -248,7 +248,7 @@ def test_a_cut_through_a_transformation_counts_it_once() -> None:
     assert mx.array_equal(hidden, wanted).item()
 
 
-def test_the_trial_finds_which_models_can_decode_in_batches() -> None:
+def test_validation_finds_which_models_can_decode_in_batches() -> None:
     def absolute(model: Toy, tokens: mx.array, hidden: mx.array, caches: Any) -> mx.array:
         """Takes the number of columns for the position."""
         for layer, cache in zip(model.layers, caches, strict=True):

@@ -14,11 +14,12 @@ torch = pytest.importorskip("torch")
 
 from transformers import AutoModelForCausalLM  # noqa: E402
 
+from pxd.executors import validate  # noqa: E402
 from pxd.executors.backends import Backend  # noqa: E402
 from pxd.executors.torch import (  # noqa: E402
     attention,
-    attention_trial,
     split_attention,
+    validation,
 )
 from pxd.executors.torch.describe import describe  # noqa: E402
 from pxd.executors.torch.kv_cache import TorchKVCache  # noqa: E402
@@ -112,7 +113,7 @@ def test_attention_that_this_executor_does_not_know_is_noticed(
         return known(scale, window, softcap, None, *rest)
 
     monkeypatch.setattr(attention, "AttentionParams", ignorant)
-    with pytest.raises(ExecutorError, match="uses attention that"):
+    with pytest.raises(ExecutorError, match="differs from its own code"):
         load(path)
 
 
@@ -120,10 +121,10 @@ def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = make_tiny_model("llama", tmp_path / "llama", dtype="bfloat16")
-    monkeypatch.setattr(attention_trial, "TOLERANCE", 0.0)
+    monkeypatch.setattr(validation, "TOLERANCE", 0.0)
     with caplog.at_level("INFO", "pxd.executors.torch"):
         load(path)
-    [(whole, worst_layer)] = [each.args for each in caplog.records if "trial" in each.message]
+    [(whole, worst_layer)] = [each.args for each in caplog.records if "no layer" in each.message]
     assert worst_layer < whole
 
 
@@ -134,15 +135,14 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
     heads = {"head_dim": 256, "global_head_dim": 512, "num_kv_shared_layers": 0}
     path = make_torch_model("gemma4_text", tmp_path, dtype="bfloat16", **heads)
     with monkeypatch.context() as patch:
-        patch.setattr(attention_trial, "TOLERANCE", 0.0)
-        patch.setattr(attention_trial, "LAYER_TOLERANCE", 0.0)
+        patch.setattr(validation, "TOLERANCE", 0.0)
         load(path)
-        patch.setattr(attention_trial, "MAX_ROUNDING", 0.0)
-        with pytest.raises(ExecutorError, match="uses attention that"):
+        patch.setattr(validate, "MAX_ROUNDING", 0.0)
+        with pytest.raises(ExecutorError, match="differs from its own code"):
             load(path)
     known = attention.AttentionParams
     monkeypatch.setattr(attention, "AttentionParams", lambda _scale, *rest: known(None, *rest))
-    with pytest.raises(ExecutorError, match="uses attention that"):
+    with pytest.raises(ExecutorError, match="differs from its own code"):
         load(path)
 
 

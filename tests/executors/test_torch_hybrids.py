@@ -12,7 +12,6 @@ import pytest
 
 from pxd.executors import protocol
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
-from pxd.executors.torch import recurrent_trial
 from pxd.wire import SamplingParams
 from tests.executors.pipeline import Pipeline, new_engine
 
@@ -164,19 +163,8 @@ def test_a_mixer_that_forgets_its_state_between_chunks_is_refused(
 ) -> None:
     """As Jamba's does in transformers 5.23."""
     monkeypatch.setattr(recurrent.MixerCache, "get_recurrent_state", lambda *_, **__: None)
-    with pytest.raises(ExecutorError, match="qwen3_5_text does not continue a prompt"):
+    with pytest.raises(ExecutorError, match="layer 0 of qwen3_5_text differs"):
         Pipeline.load(make("qwen3_5", tmp_path), LAYERS, kinds=["torch"])
-
-
-def test_chunks_of_a_mixer_are_judged_by_its_own_rounding(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = make("qwen3_5", tmp_path)
-    monkeypatch.setattr(recurrent_trial, "TOLERANCE_FLOAT32", 0.0)
-    Pipeline.load(path, LAYERS, kinds=["torch"])
-    monkeypatch.setattr(recurrent_trial, "MAX_ROUNDING", 0.0)
-    with pytest.raises(ExecutorError, match="does not continue a prompt"):
-        Pipeline.load(path, LAYERS, kinds=["torch"])
 
 
 def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path) -> None:

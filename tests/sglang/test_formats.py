@@ -27,7 +27,7 @@ E2M1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -
 
 
 def load(path: Path, prepare: Sequence[Prepare]) -> None:
-    """The trial of layers 1 and 2 compares them with pxd's own reading of the files."""
+    """The validation of layers 1 and 2 compares them with pxd's own reading of the files."""
     with closing(RemoteEngine(prepare=prepare)) as engine:
         engine.load(LoadSpec(path=str(path), start=1, end=3, kv_bytes=KV_BYTES), lambda _: None)
 

@@ -34,12 +34,12 @@ class ShardedRunner(ModelRunner, Protocol):
     It has the same inputs and hidden states as the whole stage. Only rank 0 returns logits, of
     which it may gather parts from the others: there, `config.last` is false. Nobody reads their
     output, so `forward` must have started all its all-reduces when it returns. Their number and
-    order depend only on the batch, never on the device or on trials.
+    order depend only on the batch, never on the device or on validation.
     """
 
     def set_collective(self, collective: Collective | None) -> None:
         """Without one, as after loading, each rank computes alone: its results mean nothing, but
-        serve for trials and health checks."""
+        serve for validation and health checks."""
 
 
 class Messenger(Protocol):

@@ -45,7 +45,7 @@ class RankFailed(GroupBroken):
 
 
 class ShardEngine(Engine):
-    """Runs a `ShardedRunner`. Until it joins a group, `step` runs alone, which serves for trials.
+    """Runs a `ShardedRunner`. Until it joins a group, `step` runs alone, as validation needs.
 
     After `GroupBroken` from any method, call `leave`.
     """

@@ -17,7 +17,6 @@ import mlx.core as mx
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.block_tables import move_keys
 from pxd.executors.mlx import state
-from pxd.executors.mlx.batching_trial import dummy_inputs
 from pxd.executors.mlx.block_mirror import BlockRun
 from pxd.executors.mlx.measure import free_memory
 from pxd.executors.mlx.prefix_cache import PrefixCache
@@ -30,7 +29,7 @@ from pxd.executors.mlx.request_caches import (
     grow_by_blocks,
     own_caches,
 )
-from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.executors.mlx.stage import Caches, MlxStage, dummy_inputs
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import BlockFormat, CacheSpec, CannotOffload
 from pxd.executors.step_checks import check_capacity
@@ -269,5 +268,5 @@ class MlxKVCache:
 def example_caches(stage: MlxStage, dtype: mx.Dtype) -> Caches:
     """Caches of two tokens, to read shapes and dtypes from; nothing is evaluated."""
     caches = stage.make_caches()
-    stage.forward(dummy_inputs(stage, 1, 2, dtype), caches)
+    stage.forward(dummy_inputs(stage, 2, dtype), caches)
     return caches

@@ -32,7 +32,6 @@ from pxd.executors.checkpoints import (
     vision_to_run,
 )
 from pxd.executors.fast_paths import record_fast_path
-from pxd.executors.mlx.batching_trial import dummy_inputs, supports_batches, supports_speculation
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.image_effects import ImageEffects
@@ -47,9 +46,10 @@ from pxd.executors.mlx.sharded_runner import MlxShardedRunner
 from pxd.executors.mlx.sharding import shard_layers
 from pxd.executors.mlx.skeleton import build_model, model_classes
 from pxd.executors.mlx.split import plan_split
-from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, vocab_size_of
+from pxd.executors.mlx.stage import MlxStage, PartialMlxStage, dummy_inputs, vocab_size_of
 from pxd.executors.mlx.state import layout_of, sizes_of
 from pxd.executors.mlx.tensors import upcast
+from pxd.executors.mlx.validation import supports_batches, supports_speculation
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import CacheSpec
@@ -96,7 +96,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     can_rollback = layout_of(stage, dtype) is not None and supports_speculation(stage, dtype)
     mx.clear_cache()
     if spec.variant.kv_bits == 8:
-        quantize_kv(stage, dtype)  # after the trials, which would take its rounding for errors
+        quantize_kv(stage, dtype)  # after validation, which would take its rounding for errors
     cache_spec = _cache_spec(stage, dtype, spec, checkpoint.context, can_rollback)
     kv_cache = MlxKVCache(stage, dtype, cache_spec, limited=spec.kv_bytes > 0)
     mx.clear_cache()
@@ -281,21 +281,21 @@ class _Loading:
         def make(args: Any) -> nn.Module:
             model = build_model(model_class, args, config)
             # Some models cache what they first compute from their weights, which are not loaded
-            # yet. So trial runs get a separate model.
+            # yet. So dry runs get a separate model.
             self._prepare(model, build_model(model_class, args, config))
             return model
 
         return make, args_class
 
-    def _prepare(self, model: nn.Module, trial: nn.Module) -> None:
+    def _prepare(self, model: nn.Module, twin: nn.Module) -> None:
         checkpoint, start, end = self.checkpoint, self.start, self.end
         self._layer_prefix = ""
         self._own_prefixes: tuple[str, ...] = ("",)
         if end - start == checkpoint.layers and not self.rank:
-            self.stage = MlxStage(model, checkpoint.hidden_size or 0, vocab_size_of(trial))
+            self.stage = MlxStage(model, checkpoint.hidden_size or 0, vocab_size_of(twin))
         else:
             try:
-                plan = plan_split(trial, checkpoint.layers)
+                plan = plan_split(twin, checkpoint.layers)
             except CannotSplit as error:
                 raise ExecutorError(
                     f"{checkpoint.architecture} cannot be split: {error}"
@@ -408,7 +408,7 @@ def _warm_up(stage: MlxStage, loading: _Loading) -> None:
     """Run two positions once, which loads whatever this stage uses of the model's ends."""
     caches = stage.make_caches()
     try:
-        output = stage.forward(dummy_inputs(stage, 1, 2, loading.dtype), caches)[:, -1:]
+        output = stage.forward(dummy_inputs(stage, 2, loading.dtype), caches)[:, -1:]
         mx.eval(output, [cache.state for cache in caches])
     except (RuntimeError, ValueError) as error:
         if "GatherMM" not in str(error):

@@ -1,7 +1,7 @@
 """Runs batches on one rank of a group.
 
-A stage divides a batch into passes by its own memory and trials. Ranks must run the same passes, so
-they first agree on the smallest that any of them needs.
+A stage divides a batch into passes by its own memory and validation. Ranks must run the same
+passes, so they first agree on the smallest that any of them needs.
 """
 
 from collections import defaultdict

@@ -259,3 +259,13 @@ class PartialMlxStage(MlxStage):
         if hidden is None:
             raise RuntimeError("the model did not call the last layer of this stage")
         return pack(hidden.flatten(2), self._outgoing, values)
+
+
+def dummy_inputs(stage: MlxStage, length: int, dtype: mx.Dtype) -> mx.array:
+    """Fixed inputs: int32 ``(1, length)`` for a first stage, else ``(1, length, width)`` of
+    `dtype`."""
+    key = mx.random.key(length)
+    if stage.first:
+        return mx.random.randint(0, stage.vocab_size, (1, length), key=key)
+    width = stage.width(dtype, incoming=True)
+    return mx.random.normal((1, length, width), key=key).astype(dtype)

@@ -14,8 +14,7 @@ import numpy as np
 from mlx.utils import tree_map
 from mlx_lm.models.cache import ArraysCache, BatchKVCache, CacheList, KVCache, RotatingKVCache
 
-from pxd.executors.mlx.batching_trial import dummy_inputs
-from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.executors.mlx.stage import Caches, MlxStage, dummy_inputs
 from pxd.wire import Buffer
 
 _EXAMPLE_CHUNKS = (8, 1, 5)
@@ -72,7 +71,7 @@ def layout_of(stage: MlxStage, dtype: mx.Dtype) -> CacheLayout | None:
     if not all(map(_is_known, leaves(caches))):
         return None
     for count in _EXAMPLE_CHUNKS:
-        stage.forward(dummy_inputs(stage, 1, count, dtype), caches)
+        stage.forward(dummy_inputs(stage, count, dtype), caches)
         length += count
         for cache, known in zip(leaves(caches), attributes, strict=True):
             # A model that adds attributes keeps something there that would not be saved.

@@ -18,7 +18,7 @@ from pxd.executors.sglang.images import accepted_vision, with_mrope
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.sharded_runner import SglangShardedRunner
 from pxd.executors.sglang.stage_view import make_view
-from pxd.executors.sglang.trial import compute_reference, try_stage
+from pxd.executors.sglang.validation import compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers, check_written, watching_weights
 from pxd.executors.stage_memory import ADVICE, check_fits, stage_bytes
 from pxd.executors.torch.device import free_memory
@@ -29,7 +29,7 @@ from pxd.process.scratch import own_directory
 
 
 def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
-    """Load layers [start, end), and try them. Raises `ExecutorError`.
+    """Load layers [start, end), and validate them. Raises `ExecutorError`.
 
     SGLang does not report its progress, so `progress` gets only a few steps.
     """
@@ -98,7 +98,7 @@ def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
         check_written(sglang.model)
     progress(0.7)
     runner = (SglangShardedRunner if spec.shard else SglangRunner)(sglang, spec)
-    try_stage(runner, spec, progress)
+    validate_stage(runner, spec, progress)
     gc.freeze()  # as `import_quickly` did, which the capture of graphs undoes
     return runner
 

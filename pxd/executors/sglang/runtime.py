@@ -26,6 +26,7 @@ from pxd.executors.sglang.passes import MAX_SEQS
 from pxd.executors.sglang.tensor_parallel import as_rank, whole_vocabulary
 from pxd.executors.stage_memory import ADVICE, cache_capacity
 from pxd.executors.torch.device import free_memory
+from pxd.executors.validate import NUM_BLOCKS
 from pxd.models.vision import Vision
 from pxd.wire import Shard
 
@@ -36,8 +37,8 @@ MEMORY_SHARE = 0.95
 """SGLang wants to know this share for weights and KV, though pxd sizes the pools."""
 GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 32]
 """A decode is padded to the next of these. One of more sequences runs without a graph."""
-MIN_BLOCKS, MIN_STATES = 4, 3
-"""What the pools must hold for `trial.py`."""
+MIN_STATES = 3
+"""Validation runs so many requests together."""
 
 _forever = ExitStack()
 """Patches that last for the life of the process."""
@@ -45,7 +46,7 @@ _is_used = False
 
 
 class Reference(NamedTuple):
-    """What transformers computes for the trial's prompt with a stage's layers before `end`."""
+    """What transformers computes for validation's prompt with a stage's layers before `end`."""
 
     end: int
     values: bytes  # float32 (tokens, hidden or vocab)
@@ -235,7 +236,7 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     # One more of each is for health checks.
     states = max(max_requests + 1, MIN_STATES)
     pools = MemoryPoolConfig(
-        max_total_num_tokens=max(num_blocks + 1, MIN_BLOCKS) * BLOCK_TOKENS,
+        max_total_num_tokens=max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
     )
     with get_schedule().override(max_mamba_cache_size=states), _sized_as(pools):

@@ -8,7 +8,7 @@ from pxd.executors.group.collective import Collective, Messenger
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import SglangStageSpec
 from pxd.executors.sglang.tensor_parallel import group_all_reduce
-from pxd.executors.sglang.trial import try_group
+from pxd.executors.sglang.validation import validate_group
 from pxd.executors.torch.nccl import NcclCollective
 from pxd.wire import CollectiveKind, LinkSpec
 
@@ -19,17 +19,17 @@ class SglangShardedRunner(SglangRunner):
     def __init__(self, sglang: Any, spec: SglangStageSpec) -> None:
         super().__init__(sglang, spec)
         self._spec, self._all_reduce = spec, group_all_reduce()
-        self._tried: Collective | None = None
+        self._validated: Collective | None = None
         self._graphs = None
 
     def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
         return NcclCollective(kind, spec, link, torch.device(self.sglang.device))
 
     def set_collective(self, collective: Collective | None) -> None:
-        """With a new one, all ranks run the trials that need each other. Raises `ModelRefused`."""
+        """With a new one, all ranks run the checks that need each other. Raises `ModelRefused`."""
         self._all_reduce.collective = collective
-        if collective is not None and collective is not self._tried:
-            self._graphs = try_group(self, self._spec, collective)
-            self._tried = collective
+        if collective is not None and collective is not self._validated:
+            self._graphs = validate_group(self, self._spec, collective)
+            self._validated = collective
         # A graph has its all-reduces in it, so alone it would wait for the other ranks.
         self.sglang.decode_cuda_graph_runner = None if collective is None else self._graphs

@@ -28,7 +28,6 @@ from pxd.executors.fast_paths import record_fast_path
 from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
-from pxd.executors.torch.attention_trial import try_attention
 from pxd.executors.torch.cpu.linear import use_dense_kernel, use_linear
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.gpu.attention_choice import choose_attention_kernels
@@ -46,7 +45,6 @@ from pxd.executors.torch.packed_experts import packable_experts
 from pxd.executors.torch.packer import Packer
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
-from pxd.executors.torch.recurrent_trial import choose_recurrent_kernels, try_recurrence
 from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.runner import TorchRunner, TorchShardedRunner
 from pxd.executors.torch.shard_tensors import cut_tensors
@@ -55,6 +53,7 @@ from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.stage import TorchStage, stage_class
 from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
+from pxd.executors.torch.validation import validate
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.describe import Checkpoint
 from pxd.models.vision import Vision
@@ -212,10 +211,8 @@ def load_stage(
     else:
         on_gpu = routed_experts(model, plan.layers, range(min(start + host_layers, end), end))
         group_experts([model.get_submodule(name) for name in on_gpu], packer.piece_bytes)
-        choose_recurrent_kernels(stage)
         stage.attention_kernels = choose_attention_kernels(stage)
-    try_recurrence(stage)
-    try_attention(stage)
+    validate(stage)
     for weight in packed_in(model):
         weight.load()
     torch.cuda.empty_cache()  # which would not count as free

@@ -168,12 +168,8 @@ def route_mixers(layer: nn.Module) -> None:
 
 def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
     kwargs |= zip(_parameters(type(module).forward), args, strict=False)
-    return call_mixer(module, kwargs["hidden_states"], kwargs[_cache_argument(module)])
-
-
-def call_mixer(module: Any, hidden: torch.Tensor, backend: Any) -> torch.Tensor:
-    """Run a mixer on float ``(1, tokens, hidden)``, through the `mix` of a `backend` if there is
-    one. It needs no mask, as nothing is padded. Returns the same shape."""
+    # It needs no mask, as nothing is padded.
+    hidden, backend = kwargs["hidden_states"], kwargs[_cache_argument(module)]
 
     def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
         with _library_kernels(getattr(module, "uses_library_kernels", False)):
@@ -201,8 +197,8 @@ _hub_kernels.is_torchdynamo_exporting = lambda: _without_kernels.get() or _is_ex
 @contextmanager
 def _library_kernels(allowed: bool) -> Iterator[None]:
     """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
-    installed, unless it exports a model. They need a GPU, and a trial. This holds for the calling
-    thread only."""
+    installed, unless it exports a model. They need a GPU, and validation. This holds for the
+    calling thread only."""
     token = _without_kernels.set(not allowed)
     try:
         yield

@@ -118,7 +118,7 @@ def model_class(config: Any) -> type[nn.Module]:
             f"{config.model_type} has layers of type {unknown[0]}, "
             f"which the torch executor does not support"
         )
-    if text.model_type == "jamba":  # The trial at load would find it, but only after planning.
+    if text.model_type == "jamba":  # Validation would find it, but only after planning.
         raise ExecutorError("transformers' jamba does not continue a prompt from its state")
     mapping = AutoModelForCausalLM._model_mapping
     if config.model_type in _NO_TEXT_CLASS:
@@ -126,7 +126,7 @@ def model_class(config: Any) -> type[nn.Module]:
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")
     found: type[nn.Module] = mapping[type(config)]
-    # Few hybrids say that they allow it. The dry run and the trial find out, except about windows.
+    # Few hybrids say that they allow it. The dry run and validation find out, except about windows.
     hybrid = kinds & _RECURRENT_LAYERS and not getattr(text, "sliding_window", None)
     if not hybrid and not getattr(found, "_supports_attention_backend", False):
         raise ExecutorError(f"transformers' {config.model_type} allows no other attention code")

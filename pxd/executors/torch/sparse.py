@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 FAMILIES = ("deepseek_v32", "glm_moe_dsa")
-"""Others choose blocks or pooled positions, which the trial at load is too short to notice."""
+"""Others choose blocks or pooled positions, which validation is too short to notice."""
 
 Store = Callable[[torch.Tensor], torch.Tensor]
 """Stores float keys ``(1, n, dim)``, and returns all of their sequence, ``(1, seq_len, dim)``."""

@@ -168,7 +168,7 @@ class TorchStage:
         self.input_width, self.output_width = plan.width(start), plan.width(end)
         self.per_layer_size = plan.per_layer_size
         self.shapes = plan.kv_shapes(start, end)
-        self.stream_size = plan.hidden_shape[-1]
+        self._stream_size = plan.hidden_shape[-1]
         self.dtype: torch.dtype = model.config.dtype  # Some weights may be kept in float32.
         self.device: torch.device = model.device
         self.state_layout = plan.state_layout(start, end, self.dtype)
@@ -221,11 +221,11 @@ class TorchStage:
         else:
             hidden = inputs[None].to(self.dtype)
             if size := self.per_layer_size:
-                hidden, later = hidden.tensor_split([self.stream_size], dim=2)
+                hidden, later = hidden.tensor_split([self._stream_size], dim=2)
                 every = F.pad(later, (self._plan.layers * size - later.shape[2], 0))
                 kwargs["per_layer_inputs"] = every.unflatten(2, (-1, size))
             self._boundary.incoming = hidden.unflatten(2, self._plan.hidden_shape)
-            kwargs["inputs_embeds"] = hidden[..., : self.stream_size]
+            kwargs["inputs_embeds"] = hidden[..., : self._stream_size]
         if not self.has_lm_head:
             kwargs["logits_to_keep"] = 1
         use_cache = backend is not None

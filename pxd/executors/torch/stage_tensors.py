@@ -42,7 +42,7 @@ _STORED_DTYPES = DTYPES | {
 class StageTensors:
     """A stage's tensors by name, and the dtype of its layers.
 
-    Reports progress up to 0.99, because a trial run still follows.
+    Reports progress up to 0.99, because validation still follows.
     """
 
     def __init__(

@@ -11,7 +11,6 @@ from pxd.executors.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import AttentionParams, UncachedAttention, attention
-from pxd.executors.torch.attention_trial import TRIAL_TOKENS, dummy_inputs
 from pxd.executors.torch.gpu.attention import (
     AttentionKernel,
     EfficientAttention,
@@ -52,8 +51,9 @@ def choose_attention_kernels(stage: TorchStage) -> dict[int, LayerKernel]:
     """The kernel of each layer that can have one. The others compute plain attention."""
     # cuDNN's attention, which PyTorch prefers on an H100, makes a plan for every new length.
     torch.backends.cuda.enable_cudnn_sdp(False)
-    recorder, positions = _Recorder(), torch.arange(TRIAL_TOKENS, device=stage.device)
-    stage.forward(dummy_inputs(stage, TRIAL_TOKENS), positions, recorder, positions)
+    recorder, positions = _Recorder(), torch.arange(12, device=stage.device)
+    inputs = positions if stage.first else torch.ones(12, stage.input_width, device=stage.device)
+    stage.forward(inputs, positions, recorder, positions)
 
     @cache
     def choose(heads: _Heads) -> AttentionKernel | None:

@@ -1,4 +1,4 @@
-"""The trial at load finds what a GPU could get wrong; each fault here is made on purpose."""
+"""Validation at load finds what a GPU could get wrong; each fault here is made on purpose."""
 
 from collections.abc import Callable
 from contextlib import closing

@@ -1,0 +1,73 @@
+"""Finds out whether a stage can decode in batches, and verify draft tokens.
+
+Some models' code does not work with mlx-lm's left-padded batch caches: it fails, combines masks
+with the wrong dimension, or silently computes wrong values. The reference is one request, token by
+token, as in `mlx_lm.generate_step`.
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import mlx.core as mx
+from mlx.utils import tree_map
+
+from pxd.executors.mlx.kv_cache import MlxKVCache
+from pxd.executors.mlx.runner import MlxRunner
+from pxd.executors.mlx.stage import MlxStage
+from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.runner import CacheSpec, ForwardBatch, ForwardOutput
+from pxd.executors.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward, Mismatch, Validator
+
+log = logging.getLogger("pxd.executors.mlx")
+
+
+def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
+    """Whether requests of different lengths get the same results in a batch as alone."""
+    if _chooses_blocks(stage) or not getattr(stage.model, "can_batch", True):
+        log.info("requests will decode one by one: padding would move the blocks they attend to")
+        return False
+    return _passes(Validator.check_batched_decoding, stage, dtype, "requests decode one by one")
+
+
+def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
+    """Whether several tokens in one pass get the same results as one by one."""
+    return _passes(Validator.check_draft_tokens, stage, dtype, "no speculative decoding")
+
+
+def _passes(
+    check: Callable[[Validator, Forward], None], stage: MlxStage, dtype: mx.Dtype, otherwise: str
+) -> bool:
+    spec = CacheSpec(kv_tokens=0, prefix_cache=False, can_rollback=False, shares_blocks=False)
+    kv_cache = MlxKVCache(stage, dtype, spec, limited=False)
+    runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
+    tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
+    try:
+        check(Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
+    except (Mismatch, AttributeError, IndexError, RuntimeError, TypeError, ValueError) as failure:
+        log.info("%s: %s", otherwise, failure)
+        return False
+    return True
+
+
+def _forward_nudged(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> ForwardOutput:
+    """Run a batch after moving each float in its caches by about its last bit in `dtype`."""
+
+    def nudged(held: Any) -> Any:
+        if not isinstance(held, mx.array) or not mx.issubdtype(held.dtype, mx.floating):
+            return held
+        signs = 2 * mx.random.bernoulli(shape=held.shape, key=mx.random.key(0)) - 1
+        return (held * (1 + signs * mx.finfo(dtype).eps)).astype(held.dtype)
+
+    for row in batch.rows:
+        for cache in runner.kv_cache.caches_of(row.request) if row.position else ():
+            cache.state = tree_map(nudged, cache.state)
+    return runner.forward(batch)
+
+
+def _chooses_blocks(stage: MlxStage) -> bool:
+    """Whether attention selects blocks of a cache by position, which padding would shift. The error
+    shows only in contexts too long for validation."""
+    modules = (module for layer in stage.own_layers for module in layer.modules())
+    return any(getattr(module, "index_block_size", None) for module in modules)

@@ -1,0 +1,225 @@
+"""Validates a stage when it has loaded, because pxd's tests cannot run SGLang's GPU kernels.
+
+1. Its first layers must compute what transformers does on the CPU. That covers each kind of layer
+   with its quantised weights.
+2. They, and the whole stage, must compute the same for prompts in chunks, in a batch and token by
+   token, as for each prompt at once. That covers pages and state.
+3. So must its CUDA graphs, or they are not used.
+
+If it takes images, the first prompt has one. The stage must also use an image's embeddings as it
+does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
+
+A rank of a group passes the second check alone, and the others whenever its group is linked.
+"""
+
+import logging
+import re
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from pxd.engine.blocks import BLOCK_TOKENS
+from pxd.executors.batch_images import BatchImages
+from pxd.executors.fast_paths import record_fast_path, take_fast_paths, try_fast_path
+from pxd.executors.group.collective import Collective
+from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
+from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.executors.sglang import runtime
+from pxd.executors.sglang.runner import SglangRunner
+from pxd.executors.sglang.runtime import Reference, SglangStageSpec
+from pxd.executors.stage_memory import WeightsDoNotFit
+from pxd.executors.torch import skeleton
+from pxd.executors.torch.device import free_memory
+from pxd.executors.torch.loader import load_runner
+from pxd.executors.torch.nccl import NcclCollective
+from pxd.executors.validate import Outputs, Span, Validator, judge
+from pxd.models.describe import Checkpoint
+from pxd.process import memory
+from pxd.wire import (
+    ImageSpan,
+    ModelVariant,
+)
+
+log = logging.getLogger("pxd.executors")
+
+GRAPHS = "CUDA graphs"
+LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
+"""Of the prompts. The first is decoded across the end of a block."""
+CUTS = (40, 3, 2)
+"""Where their second chunks begin. Two of these are longer than any run of draft tokens."""
+COMPARED = Span(1, 0, LENGTHS[1])
+"""The prompt that transformers computes, too."""
+IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
+"""In the first prompt, across its cut."""
+
+TOLERANCES = {"float32": (0.01, 0.01), "16 bits": (0.1, 0.3), "quantized": (0.3, 0.5)}
+"""Allowed errors of the first layers and of all, as a share of what they add to a hidden state.
+Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantised weights may round their
+inputs to 8 or 4 bits."""
+ROTATION_TOLERANCE = 0.05
+"""Rounding to bf16 causes 0.003. One of 32 frequencies on the wrong axis causes about 0.2."""
+
+
+def compute_reference(spec: LoadSpec, checkpoint: Checkpoint) -> Reference | None:
+    """Run a stage's first layers with the PyTorch executor on the CPU: up to one of each kind, or
+    only one if the host lacks memory; None if that is too much, too. Raises `ExecutorError`."""
+    # Layers of one kind have the same tensors.
+    kinds: list[set[str]] = [set() for _ in range(checkpoint.layers)]
+    for name in checkpoint.shards:
+        if (layer := checkpoint.layer_of(name)) is not None:
+            kinds[layer].add(re.sub(r"\d+", "", name))
+    all_kinds = 1 + max(kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end])
+    for end in dict.fromkeys((all_kinds, spec.start + 1)):
+        own = LoadSpec(
+            path=spec.path, start=spec.start, end=end, variant=ModelVariant(vision=False)
+        )
+        try:
+            return Reference(end, _run_on_cpu(own))
+        except WeightsDoNotFit as error:
+            log.warning("layers [%d, %d) are not compared: %s", spec.start, end, error)
+        finally:
+            take_fast_paths()  # PyTorch's, which this stage does not use
+            memory.release()
+    return None
+
+
+def _run_on_cpu(spec: LoadSpec) -> bytes:
+    runner = load_runner(spec, lambda _: None, torch.device("cpu"))
+    return Validator(runner, 0, LENGTHS).run([[COMPARED]])[COMPARED.prompt].tobytes()
+
+
+def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progress) -> None:
+    """Run all checks, and leave the CUDA graphs on if they pass. Raises `Mismatch`."""
+    of_first, of_all = _tolerances(runner, spec)
+    if spec.vision is not None and spec.vision.mrope:
+        _check_rotation(runner, spec)
+    if spec.reference is None and not (spec.shard and spec.shard.rank):
+        record_fast_path("comparison with transformers", "the host has too little free memory")
+    if (reference := None if spec.shard else spec.reference) is not None:
+        with runner.ending_at(reference.end) if reference.end < spec.end else nullcontext():
+            prompts = _WholePrompts(runner, spec, of_first)
+            # SGLang compiles kernels at their first use, and the daemon waits only so long.
+            progress(0.8)
+            prompts.compare_with_transformers(reference)
+            prompts.compare_with_steps()
+    if reference is None or reference.end < spec.end:
+        prompts = _WholePrompts(runner, spec, of_all)
+        prompts.compare_with_steps()
+    if spec.vision is not None and runner.config.first:
+        prompts.compare_image_with_tokens()
+    progress(0.9)
+    with_graphs = partial(_check_graphs, runner, spec, prompts)
+    has_graphs = runtime.has_graphs(runner.sglang) and not spec.shard
+    if has_graphs and not try_fast_path(GRAPHS, with_graphs):
+        runtime.drop_graphs(runner.sglang)
+        # A capture that fails may leave CUDA unusable.
+        prompts.compare_with_steps()
+
+
+def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Collective) -> Any:
+    """Run the checks that need all ranks, which are in the same call. Returns the runner of CUDA
+    graphs, if they can have the collective in them. Raises `ExecutorError` also if only the graphs
+    fail, as the ranks are then out of step."""
+    of_first, of_all = _tolerances(runner, spec)
+    runner.kv_cache.clear()
+    # Only rank 0 has a reference.
+    own_end = spec.reference.end if spec.reference else 0
+    if end := int(collective.all_reduce(np.array([own_end], np.float32))[0]):
+        with runner.ending_at(end) if end < spec.end else nullcontext():
+            prompts = _WholePrompts(runner, spec, of_first)
+            if spec.reference:
+                prompts.compare_with_transformers(spec.reference)
+    if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
+        _check_graphs(runner, spec, _WholePrompts(runner, spec, of_all))
+    return runner.sglang.decode_cuda_graph_runner
+
+
+def _tolerances(runner: SglangRunner, spec: SglangStageSpec) -> tuple[float, float]:
+    precision = "float32" if spec.dtype == "float32" else "16 bits"
+    return TOLERANCES["quantized" if runner.sglang.model_config.quantization else precision]
+
+
+def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, prompts: "_WholePrompts") -> None:
+    runtime.capture_graphs(runner.sglang)
+    prompts.compare_with_steps()
+    if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
+        raise ExecutorError(f"{GRAPHS} leave too little memory for steps")
+
+
+def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
+    """Check the queries and keys of the first layer with attention, whose inputs do not depend on
+    positions. In a stage's output, a wrong rotation could hide among rounding errors."""
+    from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
+
+    text, length = skeleton.read_config(Path(spec.source)).get_text_config(), LENGTHS[0]
+    positions = np.random.default_rng(0).integers(0, min(spec.context, 4096), (3, length))
+    seen: list[torch.Tensor] = []
+    layer = runner.sglang.model.model.layers[text.layer_types.index("full_attention", spec.start)]
+
+    def keep(_attention: object, args: tuple[torch.Tensor, ...]) -> None:
+        heads = torch.cat([each.reshape(length, -1, text.head_dim) for each in args[:2]], dim=1)
+        seen.append(heads.float().cpu())
+
+    def forward(rope: np.ndarray, batch: ForwardBatch) -> ForwardOutput:
+        return runner.forward(replace(batch, images=BatchImages(rope, None, None, np.arange(0))))
+
+    with layer.attn.register_forward_pre_hook(keep):
+        for rope in (0 * positions, positions):
+            Validator(runner, 0, LENGTHS).run([[Span(0, 0, length)]], partial(forward, rope))
+    (plain, actual), rotary = seen, qwen.Qwen3_5TextRotaryEmbedding(text)
+    # YaRN's scale is in `plain` already.
+    cos, sin = (
+        each[0] / rotary.attention_scaling
+        for each in rotary(plain, torch.from_numpy(positions)[:, None])
+    )
+    expected, _ = qwen.apply_rotary_pos_emb(plain, plain, cos, sin)
+    rotated = expected[..., : cos.shape[-1]]
+    error = float(((actual - expected).norm(dim=(1, 2)) / rotated.norm(dim=(1, 2))).median())
+    judge("the positions of images (M-RoPE) differ from transformers'", error, ROTATION_TOLERANCE)
+
+
+class _WholePrompts:
+    """What the layers that run now compute for each prompt at once. Methods raise `Mismatch`."""
+
+    def __init__(self, runner: SglangRunner, spec: SglangStageSpec, tolerance: float) -> None:
+        self._runner, self._validator = runner, Validator(runner, tolerance, LENGTHS)
+        has_grid = spec.vision is not None and spec.vision.mrope
+        self._image = IMAGE if has_grid else ImageSpan(IMAGE.start, IMAGE.count, IMAGE.digest)
+        self._outputs = self._validator.whole_prompts(self._forward)
+
+    def compare_with_steps(self) -> None:
+        self._validator.check_steps(self._outputs, CUTS, self._forward)
+
+    def compare_with_transformers(self, reference: Reference) -> None:
+        expected = np.frombuffer(reference.values, np.float32).reshape(COMPARED.end, -1)
+        what = f"its layers before {reference.end} differ from those of transformers"
+        self._compare(what, self._outputs, {COMPARED.prompt: expected}, COMPARED)
+
+    def compare_image_with_tokens(self) -> None:
+        """On a first stage, put other tokens into the image, and pass the embeddings of its own."""
+        inside, tokens = slice(IMAGE.start, IMAGE.end), self._validator.prompts[0].copy()
+        embed, device = self._runner.sglang.model.model.embed_tokens, self._runner.sglang.device
+        with torch.no_grad():
+            embeddings = embed(torch.tensor(tokens[inside]).to(device, torch.int64))
+        encoded = {IMAGE.digest: embeddings.float().cpu().numpy()[None]}
+        tokens[inside] = 0
+
+        def forward(batch: ForwardBatch) -> ForwardOutput:
+            images = BatchImages.of(batch.rows, [[self._image]], encoded)
+            return self._runner.forward(replace(batch, body=tokens.tobytes(), images=images))
+
+        outputs = self._validator.run([[Span(0, 0, len(tokens))]], forward)
+        what = "the embeddings of an image differ from those of tokens"
+        self._compare(what, outputs, self._outputs, Span(0, IMAGE.start, IMAGE.end))
+
+    def _compare(self, what: str, actual: Outputs, expected: Outputs, span: Span) -> None:
+        judge(what, self._validator.error(actual, expected, [span]), self._validator.tolerance)
+
+    def _forward(self, batch: ForwardBatch) -> ForwardOutput:
+        spans = [[self._image] * (row.request == 0) for row in batch.rows]
+        return self._runner.forward(replace(batch, images=BatchImages.of(batch.rows, spans)))

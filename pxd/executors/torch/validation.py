@@ -1,0 +1,183 @@
+"""Compares pxd's paged attention, recurrent state and fused layers with the model's own code.
+
+Some models change attention outside the function that they call, and some mixers read their state
+only for a single token. Either would silently give wrong values here.
+"""
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache, partial
+from importlib.util import find_spec
+from typing import Any
+
+import numpy as np
+import torch
+
+from pxd.executors.fast_paths import record_fast_path, try_fast_path
+from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.executors.torch.attention import NAME
+from pxd.executors.torch.cpu.fused import fuse
+from pxd.executors.torch.gpu.fused import fuse_on_gpu
+from pxd.executors.torch.kv_cache import StatefulTorchKVCache
+from pxd.executors.torch.recurrent import mixers_of
+from pxd.executors.torch.runner import TorchRunner
+from pxd.executors.torch.stage import TorchStage
+from pxd.executors.torch.tensors import from_wire
+from pxd.executors.validate import (
+    NUM_BLOCKS,
+    TOLERANCE,
+    TOLERANCE_FLOAT32,
+    Span,
+    Validator,
+    distance,
+    judge,
+    token_by_token,
+)
+
+log = logging.getLogger("pxd.executors.torch")
+
+CHUNKS = (Span(0, 0, 9), Span(0, 9, 12))
+"""The second is short, as a lost state shows most in the first tokens after it."""
+LIBRARIES = ("fla", "causal_conv1d", "mamba_ssm")
+"""They have GPU kernels for recurrent layers."""
+
+LayerOutputs = dict[int, torch.Tensor]
+"""By layer, its hidden states ``(tokens, hidden)`` on the host."""
+
+
+def validate(stage: TorchStage) -> None:
+    """Fuse the stage's layers, choose kernels for its mixers, and compare a prompt in chunks with
+    the model's own code. Raises `Mismatch`."""
+    reference = _Reference(stage)
+    (fuse if stage.device.type == "cpu" else fuse_on_gpu)(stage.model)
+    if not reference.is_finite:
+        return  # Nothing to compare; steps will report the error.
+    reference.compare([[chunk] for chunk in CHUNKS])
+    mixers = [mixer for layer in stage.own_layers.values() for mixer in mixers_of(layer)]
+    if mixers and stage.device.type != "cpu":
+        _choose_recurrent_kernels(mixers, reference)
+
+
+def _choose_recurrent_kernels(mixers: list[Any], reference: "_Reference") -> None:
+    if not (installed := [name for name in LIBRARIES if find_spec(name)]):
+        reason = "install flash-linear-attention and causal-conv1d, or mamba-ssm for Mamba"
+        record_fast_path("kernels for recurrent layers", reason)
+        return
+
+    def compare() -> None:
+        reference.compare([[chunk] for chunk in CHUNKS])
+        reference.compare([[CHUNKS[0]], *token_by_token(CHUNKS[1])])
+
+    for mixer in mixers:
+        mixer.uses_library_kernels = True
+    if not try_fast_path(f"kernels of {', '.join(installed)}", compare):
+        for mixer in mixers:
+            mixer.uses_library_kernels = False
+
+
+class _Reference:
+    """What a stage computes for a whole prompt with eager attention and without a cache."""
+
+    def __init__(self, stage: TorchStage) -> None:
+        self._stage = stage
+        stage.model.set_attn_implementation("eager")
+        try:
+            with _recorded(stage) as self._layers:
+                whole = Span(0, 0, CHUNKS[-1].end)
+                self._outputs = self._validator().run([[whole]], self._forward_uncached)
+        finally:
+            stage.model.set_attn_implementation(NAME)
+        self.is_finite = bool(np.isfinite(self._outputs[0]).all())
+
+    def _validator(self) -> Validator:
+        """With a KV cache of its own, which is never quantised."""
+        stage = self._stage
+        kv_cache = StatefulTorchKVCache(
+            stage.shapes, NUM_BLOCKS, stage.dtype, stage.device, stage.state_layout, 1
+        )
+        tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
+        return Validator(TorchRunner(stage, kv_cache, DEFAULT_SCRATCH), tolerance)
+
+    def _forward_uncached(self, batch: ForwardBatch) -> ForwardOutput:
+        device = self._stage.device
+        inputs = from_wire(batch.inputs, batch.body, device)
+        positions = torch.arange(len(inputs), device=device)
+        return ForwardOutput(self._stage.forward(inputs, positions, None, positions))
+
+    def compare(self, steps: Sequence[Sequence[Span]]) -> None:
+        """Compare steps that run `CHUNKS`. Raises `Mismatch`."""
+        stage, validator = self._stage, self._validator()
+        error = validator.error(validator.run(steps), self._outputs, CHUNKS)
+        if error <= validator.tolerance:
+            return
+        # Trained layers can amplify a rounding error tenfold. So compare them one by one, each with
+        # the input that it had in the model's own code.
+        with _recorded(stage, self._layers) as layers:
+            outputs = validator.run(steps)
+
+        @cache
+        def nudged_layers() -> LayerOutputs:
+            with _recorded(stage, self._layers) as nudged, _nudged_inputs(stage):
+                validator.run(steps)
+            return nudged
+
+        def rounding(number: int) -> float:
+            # Gemma 4's attention scores reach 50, which bfloat16 holds in steps of a quarter.
+            return _distance(nudged_layers()[number], layers[number])
+
+        what = f"on PyTorch, {{}} of {stage.model.config.model_type} differs from its own code"
+        errors = {number: _distance(layers[number], self._layers[number]) for number in layers}
+        for number, of_layer in errors.items():
+            part = what.format(f"layer {number}")
+            judge(part, of_layer, validator.tolerance, partial(rounding, number))
+        of_output = validator.error(outputs, self._outputs, CHUNKS)
+        judge(what.format("the output"), of_output, validator.tolerance)
+        log.info(
+            "the stage differs by %.3g, but no layer by over %.3g", error, max(errors.values())
+        )
+
+
+def _distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    """The largest `distance` of the `CHUNKS` of two float ``(tokens, hidden)``."""
+    ours, theirs = (each.flatten(1).float().numpy() for each in (actual, expected))
+    return float(np.max([distance(ours[start:end], theirs[start:end]) for _, start, end in CHUNKS]))
+
+
+@contextmanager
+def _recorded(stage: TorchStage, instead: LayerOutputs | None = None) -> Iterator[LayerOutputs]:
+    """Record what the stage's layers return. They pass on the outputs in `instead`, if given."""
+    outputs: LayerOutputs = {}
+
+    def hook(number: int, _layer: Any, _args: Any, output: Any) -> Any:
+        plain = isinstance(output, torch.Tensor)
+        hidden = output if plain else output[0]
+        before = outputs.get(number, hidden[0, :0].cpu())
+        outputs[number] = torch.cat([before, hidden[0].cpu()])
+        if instead is not None:
+            positions = slice(len(before), len(outputs[number]))
+            hidden = instead[number][None, positions].to(stage.device, copy=True)
+        return hidden if plain else (hidden, *output[1:])
+
+    with ExitStack() as hooks:
+        for number, layer in stage.own_layers.items():
+            hooks.enter_context(layer.register_forward_hook(partial(hook, number)))
+        yield outputs
+
+
+@contextmanager
+def _nudged_inputs(stage: TorchStage) -> Iterator[None]:
+    """Move each input of the stage's layers up or down by about its last bit."""
+    source = torch.Generator().manual_seed(0)
+
+    def hook(_layer: Any, args: Any) -> Any:
+        if not args:
+            return None
+        signs = 2 * torch.randint(0, 2, args[0].shape, generator=source).to(args[0]) - 1
+        return args[0] * (1 + signs * torch.finfo(stage.dtype).eps), *args[1:]
+
+    with ExitStack() as hooks:
+        for layer in stage.own_layers.values():
+            hooks.enter_context(layer.register_forward_pre_hook(hook))
+        yield
