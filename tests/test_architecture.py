@@ -13,7 +13,7 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
     "__init__ version",
-    "wire settings identity hardware openfiles lean_imports notify signals units",
+    "wire settings identity hardware openfiles lean_imports patches notify signals units",
     "cluster planning engine",
     "control",
     "process weights models chat p2p log_file log_output",
@@ -211,3 +211,73 @@ def test_a_cycle_is_found() -> None:
     assert find_cycle(import_graph(sources), "pxd", None) == []
     sources["pxd.a.two"] = "import pxd.a.one"
     assert set(find_cycle(import_graph(sources), "pxd", None)) == set(sources)
+
+
+MEANT_TO_BE_SET = ("os.environ", "tempfile.tempdir")
+MEANS_OF_PATCHING = ("pxd.patches.Patch", "pxd.patches.postpone", "unittest.mock")
+MUTATORS = ("update", "setdefault", "pop", "append", "insert")
+
+
+def patches_in(source: str) -> list[str]:
+    """Where a module changes the modules or classes of a library. Changing an object that a library
+    has made, such as a model, is no patch."""
+    nodes = [*ast.walk(ast.parse(source))]
+    libraries = {
+        (alias.asname or alias.name).split(".")[0]
+        for node in nodes
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+        if (getattr(node, "module", None) or alias.name).split(".")[0] != "pxd"
+    }
+
+    def is_library(node: ast.AST | None) -> bool:
+        if isinstance(node, ast.Attribute | ast.Subscript):
+            return is_library(node.value)
+        if isinstance(node, ast.Call):
+            called = ast.unparse(node.func)
+            passes_on = called in ("vars", "getattr", "cast") and any(map(is_library, node.args))
+            return passes_on or called == "type" or called.endswith(("_module", "import_vlm"))
+        return isinstance(node, ast.Name) and node.id in libraries
+
+    changed: list[ast.AST] = []
+    for node in nodes:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and is_library(node.value):
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            libraries |= {target.id for target in targets if isinstance(target, ast.Name)}
+        elif isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+            changed.append(node)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("setattr", "delattr"):
+            changed.append(node.args[0])
+        elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") in MUTATORS:
+            owner = node.func.value
+            changed += [] if isinstance(owner, ast.Name) else [owner]  # not `np.append`
+    places = [ast.unparse(node) for node in changed if is_library(node)]
+    means = (
+        name
+        for name in imported(source, "")
+        for each in MEANS_OF_PATCHING
+        if f"{name}.".startswith(f"{each}.")
+    )
+    return [*means, *(place for place in places if not place.startswith(MEANT_TO_BE_SET))]
+
+
+def test_no_library_is_patched_outside_a_patches_file() -> None:
+    others = (path for path in MODULES if path.name != "patches.py")
+    assert {module_name(p): places for p in others if (places := patches_in(p.read_text()))} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import mlx.core as mx\nmx.distributed.all_sum = f",
+        "from transformers import kernels\nalias: Any = kernels\nalias.is_on = f",
+        "def f():\n    from sglang import Loader\n    setattr(Loader, 'read', f)",
+        "code = import_module(name)\nvars(code).update(attend=f)",
+        "import sys\nsys.modules.setdefault('torch', None)",
+        "type(model).forward = f",
+        "from unittest.mock import patch",
+        "from pxd.patches import Patch",
+    ],
+)
+def test_a_patch_is_found(source: str) -> None:
+    assert len(patches_in(source)) == 1

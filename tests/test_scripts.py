@@ -43,7 +43,7 @@ def test_help_prints_the_usage_and_does_nothing_else(name: str, tmp_path: Path) 
     ("file", "extras"),
     [
         ("constraints.txt", ("dev", "test", "torch", "vlm")),
-        ("constraints-sglang.txt", ("sglang", "test", "torch")),
+        ("constraints-sglang.txt", ("sglang", "test")),
     ],
 )
 def test_every_dependency_is_pinned_with_hashes(file: str, extras: tuple[str, ...]) -> None:

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from pxd.lean_imports import index_transformers, without_torch
+from pxd.patches import index_transformers, without_torch
 from tests.tiny_configs import CONFIGS, VOCABULARY
 
 __all__ = ["VOCABULARY", "make_in_process", "make_tiny_model", "save_tokenizer"]

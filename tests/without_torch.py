@@ -6,7 +6,7 @@ python -m tests.without_torch MODULE [ARGUMENT …]
 import runpy
 import sys
 
-from pxd.lean_imports import index_transformers, without_torch
+from pxd.patches import index_transformers, without_torch
 
 if __name__ == "__main__":
     without_torch()

@@ -24,11 +24,11 @@ from pxd.chat.image_tokens import ImageLayout, PromptImages
 from pxd.chat.probes import ProbePrompts
 from pxd.chat.schemas import violation
 from pxd.chat.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
-from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.config import ModelConfig
 from pxd.models.containment import model_paths
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageInputs
+from pxd.patches import index_transformers, without_torch
 from pxd.process import memory
 from pxd.process.fork_server import kill_after, serve_forks
 from pxd.process.sandbox import confine

@@ -6,8 +6,8 @@ torchvision for videos, and would load whatever else the model's files name.
 
 import inspect
 import re
-import sys
 import zlib
+from contextlib import nullcontext
 from functools import cached_property
 from importlib import import_module
 from pathlib import Path
@@ -23,6 +23,7 @@ from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_of
+from pxd.patches import without_torchvision
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 
 MAX_SETTING = 1 << 14
@@ -158,17 +159,10 @@ def _classes(architecture: str) -> tuple[Any, Any]:
     from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
 
     for_images = _class(IMAGE_PROCESSOR_MAPPING_NAMES[architecture]["pil"], "image_processing_pil")
-    # Some processors import a function from the twin that needs torchvision; both have it.
-    twin = for_images.__module__.replace("_pil_", "_")
-    borrows = architecture in ("mistral3", "gemma4") and twin not in sys.modules
-    if borrows:
-        sys.modules[twin] = sys.modules[for_images.__module__]
-    try:
+    needs_twin = architecture in ("mistral3", "gemma4")
+    with without_torchvision(for_images.__module__) if needs_twin else nullcontext():
         name = PROCESSOR_MAPPING_NAMES[_SAME_FOR_IMAGES.get(architecture, architecture)]
         return _class(name, "processing"), for_images
-    finally:
-        if borrows:
-            del sys.modules[twin]
 
 
 def _class(name: Any, prefix: str) -> Any:

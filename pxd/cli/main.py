@@ -36,7 +36,7 @@ from pxd.cli.chat import command as chat
 from pxd.cli.models import commands as models
 from pxd.cli.models import listing, settings
 from pxd.cli.options import CommandError, fail, with_examples
-from pxd.lean_imports import without_torch
+from pxd.patches import without_torch
 from pxd.settings import NoHome
 from pxd.views.formats import clean
 

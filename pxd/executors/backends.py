@@ -7,7 +7,9 @@ from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.records import Device
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
-from pxd.lean_imports import import_quickly, with_torch
+from pxd.executors.torch.patches import without_compiler
+from pxd.lean_imports import import_quickly
+from pxd.patches import with_torch
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
@@ -82,7 +84,8 @@ class Backend:
         module, _, name = part.partition(":")
         try:
             if self.kind == "torch":
-                import_quickly("pxd.executors.torch.without_compiler").without_compiler()
+                import_quickly("torch")
+                without_compiler()
             return getattr(import_quickly(f"{KINDS[self.kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
             raise ExecutorError(f"the {self.kind} executor cannot be used here: {error}") from error

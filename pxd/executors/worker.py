@@ -63,9 +63,9 @@ from pxd.executors.worker_messages import (
     WorkerReply,
     command_decoder,
 )
-from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.containment import model_paths
 from pxd.models.hugging_face import DEMO_DIRECTORY
+from pxd.patches import index_transformers, without_torch
 from pxd.process import memory
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time

@@ -19,6 +19,7 @@ import msgspec
 
 from pxd.models.disk_usage import files_below
 from pxd.models.local_models import is_model, part_names
+from pxd.patches import keep_blobs_unshared
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
 
@@ -68,10 +69,7 @@ def write_receipt(repository: str, data: Path, file: str) -> None:
 @contextmanager
 def with_receipts(repository: str, patterns: Collection[str]) -> Iterator[None]:
     """Write receipts for the new files that match `patterns` after the block, even if it fails."""
-    from huggingface_hub import constants
-
-    # In the store that all repositories share, a file has no single owner.
-    constants.HF_HUB_DISABLE_SHARED_BLOBS = True
+    keep_blobs_unshared()
     root = repository_directory(repository)
     before = {*root.glob("blobs/*"), *(data for _, data in _entries(root) if data.exists())}
     try:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from pxd.models.hub_cache import repository_directory, with_receipts, write_receipt
+from pxd.patches import download_in_chunks_of
 
 log = logging.getLogger("pxd.models")
 
@@ -75,11 +76,10 @@ def _blobs(name: str) -> Path:
 
 def _complete(url: str, blob: Path, size: int, meter: Any) -> None:
     """Fetch the rest of a blob. Its name is its digest, so the part that is here belongs to it."""
-    from huggingface_hub import constants
     from huggingface_hub.file_download import http_get
     from huggingface_hub.utils import build_hf_headers
 
-    constants.DOWNLOAD_CHUNK_SIZE = BUFFER_BYTES
+    download_in_chunks_of(BUFFER_BYTES)
     headers = build_hf_headers() | {"Accept-Encoding": "identity"}
     partial = blob.with_name(f"{blob.name}.incomplete")
     # The hub's client leaves these when it is killed.

@@ -18,8 +18,6 @@ stream handler ends them, a stranger can fill their inbound slots for good, some
 unbounded, and they do not notice a dead peer.
 """
 
-from pxd.lean_imports import postpone
+from pxd.patches import postpone_libp2p
 
-# Each would import the library's transports and its discovery, which takes half a second.
-postpone("libp2p")
-postpone("libp2p.transport")
+postpone_libp2p()

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from pxd.lean_imports import index_transformers, without_torch
+from pxd.patches import index_transformers, without_torch
 
 without_torch()
 index_transformers()

@@ -31,8 +31,8 @@ from pxd.executors.protocol import (
     StepRejected,
 )
 from pxd.executors.runner import RunnerConfig
-from pxd.lean_imports import without_torch
 from pxd.models.image_inputs import ImageInputs
+from pxd.patches import without_torch
 from pxd.process.scratch import own_directory
 from pxd.wire import Buffer, CopyDone, Step, Tensor
 

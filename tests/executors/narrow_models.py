@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from pxd.lean_imports import index_transformers, without_torch
+from pxd.patches import index_transformers, without_torch
 from tests import tiny_models
 from tests.tiny_configs import CONFIGS, FULL, SLIDING
 

@@ -24,6 +24,7 @@ from transformers.models.lfm2 import modeling_lfm2  # noqa: E402
 
 from pxd.executors.torch import (  # noqa: E402
     paged_attention,
+    patches,
     recurrent,
     split_attention,
 )
@@ -153,7 +154,7 @@ def test_kernels_for_gpus_are_left_alone_on_other_devices(
     monkeypatch.setattr(
         modeling_lfm2, "causal_conv1d_fn", prefer_kernel(modeling_lfm2.causal_conv1d_fn)
     )
-    with ThreadPoolExecutor(1) as other, recurrent._library_kernels(allowed=False):
+    with ThreadPoolExecutor(1) as other, patches.library_kernels(allowed=False):
         assert str(other.submit(modeling_lfm2.causal_conv1d_fn).exception()) == "no GPU"
     assert Pipeline.load(make("lfm2", tmp_path), LAYERS, kinds=["torch"]).generate([1, 2, 3], 1)
 

@@ -4,7 +4,7 @@ import gc
 import importlib
 
 from pxd.executors.sglang.architectures import import_sglang
-from pxd.lean_imports import index_transformers
+from pxd.patches import index_transformers
 
 gc.disable()
 index_transformers()

@@ -1,7 +1,6 @@
 """Runs encoders with mlx-vlm's code, in float32."""
 
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from mlx.utils import tree_flatten
 from pxd.executors.checkpoints import UNREADABLE, check_tensors
 from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, read_weights
+from pxd.executors.mlx import patches
 from pxd.executors.mlx.attention_pieces import attend_in_pieces
 from pxd.executors.mlx.measure import check_device, free_memory
 from pxd.executors.mlx.vlm import import_vlm
@@ -50,8 +50,7 @@ def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderMo
     path = Path(spec.path)
     config = ModelConfig.read(path).raw
     model, reranks = _skeleton(config), encoder_task(config) == "rerank"
-    code: Any = import_module(type(model).__module__)
-    code.scaled_dot_product_attention = partial(_attend, spec.scratch_bytes)
+    patches.replace_encoder_attention(_package_of(config), partial(_attend, spec.scratch_bytes))
     stored = read_weights(path, checkpoint, reranks=reranks)
     weights = model.sanitize({name: mx.array(values) for name, values in stored})
     wanted: dict[str, mx.array] = dict(tree_flatten(model.parameters()))
@@ -66,11 +65,15 @@ def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderMo
     return MlxEncoder(model.eval(), reranks=reranks)
 
 
+def _package_of(config: Config) -> str:
+    kind: str = config["model_type"]
+    return kind if kind in ("bert", "modernbert") else "xlm_roberta"
+
+
 def _skeleton(raw: Config) -> Any:
     """The model, whose weights take no memory as long as they are not evaluated."""
     kind = raw["model_type"]
-    code = kind if kind in ("bert", "modernbert") else "xlm_roberta"
-    package = import_vlm(f"mlx_vlm.models.{code}", kind)
+    package = import_vlm(f"mlx_vlm.models.{_package_of(raw)}", kind)
     from transformers import AutoConfig
 
     made = package.SequenceClassificationModel if encoder_task(raw) == "rerank" else package.Model

@@ -11,6 +11,7 @@ from typing import Any
 
 import mlx.core as mx
 
+from pxd.executors.mlx import patches
 from pxd.wire import Shard
 
 AllSum = Callable[[mx.array], mx.array]
@@ -60,7 +61,7 @@ class ShardGroup:
         self._size = _Ratio(Fraction(sum(shares), shares[rank]))
         self.all_sum: AllSum | None = None
         """Without it, the rank computes alone."""
-        mx.distributed.all_sum = _all_sum
+        patches.route_all_sum(ShardGroup)
 
     def rank(self) -> _Ratio:
         return self._rank
@@ -73,12 +74,3 @@ class ShardGroup:
         count = array.shape[axis] // self._size
         start = self._rank * count
         return array[(*[slice(None)] * (axis % array.ndim), slice(start, start + count))]
-
-
-_mlx_all_sum = mx.distributed.all_sum
-
-
-def _all_sum(x: mx.array, *, group: Any = None, stream: Any = None) -> mx.array:
-    if not isinstance(group, ShardGroup):
-        return _mlx_all_sum(x, group=group, stream=stream)
-    return x if group.all_sum is None else group.all_sum(x)

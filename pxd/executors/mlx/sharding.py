@@ -3,16 +3,16 @@ run which shares that allows."""
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import mlx.core as mx
 import mlx.nn as nn
-from mlx.nn.layers import distributed
 from mlx.utils import tree_flatten, tree_map
 from mlx_lm.models.minimax import ShardedRMSNorm
 
+from pxd.executors.mlx import patches
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.layers import find_layers
 from pxd.executors.mlx.repack import format_of
@@ -125,20 +125,16 @@ def _shard(
     layers = find_layers(model).layers
     every = list(layers)
 
-    def cutting(split: Any) -> Any:
-        def call(array: mx.array, parts: Any, axis: int = 0) -> Any:
-            if parts is group.size():
-                return {group.rank(): cut(array, axis)}
-            return split(array, parts, axis)
+    def split(original: Any, array: mx.array, parts: Any, axis: int = 0) -> Any:
+        if parts is group.size():
+            return {group.rank(): cut(array, axis)}
+        return original(array, parts, axis)
 
-        return call
-
-    with ExitStack() as undo:
-        undo.enter_context(_replaced(mx, "split", cutting(mx.split)))
-        undo.enter_context(_replaced(distributed, "_split", cutting(distributed._split)))
+    with patches.splitting_with(split), ExitStack() as undo:
         if hasattr(args := getattr(owner, "language_model", owner).args, "tie_word_embeddings"):
             # Qwen3.5 would also divide `lm_head`, which only rank 0 has.
-            undo.enter_context(_replaced(args, "tie_word_embeddings", True))
+            undo.callback(setattr, args, "tie_word_embeddings", args.tie_word_embeddings)
+            args.tie_word_embeddings = True
         undo.callback(layers.__setitem__, slice(None), every)
         layers[:] = every[own.start : own.stop]
         owner.shard(group)
@@ -153,13 +149,3 @@ def _language_model(model: nn.Module, architecture: str) -> Any:
     if next((name for at, _, name in modules if at == "mlx_lm.models"), "") not in CHECKED:
         raise ModelRefused(f"shards of {architecture} models are not checked on MLX")
     return owner
-
-
-@contextmanager
-def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
-    before = getattr(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, before)

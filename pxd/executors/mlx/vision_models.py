@@ -11,11 +11,11 @@ from typing import Any
 import mlx.core as mx
 import mlx.nn as nn
 
+from pxd.executors.mlx import patches
 from pxd.executors.mlx.attention_pieces import attend_in_pieces
 from pxd.executors.mlx.config import text_of
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.protocol import ModelRefused
-from pxd.lean_imports import postpone
 from pxd.models.config import Config
 
 Call = Callable[..., Any]
@@ -50,9 +50,8 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
     """Return the model, without weights, and the blocks of its vision encoder. `embed_tokens` gives
     the embeddings of tokens, after any scaling. Raises `ModelRefused`, and what mlx-vlm raises."""
     package, vision_type, correct = _FAMILIES[config["model_type"]]
-    _import_package("pixtral" if package == "mistral3" else package)
-    code = _import_package(package)
-    code.LanguageModel = _TokenEmbedding
+    code = patches.import_vision_package(package)
+    patches.replace_language_model(package, _TokenEmbedding)
     vision = config["vision_config"] | {"model_type": vision_type}
     if config["model_type"].startswith("qwen3_5"):
         vision["deepstack_visual_indexes"] = []
@@ -61,8 +60,9 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
         vision |= {"rms_norm_eps": 1e-5, "rope_theta": vision["rope_parameters"]["rope_theta"]}
     # mlx-vlm's classes for the other settings would refuse language models that pxd runs.
     text = text_of(config) | {"mm_tokens_per_image": config.get("mm_tokens_per_image")}
+    classes = import_module(f"mlx_vlm.models.{package}.config")
     settings = config | {
-        "vision_config": _module(f"{package}.config").VisionConfig.from_dict(vision),
+        "vision_config": classes.VisionConfig.from_dict(vision),
         "text_config": SimpleNamespace(**text, embed_tokens=embed_tokens),
         "audio_config": None,
         "skip_vision": False,
@@ -71,36 +71,12 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
         "video_token_index": config.get("video_token_id"),
     }
     model = code.Model(SimpleNamespace(**settings))
-    # The encoders attend in these places, which no language model uses.
-    own = _module("pixtral.vision" if package == "mistral3" else f"{package}.vision")
-    own.mx = _module("attention").mx = _MX
-    own.ensure_fused_sdpa = _module("base").ensure_fused_sdpa = _attend
-    return model.eval(), correct(model, vision, code)
-
-
-def _module(name: str) -> Any:
-    return import_module(f"mlx_vlm.models.{name}")
-
-
-def _import_package(package: str) -> Any:
-    """Import a model's code without its processor, which would replace transformers' own."""
-    postpone(f"mlx_vlm.models.{package}", **{f"processing_{package}": None})
-    if package == "pixtral":
-        vision = _module("pixtral.vision")
-        vars(_module(package)).update(
-            VisionModel=vision.VisionModel, VisionConfig=vision.VisionConfig
-        )
-        return vision
-    return _module(f"{package}.{package}")
+    patches.replace_vision_attention(package, _attend)
+    return model.eval(), correct(model, vision)
 
 
 def _attend(*args: Any, **kwargs: Any) -> mx.array:
     return attend_in_pieces(max_score_bytes.get(), *args, **kwargs)
-
-
-_FAST = SimpleNamespace(**vars(mx.fast) | {"scaled_dot_product_attention": _attend})
-_MX = SimpleNamespace(**vars(mx) | {"fast": _FAST})
-"""MLX as the encoders' code sees it."""
 
 
 def _activation(name: str) -> Call:
@@ -130,7 +106,7 @@ def _correct_siglip(tower: nn.Module, vision: Config) -> Blocks:
     return tower.encoder.layers
 
 
-def _correct_idefics3(model: nn.Module, vision: Config, _: Any) -> Blocks:
+def _correct_idefics3(model: nn.Module, vision: Config) -> Blocks:
     def by_tiles(call: Call, tiles: mx.array, patch_attention_mask: mx.array, **_: Any) -> Any:
         # mlx-vlm would attend to padding, and round the positions of whole tiles wrongly.
         if not patch_attention_mask.all() or {*tiles.shape[1:3]} != {vision["image_size"]}:
@@ -141,25 +117,19 @@ def _correct_idefics3(model: nn.Module, vision: Config, _: Any) -> Blocks:
     return _correct_siglip(model.vision_model, vision)
 
 
-def _correct_gemma3(model: nn.Module, vision: Config, code: Any) -> Blocks:
-    code.embedding_scale = lambda *_: 1.0  # It would divide by what the language model multiplies.
+def _correct_gemma3(model: nn.Module, vision: Config) -> Blocks:
+    patches.keep_gemma3_embeddings_unscaled()
     return _correct_siglip(model.vision_tower.vision_model, vision)
 
 
-def _correct_gemma4(model: nn.Module, vision: Config, _: Any) -> Blocks:
+def _correct_gemma4(model: nn.Module, vision: Config) -> Blocks:
     tower = model.vision_tower
-    blocks, embedder = tower.encoder.layers, tower.patch_embedder
+    blocks = tower.encoder.layers
     _set_activation([block.mlp for block in blocks], vision["hidden_activation"])
     for attention in (block.self_attn for block in blocks):
         for norm in (attention.q_norm, attention.k_norm, attention._v_norm):
             norm.eps = vision["rms_norm_eps"]
-
-    def look_up(positions: mx.array, padding: mx.array) -> mx.array:
-        """mlx-vlm multiplies with one-hot vectors, which take 200 MB."""
-        rows = embedder.position_embedding_table[mx.arange(2), mx.maximum(positions, 0)]
-        return mx.where(padding[..., None], 0, rows.sum(axis=-2))
-
-    vars(embedder)["_position_embeddings"] = look_up
+    patches.look_up_gemma4_positions()
     # Its results can exceed the range of float16.
     add_hook(
         tower.pooler, lambda call, x, *rest, **named: call(x.astype(mx.float32), *rest, **named)
@@ -167,7 +137,7 @@ def _correct_gemma4(model: nn.Module, vision: Config, _: Any) -> Blocks:
     return blocks
 
 
-def _correct_qwen(model: nn.Module, vision: Config, _: Any) -> Blocks:
+def _correct_qwen(model: nn.Module, vision: Config) -> Blocks:
     tower = model.vision_tower
     _set_activation([block.mlp for block in tower.blocks], vision["hidden_act"])
     tower.rotary_pos_emb.theta = vision.get("rope_parameters", {}).get("rope_theta", 10000.0)
@@ -177,7 +147,7 @@ def _correct_qwen(model: nn.Module, vision: Config, _: Any) -> Blocks:
     return tower.blocks
 
 
-def _correct_mistral3(model: nn.Module, vision: Config, _: Any) -> Blocks:
+def _correct_mistral3(model: nn.Module, vision: Config) -> Blocks:
     tower, chosen = model.vision_tower.vision_model, model.vision_feature_layer
     blocks = tower.transformer.layers
     if not isinstance(chosen, int):
@@ -185,14 +155,13 @@ def _correct_mistral3(model: nn.Module, vision: Config, _: Any) -> Blocks:
     _set_activation([block.feed_forward for block in blocks], vision["hidden_act"])
     model.multi_modal_projector.gelu = _activation(model.config.projector_hidden_act)
     mx.eval(tower.patch_positional_embedding.inv_freq)  # Another thread could not.
-    # One image needs no mask, which would take up to 600 MB.
-    _module("pixtral.vision").generate_block_attention_mask = lambda *_: None
+    patches.drop_pixtral_mask()
     if chosen == -1:  # It would keep every layer's output.
         add_hook(tower, lambda call, x, image_sizes, **_: [call(x, False, image_sizes)[:1]])
     return blocks
 
 
-_FAMILIES: dict[str, tuple[str, str, Callable[[nn.Module, Config, Any], Blocks]]] = {
+_FAMILIES: dict[str, tuple[str, str, Callable[[nn.Module, Config], Blocks]]] = {
     **dict.fromkeys(("idefics3", "smolvlm"), ("idefics3", "idefics3", _correct_idefics3)),
     "gemma3": ("gemma3", "gemma3", _correct_gemma3),
     "gemma4": ("gemma4", "gemma4_vision", _correct_gemma4),

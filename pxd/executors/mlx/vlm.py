@@ -5,11 +5,11 @@ from importlib.metadata import PackageNotFoundError, version
 from types import SimpleNamespace
 from typing import Any
 
+from pxd.executors.mlx import patches
 from pxd.executors.protocol import ExecutorError
-from pxd.lean_imports import postpone
 from pxd.models.config import Config
 
-RELEASE = "0.8.6"
+[RELEASE] = patches.CHECKED_ON["mlx-vlm"]
 """pxd relies on how its layers use their caches, and on what they pass to each other."""
 
 _MODELS = {
@@ -48,7 +48,5 @@ def import_vlm(module: str, kind: str) -> Any:
             f"MLX needs mlx-vlm {RELEASE} for this {kind} model; install it with "
             "`scripts/install vlm`, then `pxd restart`"
         )
-    # These would import code for audio, video and drafting, and packages that pxd leaves out.
-    postpone("mlx_vlm")
-    postpone("mlx_vlm.speculative")
+    patches.postpone_vlm()
     return import_module(module)

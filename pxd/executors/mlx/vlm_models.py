@@ -15,6 +15,7 @@ from mlx_lm.models.cache import ArraysCache, CacheList, KVCache, RotatingKVCache
 from mlx_vlm.models import cache as vlm
 from mlx_vlm.models.linear import DECODE_BLOCK_SIZE
 
+from pxd.executors.mlx import patches
 from pxd.executors.mlx.config import text_of
 from pxd.executors.mlx.vlm_caches import IndexedKVView, PoolingView, pooling_caches, recurrent_view
 from pxd.models.config import Config
@@ -117,6 +118,7 @@ class VlmGlmDsa(VlmLanguageModel):
 
 
 def _attend_in_slices(
+    original: Any,
     attention: Any,
     queries: mx.array,
     latents: mx.array,
@@ -132,7 +134,7 @@ def _attend_in_slices(
     """
     count = queries.shape[2]
     size = DECODE_BLOCK_SIZE if latents.shape[2] > chosen.shape[2] else count
-    attend = partial(type(attention)._attend, attention)
+    attend = partial(original, attention)
     outputs = [
         attend(queries[:, :, i : i + size], latents, new, chosen[:, i : i + size], *rest)[0]
         for i in range(0, count, size)
@@ -146,9 +148,7 @@ class VlmGlmNext(VlmLanguageModel):
     def __init__(self, config: Config) -> None:
         args = _module("glm5_next.config").TextConfig.from_dict(text_of(config))
         super().__init__("glm5_next", args)
-        for layer in self.layers:
-            if not layer.is_linear:
-                vars(layer.self_attn)["_attend"] = partial(_attend_in_slices, layer.self_attn)
+        patches.wrap_glm_attention(_attend_in_slices)
 
     def first_needed(self, number: int) -> int:
         return _indexer_of(self.layers, number)
@@ -177,13 +177,6 @@ class VlmGlmNext(VlmLanguageModel):
         return self.language_model.sanitize(_inside(weights, "language_model.model."))
 
 
-def _mask_within_bounds(indexer: Any, selection: Any) -> mx.array:
-    """The indexer's mask, bool ``(1, 1, n, positions)``. In short contexts, mlx-vlm would write
-    outside of it for block -1, which only queries that attend to all positions have."""
-    blocks = {"selected_blocks": mx.maximum(selection.selected_blocks, 0)}
-    return type(indexer).build_mask(indexer, SimpleNamespace(**vars(selection) | blocks))
-
-
 class VlmQwenExp(VlmLanguageModel):
     """Qwen3.8-Flash-Next."""
 
@@ -199,11 +192,8 @@ class VlmQwenExp(VlmLanguageModel):
         text["output_gate_type"] = text.get("output_gate_type") or text["hidden_act"]
         super().__init__("qwen4_exp", _module("qwen4_exp.config").TextConfig.from_dict(text))
         self.config = SimpleNamespace(text_config=self.args)
-        # The chunked code evaluates its results, so a dry run would make all weights.
-        delta = _module("qwen3_5.gated_delta")
-        delta.gated_delta_chunked = delta.gated_delta_ops
-        for indexer in (layer.self_attn.indexer for layer in self.layers if not layer.is_linear):
-            vars(indexer)["build_mask"] = partial(_mask_within_bounds, indexer)
+        patches.keep_delta_rule_lazy()
+        patches.bound_qwen_mask()
 
     def first_needed(self, number: int) -> int:
         return 0 if number + 1 in self.args.ple_layer_ids else number  # It embeds token ids.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pxd.executors.checkpoints import as_executor_error
 from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.sglang import patches
 from pxd.executors.sglang.required_release import check_version
 from pxd.lean_imports import import_quickly
 from pxd.models.config import Config, read_json
@@ -116,8 +117,6 @@ def import_sglang() -> None:
 
 def register(model_type: str) -> None:
     """Make one of `ARCHITECTURES` known to SGLang, after `import_sglang`."""
-    from sglang.srt.models.registry import ModelRegistry
-
     module, name = ARCHITECTURES[model_type]
     code = importlib.import_module(f"sglang.srt.models.{module}")
-    ModelRegistry.models[name] = getattr(code, name)
+    patches.register_model(getattr(code, name))

@@ -21,9 +21,10 @@ from pxd.cluster.executor_kinds import KINDS
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import CPU_ENGINE, register
 from pxd.executors.sglang.passes import MAX_SEQS
-from pxd.executors.sglang.tensor_parallel import as_rank, whole_vocabulary
+from pxd.executors.sglang.tensor_parallel import as_rank
 from pxd.executors.stage_memory import ADVICE, cache_capacity
 from pxd.executors.torch.device import free_memory
 from pxd.executors.validate import NUM_BLOCKS
@@ -161,7 +162,7 @@ def open_runner(spec: SglangStageSpec) -> Any:
         _forever.enter_context(as_rank(spec.shard))
     config = ModelConfig.from_server_args(settings)
     bootstrap.init_layer_runtime(model_config=config)
-    with _unwritten_as_nan(), whole_vocabulary() if spec.shard else nullcontext():
+    with _unwritten_as_nan(), patches.whole_vocabulary() if spec.shard else nullcontext():
         runner = ModelRunner(
             model_config=config,
             mem_fraction_static=MEMORY_SHARE,
@@ -239,7 +240,7 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
         max_total_num_tokens=max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
     )
-    with get_schedule().override(max_mamba_cache_size=states), _sized_as(pools):
+    with get_schedule().override(max_mamba_cache_size=states), patches.pools_sized_as(pools):
         runner.alloc_memory_pool()
     if runner.sliding_window_size and attention_backends()[1] == "triton":
         # It would decode with a window that is one token short. Prompts have a mask of their own.
@@ -247,19 +248,6 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     runner.init_attention_backends()
     runner.init_cuda_graphs(capture_decode_cuda_graph=False)
     return num_blocks, max_requests
-
-
-@contextmanager
-def _sized_as(pools: Any) -> Iterator[None]:
-    """Keep SGLang from sizing its pools by the free memory."""
-    from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
-
-    own = KVCacheConfigurator._resolve_memory_pool_config
-    KVCacheConfigurator._resolve_memory_pool_config = lambda *_: pools
-    try:
-        yield
-    finally:
-        KVCacheConfigurator._resolve_memory_pool_config = own
 
 
 def has_graphs(runner: Any) -> bool:

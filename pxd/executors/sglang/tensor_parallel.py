@@ -6,10 +6,7 @@ both from the shard, and no process group: a rank loads alone, and joins the oth
 
 import copy
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partialmethod
-from typing import Any
-from unittest.mock import patch
+from contextlib import contextmanager
 
 import torch
 
@@ -56,23 +53,3 @@ def group_all_reduce() -> SglangAllReduce:
 
     found: SglangAllReduce = get_parallel().tp_group.all_reduce
     return found
-
-
-@contextmanager
-def whole_vocabulary() -> Iterator[None]:
-    """Models that are made meanwhile do not shard their embedding and `lm_head`. As with all
-    executors, every rank embeds by itself, and only rank 0 computes logits."""
-    from sglang.srt.layers.logits_processor import LogitsProcessor
-    from sglang.srt.layers.vocab_parallel_embedding import VocabParallelEmbedding
-
-    def make(layer: Any, original: Any, own: dict[str, bool], *args: Any, **kwargs: Any) -> None:
-        original(layer, *args, **kwargs | own)
-
-    with ExitStack() as stack:
-        for kind, own in (
-            (VocabParallelEmbedding, {"enable_tp": False, "use_attn_tp_group": False}),
-            (LogitsProcessor, {"skip_all_gather": True}),
-        ):
-            changed = partialmethod(make, kind.__init__, own)
-            stack.enter_context(patch.object(kind, "__init__", changed))
-        yield

@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 from pxd.executors.checkpoints import check_tensors, listed, open_checkpoint
 from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import language_model_name
 from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.skeleton import make_skeleton, read_config
@@ -88,10 +89,7 @@ def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
 def _untouched(checkpoint: Checkpoint, layers: range) -> Iterator[set[str]]:
     """Give SGLang only the language model's tensors, without other layers, on which its loader of
     MXFP4 fails. Yields a set that ends up with the names of those that nothing has touched."""
-    from sglang.srt.model_loader.loader import DefaultModelLoader
-
     unused: set[str] = set()
-    read = DefaultModelLoader._get_all_weights
 
     class Watched(torch.Tensor):
         @classmethod
@@ -104,8 +102,8 @@ def _untouched(checkpoint: Checkpoint, layers: range) -> Iterator[set[str]]:
             with torch._C.DisableTorchFunctionSubclass():
                 return run(*args, **(kwargs or {}))
 
-    def watched(*args: Any, **kwargs: Any) -> Iterator[tuple[str, torch.Tensor]]:
-        for name, tensor in read(*args, **kwargs):
+    def watched(tensors: Iterator[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, torch.Tensor]]:
+        for name, tensor in tensors:
             left_out, layer = checkpoint.is_left_out(name), checkpoint.layer_of(name)
             if layer is not None and layer not in layers:
                 continue
@@ -119,8 +117,5 @@ def _untouched(checkpoint: Checkpoint, layers: range) -> Iterator[set[str]]:
             made.stored_as = name
             yield language_model_name(name), made
 
-    DefaultModelLoader._get_all_weights = watched
-    try:
+    with patches.reading_weights_through(watched):
         yield unused
-    finally:
-        DefaultModelLoader._get_all_weights = read

@@ -7,9 +7,7 @@ several tokens, and once for all decodes.
 
 import inspect
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -17,8 +15,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from torch import nn
-from transformers.integrations import hub_kernels
 
+from pxd.executors.torch.patches import library_kernels
 from pxd.wire import Row
 
 MAX_TOKENS = 512
@@ -172,7 +170,7 @@ def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
     hidden, backend = kwargs["hidden_states"], kwargs[_cache_argument(module)]
 
     def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
-        with _library_kernels(getattr(module, "uses_library_kernels", False)):
+        with library_kernels(getattr(module, "uses_library_kernels", False)):
             return type(module).forward(module, some, **{_cache_argument(module): cache})
 
     return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
@@ -186,21 +184,3 @@ def _cache_argument(mixer: nn.Module) -> str:
 @cache
 def _parameters(forward: Any) -> list[str]:
     return [*inspect.signature(forward).parameters][1:]
-
-
-_without_kernels = ContextVar("without_kernels", default=False)
-_hub_kernels: Any = hub_kernels
-_is_exporting = _hub_kernels.is_torchdynamo_exporting
-_hub_kernels.is_torchdynamo_exporting = lambda: _without_kernels.get() or _is_exporting()
-
-
-@contextmanager
-def _library_kernels(allowed: bool) -> Iterator[None]:
-    """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
-    installed, unless it exports a model. They need a GPU, and validation. This holds for the
-    calling thread only."""
-    token = _without_kernels.set(not allowed)
-    try:
-        yield
-    finally:
-        _without_kernels.reset(token)

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import numpy as np
 
-from pxd.lean_imports import index_transformers, without_torch
 from pxd.models.disk_space import disk_error
 from pxd.models.errors import ModelError
+from pxd.patches import index_transformers, without_torch
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import limit_time
 from pxd.weights.safetensors import DTYPE_BITS

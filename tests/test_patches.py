@@ -1,4 +1,4 @@
-"""Libraries offer the same as ever, however little of them is imported at first."""
+"""Patches find their names, and libraries offer the same however little of them is imported."""
 
 import os
 import subprocess
@@ -8,20 +8,37 @@ from pathlib import Path
 
 import pytest
 
-from pxd.lean_imports import postpone
+from pxd.executors.environments import is_in_this_environment
+from pxd.patches import Patch, postpone
+from tests.patched_names import check
 
 SHOW = """
 import sys
-from pxd import lean_imports
-lean_imports.without_torch()
+from pxd import patches
+patches.without_torch()
 if len(sys.argv) > 1:
-    lean_imports.cache_from_source = lambda _: sys.argv[1]
-    lean_imports.index_transformers()
+    patches.cache_from_source = lambda _: sys.argv[1]
+    patches.index_transformers()
 from transformers import AutoTokenizer, LlamaConfig, models
 import transformers
 for lazy in (transformers, models):
     print(sorted(lazy._class_to_module.items()))
 """
+
+
+@pytest.mark.parametrize(
+    ("package", "needs"),
+    [("pxd", "transformers"), ("pxd.executors.mlx", "mlx_vlm"), ("pxd.executors.torch", "torch")],
+)
+def test_every_patched_name_exists(package: str, needs: str) -> None:
+    if not is_in_this_environment(needs):
+        pytest.skip(f"needs {needs}")
+    check(f"{package}.patches")
+
+
+def test_a_name_that_is_gone_cannot_be_patched() -> None:
+    with pytest.raises(AttributeError, match="no_such_method"):
+        Patch("json:JSONDecoder.no_such_method").apply(print)
 
 
 def test_transformers_offers_what_it_offers_without_the_index(tmp_path: Path) -> None:

@@ -1,0 +1,56 @@
+"""All that pxd replaces in SGLang, and the private names of it that it uses. Call these after
+`import_sglang`."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from pxd.executors.sglang.required_release import VERSION
+from pxd.patches import Patch
+
+CHECKED_ON = {"sglang": (VERSION,)}
+PRIVATE_NAMES = (
+    "sglang.srt.model_executor.forward_batch_info:ForwardBatch._init_num_token_non_padded",
+    "torch.utils._pytree:tree_leaves",
+)
+
+_MODELS = Patch("sglang.srt.models.registry:ModelRegistry.models")
+_POOL_SIZES = Patch(
+    "sglang.srt.mem_cache.kv_cache_configurator:KVCacheConfigurator._resolve_memory_pool_config"
+)
+_READ_WEIGHTS = Patch("sglang.srt.model_loader.loader:DefaultModelLoader._get_all_weights")
+_EMBEDDING = Patch("sglang.srt.layers.vocab_parallel_embedding:VocabParallelEmbedding.__init__")
+_LOGITS = Patch("sglang.srt.layers.logits_processor:LogitsProcessor.__init__")
+
+
+def register_model(model: type) -> None:
+    """SGLang has imported none of its models, and so knows none."""
+    _MODELS.current()[model.__name__] = model
+
+
+def pools_sized_as(pools: Any) -> AbstractContextManager[None]:
+    """Keep SGLang from sizing its pools by the free memory."""
+    return _POOL_SIZES.applied(lambda *_: pools)
+
+
+def reading_weights_through(
+    change: Callable[[Iterator[Any]], Iterator[Any]],
+) -> AbstractContextManager[None]:
+    """Meanwhile, the names and tensors that SGLang reads pass through `change`. It has no other way
+    to choose among them, and does not report those that it skips."""
+    read = _READ_WEIGHTS.current()
+    return _READ_WEIGHTS.applied(lambda *args, **named: change(read(*args, **named)))
+
+
+@contextmanager
+def whole_vocabulary() -> Iterator[None]:
+    """Models that are made meanwhile do not shard their embedding and `lm_head`. As with all
+    executors, every rank embeds by itself, and only rank 0 computes logits."""
+
+    def with_options(original: Any, **options: bool) -> Callable[..., None]:
+        return lambda *args, **named: original(*args, **named | options)
+
+    embedding = with_options(_EMBEDDING.current(), enable_tp=False, use_attn_tp_group=False)
+    logits = with_options(_LOGITS.current(), skip_all_gather=True)
+    with _EMBEDDING.applied(embedding), _LOGITS.applied(logits):
+        yield

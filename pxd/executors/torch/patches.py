@@ -1,0 +1,63 @@
+"""All that pxd replaces in PyTorch and in transformers' models, and the private names of theirs
+that it uses. Importing this imports neither."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache
+from typing import Any
+
+from pxd.patches import TRANSFORMERS, Patch, postpone
+
+CHECKED_ON = {"torch": ("2.13.0", "2.14.1"), "transformers": TRANSFORMERS}
+PRIVATE_NAMES = (
+    "torch:ops.aten._scaled_dot_product_flash_attention_for_cpu",
+    "torch.distributed:ProcessGroupGloo._Options._devices",
+    "torch.distributed:ProcessGroupGloo._Options._timeout",
+    "torch.fx.experimental._config:meta_nonzero_assume_all_nonzero",
+    "transformers:AutoModelForCausalLM._model_mapping",
+    "transformers:PreTrainedModel._from_config",
+    "transformers:PreTrainedModel._supports_attention_backend",
+)
+
+_DISTRIBUTED = Patch("torch.distributed:is_available")
+_DECORATORS = {
+    name: Patch(f"torch._dynamo:{name}")
+    for name in ("allow_in_graph", "assume_constant_result", "disable")
+}
+_IS_EXPORTING = Patch("transformers.integrations.hub_kernels:is_torchdynamo_exporting")
+
+
+def without_compiler() -> None:
+    """Keep PyTorch from importing its compiler and its code for several GPUs. Call this before
+    transformers is imported.
+
+    Together they take longer to import than all else that this executor needs. transformers uses
+    them only to decorate functions, and to find out whether this process works with others.
+    """
+    _DISTRIBUTED.apply(lambda: False)
+    postpone("torch._dynamo", **dict.fromkeys(_DECORATORS, _decorate))
+
+
+def _decorate(function: Any = None, *_: object, **__: object) -> Any:
+    return function or _decorate
+
+
+@contextmanager
+def library_kernels(allowed: bool) -> Iterator[None]:
+    """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
+    installed, unless it exports a model. They need a GPU, and validation. This holds for the
+    calling thread only."""
+    forbidden = _kernel_switch()
+    token = forbidden.set(not allowed)
+    try:
+        yield
+    finally:
+        forbidden.reset(token)
+
+
+@cache
+def _kernel_switch() -> ContextVar[bool]:
+    forbidden, is_exporting = ContextVar("without_kernels", default=False), _IS_EXPORTING.current()
+    _IS_EXPORTING.apply(lambda: forbidden.get() or is_exporting())
+    return forbidden

@@ -1,0 +1,10 @@
+"""SGLang's environment has other releases of PyTorch and transformers than all the rest."""
+
+import pytest
+
+from tests.patched_names import check
+
+
+@pytest.mark.parametrize("package", ["pxd", "pxd.executors.torch", "pxd.executors.sglang"])
+def test_every_patched_name_exists(package: str) -> None:
+    check(f"{package}.patches")
