@@ -21,6 +21,8 @@ from pxd.chat.image_limits import MAX_PIXELS
 from pxd.chat.image_tokens import ImageLayout
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.errors import ModelError
+from pxd.models.families.record import VisionTraits
+from pxd.models.families.table import family_of
 from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_of
 from pxd.patches import without_torchvision
@@ -31,8 +33,6 @@ MAX_SETTING = 1 << 14
 MAX_ARRAY_BYTES = 120 << 20
 """Of one image, so that they fit a worker's reply. Qwen3-VL's largest take 96 MiB."""
 
-_SAME_FOR_IMAGES = {"smolvlm": "idefics3"}
-"""SmolVLM's own processor differs only for videos, and needs num2words for them."""
 _OF_TEXT = {
     "input_ids", "attention_mask", "token_type_ids", "mm_token_type_ids",
     "text_replacement_offsets",
@@ -159,9 +159,11 @@ def _classes(architecture: str) -> tuple[Any, Any]:
     from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
 
     for_images = _class(IMAGE_PROCESSOR_MAPPING_NAMES[architecture]["pil"], "image_processing_pil")
-    needs_twin = architecture in ("mistral3", "gemma4")
-    with without_torchvision(for_images.__module__) if needs_twin else nullcontext():
-        name = PROCESSOR_MAPPING_NAMES[_SAME_FOR_IMAGES.get(architecture, architecture)]
+    traits = family_of(architecture).vision or VisionTraits()
+    with (
+        without_torchvision(for_images.__module__) if traits.imports_torchvision else nullcontext()
+    ):
+        name = PROCESSOR_MAPPING_NAMES[traits.processor or architecture]
         return _class(name, "processing"), for_images
 
 

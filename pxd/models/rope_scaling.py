@@ -4,21 +4,7 @@ import msgspec
 
 from pxd.models.config import Config, ModelConfig
 from pxd.models.errors import ModelError
-
-_SHORT, _LONG = (32_768, 131_072), (262_144, 1_010_000)
-_DOCUMENTED = {
-    ("qwen2", 32_768): _SHORT,
-    ("qwen3", 32_768): _SHORT,
-    ("qwen3", 40_960): _SHORT,
-    ("qwen3_moe", 32_768): _SHORT,
-    ("qwen3_moe", 40_960): _SHORT,
-    ("qwen3_moe", 262_144): _LONG,
-    ("qwen3_next", 262_144): _LONG,
-    ("qwen3_5", 262_144): _LONG,
-    ("qwen3_5_moe", 262_144): _LONG,
-}
-"""What model cards say about YaRN: the trained length and the max context, by architecture and own
-context. Qwen3's own context is longer than its trained length, to allow for output."""
+from pxd.models.families.table import family_of
 
 
 class Yarn(msgspec.Struct, frozen=True):
@@ -48,14 +34,14 @@ def yarn_for(config: ModelConfig, context: int) -> Yarn | None:
         return None
     kind = rope.get("rope_type") or rope.get("type") or "default"
     original, factor = rope.get("original_max_position_embeddings"), rope.get("factor")
-    maximum, family = own, config.architecture.removesuffix("_text")
+    maximum, documented = own, family_of(config.architecture).yarn
     if kind == "yarn" and isinstance(original, int) and isinstance(factor, int | float):
         # Model cards have people add YaRN, but leave `max_position_embeddings` as it is.
         if context <= original * factor:
             return Yarn(context, original, factor)
         maximum = int(max(own, original * factor))
-    elif kind == "default" and (family, own) in _DOCUMENTED:
-        original, maximum = _DOCUMENTED[family, own]
+    elif kind == "default" and own in documented:
+        original, maximum = documented[own]
         if context <= maximum:
             return Yarn(context, original, context / original)
     why = "with rope scaling" if maximum > own else "and pxd knows no rope scaling for more"

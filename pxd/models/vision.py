@@ -1,17 +1,17 @@
 """Says from a model's files whether pxd can run its vision encoder, and what images change in its
-language model. A new family also needs its sizes in `planning/cost/vision.py`, and its code in
-`executors/mlx/vision_models.py`."""
+language model."""
 
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.describe import tensor_names
 from pxd.models.errors import ModelError
+from pxd.models.families.record import VisionTraits
+from pxd.models.families.table import FAMILIES
 from pxd.models.template_files import DEFAULT, JINJA, read_templates
 from pxd.planning.cost.tensors import VISION
 from pxd.planning.cost.vision import vision_cost
@@ -19,28 +19,6 @@ from pxd.planning.model import ModelCost, VisionCost
 from pxd.weights.safetensors import read_header
 
 IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG = "preprocessor_config.json", "processor_config.json"
-
-
-class _Family(NamedTuple):
-    mrope: bool = False
-    bidirectional: bool = False
-    deepstack: bool = False
-
-
-_FAMILIES = {
-    "idefics3": _Family(),
-    "smolvlm": _Family(),
-    "mistral3": _Family(),
-    "gemma3": _Family(bidirectional=True),
-    "gemma4": _Family(),  # its configuration says whether it is bidirectional
-    "qwen2_vl": _Family(mrope=True),
-    "qwen2_5_vl": _Family(mrope=True),
-    "qwen3_vl": _Family(mrope=True, deepstack=True),
-    "qwen3_vl_moe": _Family(mrope=True, deepstack=True),
-    "qwen3_5": _Family(mrope=True),
-    "qwen3_5_moe": _Family(mrope=True),
-}
-"""By `model_type`."""
 _DEFAULT_DEEPSTACK = (8, 16, 24)
 _IMAGE_WORD = re.compile("image|img", re.IGNORECASE)
 _PACKED = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
@@ -53,16 +31,20 @@ class Vision(msgspec.Struct, frozen=True, kw_only=True):
     """The `model_type` of the whole model."""
     refusal: str = ""
     """Why pxd cannot show it images, as a clause about "it"; empty if pxd can."""
-    mrope: bool = False
-    """Whether an image's tokens have rotary positions of time, row and column."""
+    traits: VisionTraits = VisionTraits()
     bidirectional: bool = False
     """Whether an image's tokens attend to each other."""
     deepstack_layers: int = 0
     """To the outputs of how many first layers the encoder's DeepStack embeddings are added."""
 
+    @property
+    def mrope(self) -> bool:
+        """Whether an image's tokens have rotary positions of time, row and column."""
+        return bool(self.traits.mrope_section)
+
     def is_bidirectional(self, *, sliding: bool) -> bool:
         """Whether an image's tokens attend to each other in a layer with or without a window."""
-        return self.bidirectional and (sliding or self.architecture != "gemma4")
+        return self.bidirectional and (sliding or self.traits.bidirectional == "always")
 
 
 def is_vision_tensor(name: str) -> bool:
@@ -87,8 +69,8 @@ def vision_of(config: ModelConfig) -> Vision | None:
     if not isinstance(encoder, dict):
         return None
     name = config.architecture
-    family = _FAMILIES.get(name)
-    if family is None:
+    traits = FAMILIES[name].vision if name in FAMILIES else None
+    if traits is None:
         how = "sees through cross-attention" if name == "mllama" else "has a vision encoder"
         return Vision(architecture=name, refusal=f"{name:.40} {how}, which pxd cannot run")
     text = config.raw.get("text_config")
@@ -96,9 +78,10 @@ def vision_of(config: ModelConfig) -> Vision | None:
     indexes = encoder.get("deepstack_visual_indexes", _DEFAULT_DEEPSTACK)
     return Vision(
         architecture=name,
-        mrope=family.mrope,
-        bidirectional=family.bidirectional or (name == "gemma4" and attention == "vision"),
-        deepstack_layers=len(indexes) * family.deepstack
+        traits=traits,
+        bidirectional=traits.bidirectional == "always"
+        or (traits.bidirectional != "never" and attention == "vision"),
+        deepstack_layers=len(indexes) * traits.deepstack
         if isinstance(indexes, list | tuple)
         else 0,
     )

@@ -21,14 +21,13 @@ from pxd.executors.mlx.passes import RowChunk
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.runner import Indices
 from pxd.models.config import Config
+from pxd.models.families.record import VisionTraits
 from pxd.models.vision import Vision
 
 Call = Callable[..., Any]
 Hooks = Iterator[tuple[nn.Module, Call]]
 
 _STATIC_ROPES = frozenset({"default", "mrope", "linear", "llama3", "yarn"})
-_SECTIONS = {"qwen2": (16, 24, 24), "qwen3_vl": (24, 20, 20), "qwen3_5": (11, 11, 10)}
-"""transformers' defaults of `mrope_section`."""
 
 
 class ImageEffects:
@@ -38,11 +37,11 @@ class ImageEffects:
         self, model: nn.Module, own: range, vision: Vision, config: Config, dtype: mx.Dtype
     ) -> None:
         """`own` are the stage's layers. Raises `ModelRefused`."""
-        text, kind = text_of(config), vision.architecture
+        text = text_of(config)
         every = [layer.layer if type(layer) is Standin else layer for layer in model.layers]
         self._layers = every[own.start : own.stop]
         self.embedding = model.language_model.model.embed_tokens
-        root = text["hidden_size"] ** 0.5 if kind in ("gemma3", "gemma4") else 1.0
+        root = text["hidden_size"] ** 0.5 if vision.traits.scales_embeddings else 1.0
         self.embedding_scale = float(mx.array(root, dtype))
         """What the model multiplies its embeddings with."""
         self._pad_token = text.get("pad_token_id") or 0
@@ -57,7 +56,9 @@ class ImageEffects:
             rotary = rotary_of(text, "full_attention") or {}
             if (scaling := rotary.get("rope_type", "default")) not in _STATIC_ROPES:
                 raise ModelRefused(f"its rope of type {scaling!s:.40} cannot place images")
-            self._axes = _mrope_axes(kind, rotary.get("mrope_section"), self._ropes[0].dims // 2)
+            self._axes = _mrope_axes(
+                vision.traits, rotary.get("mrope_section"), self._ropes[0].dims // 2
+            )
 
     def without_placeholders(self, tokens: mx.array, images: BatchImages) -> mx.array:
         """Replace the images' tokens in int32 ``(tokens,)`` with padding, from which Gemma 4 makes
@@ -133,11 +134,11 @@ class ImageEffects:
         yield from ((attention, attend) for attention in self._bidirectional)
 
 
-def _mrope_axes(kind: str, sections: Sequence[int] | None, pairs: int) -> Indices:
+def _mrope_axes(traits: VisionTraits, sections: Sequence[int] | None, pairs: int) -> Indices:
     """Which of time, row and column (0, 1, 2) turns each of the rotated columns, ``(2 * pairs,)``.
     Qwen2-VL gives each a section of the frequencies, and its successors interleave them."""
-    sections = sections or next(each for name, each in _SECTIONS.items() if kind.startswith(name))
-    if kind.startswith("qwen2"):
+    sections = sections or traits.mrope_section
+    if not traits.interleaves_mrope:
         axes = np.repeat(np.arange(len(sections)) % 3, sections)
     else:
         axes = np.zeros(pairs, np.int64)

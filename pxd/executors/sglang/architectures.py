@@ -1,4 +1,4 @@
-"""Lists the models that SGLang runs for pxd, and refuses all others without importing it."""
+"""Refuses the models that SGLang does not run for pxd, without importing it."""
 
 import importlib
 import importlib.util
@@ -13,31 +13,11 @@ from pxd.executors.sglang.required_release import check_version
 from pxd.lean_imports import import_quickly
 from pxd.models.config import Config, read_json
 from pxd.models.describe import Checkpoint
+from pxd.models.families.table import FAMILIES, family_of
 from pxd.wire import ModelVariant
 
-ARCHITECTURES = {
-    "deepseek_v3": ("deepseek_v2", "DeepseekV3ForCausalLM"),
-    "glm4_moe": ("glm4_moe", "Glm4MoeForCausalLM"),
-    "glm4_moe_lite": ("glm4_moe_lite", "Glm4MoeLiteForCausalLM"),
-    "gpt_oss": ("gpt_oss", "GptOssForCausalLM"),
-    "llama": ("llama", "LlamaForCausalLM"),
-    "minimax_m2": ("minimax_m2", "MiniMaxM2ForCausalLM"),
-    "mistral": ("mistral", "MistralForCausalLM"),
-    "mixtral": ("mixtral", "MixtralForCausalLM"),
-    "qwen2": ("qwen2", "Qwen2ForCausalLM"),
-    "qwen3": ("qwen3", "Qwen3ForCausalLM"),
-    "qwen3_moe": ("qwen3_moe", "Qwen3MoeForCausalLM"),
-    "qwen3_5_text": ("qwen3_5_text", "Qwen3_5ForCausalLM"),
-    "qwen3_5_moe_text": ("qwen3_5_text", "Qwen3_5MoeForCausalLM"),
-}
-"""By `model_type`, SGLang's module and class. tests/sglang compares each with transformers."""
-
-_WHY_NOT = {
-    "qwen3_next": "SGLang cannot split it into stages",
-    "gemma3_text": "SGLang cannot split it into stages",
-    "gemma4_text": "its sliding windows would take memory for every token there",
-    "glm_moe_dsa": "pxd cannot store the keys of its indexer there",
-}
+ARCHITECTURES = {one.text_type or name: one.sglang for name, one in FAMILIES.items() if one.sglang}
+"""By the `model_type` of the language model."""
 QUANT_METHODS = ("awq", "compressed-tensors", "fp8", "gptq", "modelopt", "mxfp4")
 
 CPU_ENGINE = "SGLANG_USE_CPU_ENGINE"
@@ -62,9 +42,9 @@ def read_config(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> 
     config = _language_model(whole, checkpoint.tied)
     kind = str(config.get("model_type"))
     if kind not in ARCHITECTURES:
-        why = _WHY_NOT.get(kind, "pxd has not been tested with SGLang's code for it")
-        raise ModelRefused(f"{kind} does not run on SGLang: {why}")
-    if kind != "gpt_oss" and config.get("sliding_window") and config.get("use_sliding_window", 1):
+        raise ModelRefused(f"{kind} does not run on SGLang: {family_of(kind).not_on_sglang}")
+    slides = config.get("sliding_window") and config.get("use_sliding_window", True)
+    if slides and not ARCHITECTURES[kind].has_windows:
         raise ModelRefused(f"SGLang's {kind} ignores its sliding window")
     if language_model_name(checkpoint.layer_prefix or "").rstrip(".") != "model.layers":
         raise ModelRefused("SGLang reads only the tensors of a model that generates text")
@@ -75,7 +55,7 @@ def read_config(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> 
             quantization.get("sym") and quantization.get("bits") in (4, 8)
         ):
             raise ModelRefused("SGLang runs GPTQ only with 4 or 8 bits, and without zero points")
-    return {**config, "architectures": [ARCHITECTURES[kind][1]]}
+    return {**config, "architectures": [ARCHITECTURES[kind].name]}
 
 
 def _language_model(whole: Config, tied: bool) -> Config:
@@ -86,8 +66,8 @@ def _language_model(whole: Config, tied: bool) -> Config:
         config = whole["text_config"] | {"tie_word_embeddings": tied and may_tie}
         if "quantization_config" in whole:
             config["quantization_config"] = whole["quantization_config"]
-    if config.get("model_type") == "kimi_k2":
-        config = config | {"model_type": "deepseek_v3"}
+    if runs_as := family_of(config.get("model_type")).runs_as:
+        config = config | {"model_type": runs_as}
     if factor := (config.get("rope_parameters") or {}).get("partial_rotary_factor"):
         config = config | {"partial_rotary_factor": factor}  # where SGLang looks for it
     # Settings of quantisation name the modules that it leaves out. `auto_map` names remote code.
@@ -117,6 +97,6 @@ def import_sglang() -> None:
 
 def register(model_type: str) -> None:
     """Make one of `ARCHITECTURES` known to SGLang, after `import_sglang`."""
-    module, name = ARCHITECTURES[model_type]
+    module, name, _ = ARCHITECTURES[model_type]
     code = importlib.import_module(f"sglang.srt.models.{module}")
     patches.register_model(getattr(code, name))

@@ -14,32 +14,27 @@ from pxd.models.describe import Checkpoint
 from pxd.models.vision import Vision
 from pxd.wire import ModelVariant
 
-FAMILIES = ("mistral3", "qwen3_5", "qwen3_5_moe")
-"""None has DeepStack or bidirectional attention, which `forward_batch.py` would leave out."""
-
-_DEFAULT_SECTION = (11, 11, 10)
-
 
 def accepted_vision(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> Vision | None:
     """None if the model is to get no images. Raises `ModelRefused` if it could not take them here,
     so that PyTorch runs it, whose release of transformers may be newer."""
     if (vision := vision_to_run(source, variant)) is None:
         return None
-    if vision.architecture not in FAMILIES:
+    if not vision.traits.on_sglang:
         raise ModelRefused(f"{vision.architecture} takes no images on SGLang")
     if why := why_no_vision_encoder(source, checkpoint):
         raise ModelRefused(why)
     return vision
 
 
-def with_mrope(config: Config, source: Path) -> Config:
+def with_mrope(config: Config, source: Path, vision: Vision) -> Config:
     """Spell out in SGLang's `config` how transformers shares the frequencies among time, row and
     column: by turns, for as long as a section lasts. SGLang does so only if it is told to, and
     rescales sections that do not add up. Text never shows that difference."""
     text = skeleton.read_config(source).get_text_config()
     rope = dict(text.rope_parameters)
     pairs = int(text.head_dim * rope.get("partial_rotary_factor", 1.0)) // 2
-    section = rope.get("mrope_section", _DEFAULT_SECTION)
+    section = rope.get("mrope_section", vision.traits.mrope_section)
     rows, columns = (len(range(pairs)[axis : 3 * section[axis] : 3]) for axis in (1, 2))
     rope |= {"mrope_interleaved": True, "mrope_section": [pairs - rows - columns, rows, columns]}
     others = {name: value for name, value in config.items() if name != "rope_scaling"}

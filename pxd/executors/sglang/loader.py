@@ -40,7 +40,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     description = describe_accepted(source, checkpoint)
     vision = accepted_vision(source, checkpoint, spec.variant)
     if vision is not None and vision.mrope:
-        config = with_mrope(config, source)
+        config = with_mrope(config, source, vision)
     own = slice(spec.start, spec.end)
     sizes = CacheSizes(
         sum(description.kv_bytes_per_token[own]),

@@ -11,11 +11,11 @@ from transformers.utils import logging as transformers_logging
 
 from pxd.executors.checkpoints import UNREADABLE
 from pxd.executors.protocol import ExecutorError, ModelRefused
-from pxd.executors.torch import sparse
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.split import FEED_FORWARD
 from pxd.models.config import read_json
 from pxd.models.errors import ModelError
+from pxd.models.families.table import family_of
 from pxd.models.rope_scaling import Yarn
 
 # stderr goes to the daemon's log.
@@ -24,19 +24,6 @@ transformers_logging.set_verbosity_error()
 
 _RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
 _KNOWN_LAYERS = frozenset({"full_attention", "sliding_attention", *FEED_FORWARD})
-_PLAIN_WRAPPERS = ("gemma4", "idefics3", "kimi_k25", "mistral3", "smolvlm")
-"""Multimodal models that pass text to their language model as it is, though transformers does not
-list that as their class for text."""
-_NO_TEXT_CLASS = ("qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
-"""Multimodal models that run as a whole, without their vision encoder."""
-_MLX_ONLY = {
-    "deepseek_v4": "DeepSeek V4",
-    "glm5_next": "GLM-5.3",
-    "glm5_next_text": "GLM-5.3",
-    "qwen4_exp": "Qwen3.8-Flash-Next",
-    "qwen4_exp_text": "Qwen3.8-Flash-Next",
-}
-"""Only the model's own code can compute their attention, eagerly and a request at a time."""
 
 
 def read_config(path: Path, yarn: Yarn | None = None, *, tied: bool = False) -> Any:
@@ -57,14 +44,12 @@ def read_whole_config(path: Path, yarn: Yarn | None = None) -> Any:
         raw = read_json(path / "config.json")
     except ModelError as error:
         raise ExecutorError(str(error)) from error
-    if title := _MLX_ONLY.get(str(raw.get("model_type"))):
-        raise ModelRefused(
-            f"{title} runs only on MLX: use Macs, or on a CPU `scripts/install vlm` and "
-            "`pxd start --executor mlx`"
-        )
+    family = family_of(raw.get("model_type"))
+    if family.not_on_torch:
+        raise ModelRefused(family.not_on_torch)
     try:
-        if raw.get("model_type") == "kimi_k2":  # DeepSeek V3, by a name that transformers lacks
-            config = AutoConfig.for_model(**raw | {"model_type": "deepseek_v3"})
+        if family.runs_as:
+            config = AutoConfig.for_model(**raw | {"model_type": family.runs_as})
         else:  # Never run a model's own code.
             config = AutoConfig.from_pretrained(
                 path, trust_remote_code=False, local_files_only=True
@@ -85,7 +70,7 @@ def _language_model(config: Any) -> Any:
     if text is config or type(text) not in mapping:
         return config
     listed = type(config) in mapping and mapping[type(config)] is mapping[type(text)]
-    if not listed and config.model_type not in _PLAIN_WRAPPERS:
+    if not listed and family_of(config.model_type).torch_runs != "language model":
         return config
     for name in ("quantization", "quantization_config"):
         if getattr(config, name, None) is not None:
@@ -111,17 +96,15 @@ def model_class(config: Any) -> type[nn.Module]:
     attention that this executor does not support."""
     text = config.get_text_config()
     kinds = {*(getattr(text, "layer_types", None) or ())}
-    indexed = {"indexed_attention"} if text.model_type in sparse.FAMILIES else set()
+    indexed = {"indexed_attention"} if family_of(text.model_type).indexes_tokens else set()
     unknown = sorted(kinds - _KNOWN_LAYERS - _RECURRENT_LAYERS - indexed)
     if unknown:
         raise ExecutorError(
             f"{config.model_type} has layers of type {unknown[0]}, "
             f"which the torch executor does not support"
         )
-    if text.model_type == "jamba":  # Validation would find it, but only after planning.
-        raise ExecutorError("transformers' jamba does not continue a prompt from its state")
     mapping = AutoModelForCausalLM._model_mapping
-    if config.model_type in _NO_TEXT_CLASS:
+    if family_of(config.model_type).torch_runs == "whole":
         mapping = AutoModelForImageTextToText._model_mapping
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")

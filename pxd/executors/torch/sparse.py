@@ -11,9 +11,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-FAMILIES = ("deepseek_v32", "glm_moe_dsa")
-"""Others choose blocks or pooled positions, which validation is too short to notice."""
-
 Store = Callable[[torch.Tensor], torch.Tensor]
 """Stores float keys ``(1, n, dim)``, and returns all of their sequence, ``(1, seq_len, dim)``."""
 

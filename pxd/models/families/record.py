@@ -1,0 +1,66 @@
+"""The facts about a family of models that its files do not state."""
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+import msgspec
+
+
+class YarnLimits(NamedTuple):
+    """What a model card says about YaRN, in tokens."""
+
+    trained: int
+    max_context: int
+
+
+class SglangModel(NamedTuple):
+    """SGLang's code for a family. tests/sglang compares each with transformers."""
+
+    module: str  # in `sglang.srt.models`
+    name: str  # of the class
+    has_windows: bool = False  # whether it honours `sliding_window`
+
+
+class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
+    """How a family takes images. A new one also needs its sizes in `planning/cost/vision.py`, and
+    its code in `executors/mlx/vision_models.py`."""
+
+    mrope_section: tuple[int, ...] = ()
+    """transformers' default: the frequencies for time, row and column. Empty without M-RoPE."""
+    interleaves_mrope: bool = False
+    """Whether the three take frequencies by turns, instead of a section each."""
+    deepstack: bool = False
+    bidirectional: Literal["never", "always", "in windows, if configured"] = "never"
+    """Where an image's tokens attend to each other."""
+    scales_embeddings: bool = False
+    """Whether token embeddings are multiplied by the root of the hidden size."""
+    processor: str = ""
+    """The `model_type` whose processor pxd uses instead of its own."""
+    imports_torchvision: bool = False
+    """Whether its processor does so even with the image processor for Pillow."""
+    on_sglang: bool = False
+    """Only without DeepStack and bidirectional attention, which pxd leaves out there."""
+
+
+class Family(msgspec.Struct, frozen=True, kw_only=True):
+    """The defaults describe a family about which pxd knows nothing."""
+
+    text_type: str = ""
+    """The `model_type` of its language model alone, if that has one of its own."""
+    runs_as: str = ""
+    """The `model_type` under which transformers and SGLang have its code, if it is another."""
+    vision: VisionTraits | None = None
+    """None if pxd cannot run its vision encoder."""
+    yarn: Mapping[int, YarnLimits] = {}
+    """By the context that config.json states."""
+    sglang: SglangModel | None = None
+    not_on_sglang: str = "pxd has not been tested with SGLang's code for it"
+    """Why it has no `sglang`."""
+    not_on_torch: str = ""
+    """Why PyTorch refuses it, and what to do; empty if a dry run decides."""
+    torch_runs: Literal["as listed", "language model", "whole"] = "as listed"
+    """What PyTorch builds of a multimodal model: the class that transformers lists for text, the
+    language model though it is not listed, or the whole model without its vision encoder."""
+    indexes_tokens: bool = False
+    """Whether its sparse attention chooses single positions, which PyTorch can run. Others choose
+    blocks or pooled positions, which validation is too short to notice."""
