@@ -132,7 +132,8 @@ class _Reference:
         for number, of_layer in errors.items():
             part = what.format(f"layer {number}")
             judge(part, of_layer, validator.tolerance, partial(rounding, number))
-        of_output = validator.error(outputs, self._outputs, CHUNKS)
+        # Of its whole size, as for layers: logits with a large mean are rounded coarsely.
+        of_output = _distance(torch.from_numpy(outputs[0]), torch.from_numpy(self._outputs[0]))
         judge(what.format("the output"), of_output, validator.tolerance)
         log.info(
             "the stage differs by %.3g, but no layer by over %.3g", error, max(errors.values())
