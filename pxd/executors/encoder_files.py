@@ -32,7 +32,7 @@ _OLD_NAMES = {"gamma": "weight", "beta": "bias"}
 @as_executor_error()
 def is_encoder(path: Path) -> bool:
     """Raises `ExecutorError`."""
-    return bool(task_of(path))
+    return path.is_dir() and bool(task_of(path))  # The loader says if there is no directory.
 
 
 @as_executor_error()

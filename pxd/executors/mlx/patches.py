@@ -57,7 +57,7 @@ def route_all_sum(kind: type) -> None:
     original = _ALL_SUM.current()
 
     def all_sum(x: mx.array, *, group: Any = None, stream: Any = None) -> mx.array:
-        if type(group) is not kind:
+        if group.__class__ is not kind:
             return original(x, group=group, stream=stream)
         return x if group.all_sum is None else group.all_sum(x)
 

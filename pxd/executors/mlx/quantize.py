@@ -53,7 +53,7 @@ def quantize(source: Path, target: Path, bits: int, admit: Admit = lambda *_: 1)
         shards, largest_parameter = _prepare(source, target, bits)
     gc.collect()  # Or the model would keep what is computed.
     sizes = [sum(weight.nbytes for weight in shard.values()) for shard in shards]
-    total, done, weight_map = sum(sizes), 0, {}
+    total, done, weight_map = sum(sizes), 0, dict[str, str]()
     admit(total, max(sizes) + WORKING_COPIES * largest_parameter)
     for number, shard in enumerate(shards, 1):
         for weight in shard.values():
