@@ -61,8 +61,9 @@ def test_a_long_prompt_is_taken_in_pieces(
         pieces.extend(chunk.end - chunk.start for chunks in found for chunk in chunks)
         return found
 
+    pipeline = Pipeline.load(model, LAYERS, cuts)
     monkeypatch.setattr(runner, "split_batch", counted)
-    assert Pipeline.load(model, LAYERS, cuts).generate(PROMPT, 8, chunk=10) == whole
+    assert pipeline.generate(PROMPT, 8, chunk=10) == whole
     assert pieces[: len(cuts) + 4] == [10] * (len(cuts) + 1) + [4, 4, 1]
 
 

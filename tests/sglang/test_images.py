@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from pxd.engine.image_cache import ImageJob
 from pxd.executors.protocol import LoadSpec, ModelRefused
-from pxd.executors.sglang import images
 from pxd.executors.sglang.describe import describe
+from pxd.models.families.record import VisionTraits
+from pxd.models.families.table import FAMILIES
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import ModelVariant
 from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
@@ -90,7 +92,7 @@ def test_a_family_whose_images_it_cannot_take_is_refused_unless_vision_is_off(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     path = make_vision_model("mistral3", tmp_path)
-    monkeypatch.setattr(images, "FAMILIES", ())
+    monkeypatch.setitem(FAMILIES, "mistral3", replace(FAMILIES["mistral3"], vision=VisionTraits()))
     with pytest.raises(ModelRefused, match="mistral3 takes no images on SGLang"):
         describe(path)
     assert describe(path, ModelVariant(vision=False)).splits
