@@ -268,7 +268,8 @@ class Worker:
                 return Measured(self._measure())
 
     def _load(self, spec: LoadSpec) -> StageInfo:
-        if is_encoder(Path(spec.path)):
+        # Once it holds a stage, the sandbox lets it read no other model.
+        if self._health_check is None and is_encoder(Path(spec.path)):
             return self._load_encoder(spec)
         group = None
         if spec.shard is not None and self._health_check is None:
@@ -294,8 +295,6 @@ class Worker:
         return msgspec.structs.replace(info, baseline=self._health_check.baseline)
 
     def _load_encoder(self, spec: LoadSpec) -> StageInfo:
-        if self._health_check is not None:
-            raise ExecutorError("this process already holds a stage; start another process")
         with memory.unpooled():
             engine = self._backend.encoder_engine(spec, self._progress)
         self._engine, self._health_check = engine, HealthCheck(engine, 0)
