@@ -51,13 +51,13 @@ def import_mlx_lm() -> None:
 
 
 @cache
-def route_all_sum(kind: type) -> None:
+def route_all_sum(kind: type[Any]) -> None:
     """Give all-reduces in a group of this `kind` to the group's `all_sum`, if it has one. mlx-lm's
     sharded layers call MLX's function, which takes only MLX's own groups."""
     original = _ALL_SUM.current()
 
     def all_sum(x: mx.array, *, group: Any = None, stream: Any = None) -> mx.array:
-        if group.__class__ is not kind:
+        if not isinstance(group, kind):
             return original(x, group=group, stream=stream)
         return x if group.all_sum is None else group.all_sum(x)
 
