@@ -118,9 +118,10 @@ class AsyncDecoder:
 
     def _will_repeat(self, rows: Sequence[Row]) -> bool:
         """Whether all requests decode, and can go on within the memory that they were given."""
+        max_requests = self._runner.kv_cache.spec.capabilities.max_requests
         return (
             len(rows) == len(self._requests)
-            and not 0 < self._runner.kv_cache.spec.max_requests < 2 * len(rows)  # for undoing
+            and not 0 < max_requests < 2 * len(rows)  # for undoing
             and all(
                 row.count == row.num_samples == 1
                 and (row.position + 1) % BLOCK_TOKENS  # else the head must allocate a block first

@@ -13,6 +13,7 @@ from typing import Any
 import mlx.core as mx
 from mlx.utils import tree_map
 
+from pxd.engine.capabilities import Capabilities
 from pxd.executors.mlx.kv_cache import MlxKVCache
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import MlxStage
@@ -39,7 +40,7 @@ def supports_speculation(stage: MlxStage, dtype: mx.Dtype) -> bool:
 def _passes(
     check: Callable[[Validator, Forward], None], stage: MlxStage, dtype: mx.Dtype, otherwise: str
 ) -> bool:
-    spec = CacheSpec(kv_tokens=0, prefix_cache=False, can_rollback=False, shares_blocks=False)
+    spec = CacheSpec(Capabilities())
     kv_cache = MlxKVCache(stage, dtype, spec, limited=False)
     runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
