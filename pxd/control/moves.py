@@ -6,7 +6,7 @@ only for a clear gain: see `pxd.planning.replan`.
 
 from msgspec.structs import replace
 
-from pxd.cluster.pipeline_status import pipeline_status
+from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.control.inputs import chains_before, offers_key, surviving_stages
 from pxd.control.snapshot import FullReplan, Memory, Snapshot
@@ -64,9 +64,8 @@ def _max_pipelines(current: ModelPlan | None, snapshot: Snapshot, timers: Timers
     if current is None or not current.pipelines:
         return 1
     members, lines = snapshot.members, current.pipelines
-    queues = snapshot.use(current.name).running and all(
-        pipeline_status(line, members).ready and members[line.head].record.waiting for line in lines
-    )
+    heads = [head_report(line, members) for line in lines]
+    queues = snapshot.use(current.name).running and all(head and head.queued for head in heads)
     return len(lines) + bool(queues and timers.has_lasted(("queue", current.name), QUEUE_S))
 
 

@@ -129,6 +129,10 @@ class ChildProcess:
         return max(0, -(self._process.returncode or 0))
 
     @property
+    def exit_code(self) -> int | None:
+        return self._process.returncode
+
+    @property
     def ended(self) -> bool:
         return self._process.returncode is not None
 

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
@@ -14,6 +15,8 @@ from typing import Annotated, Any
 import psutil
 import typer
 
+from pxd.models.convert.gguf_file import convert
+from pxd.models.errors import ModelError
 from scripts.benchmarks import report
 from scripts.benchmarks.baselines import is_healthy
 from scripts.benchmarks.bench import Load, alternate, prompts, say
@@ -95,10 +98,10 @@ def _converted(file: Path, root: Path) -> Path:
     """As `pxd models use FILE` does, but in advance: until then a node serves another model."""
     say(f"converting {file.name}")
     model = Path(tempfile.mkdtemp(dir=root), file.stem)
-    command = [sys.executable, "-m", "pxd.models.convert.gguf_file", str(file), str(model)]
-    done = subprocess.run(command, input=f"{_cores()}\n", capture_output=True, text=True)
-    if done.returncode:
-        raise BenchError(done.stderr.strip())
+    try:
+        deque(convert(file, model, lambda *_: _cores()), maxlen=0)
+    except ModelError as error:
+        raise BenchError(str(error)) from error
     return model
 
 

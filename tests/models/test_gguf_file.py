@@ -30,7 +30,7 @@ BITS = {
 def test_all_weights_keep_their_values(
     tmp_path: Path, kind: Type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.models.convert.copy_process.SLICE", 20_000)
+    monkeypatch.setattr("pxd.models.convert.copy_tasks.SLICE", 20_000)
     expected = write_gguf(tmp_path / "a.gguf", kind)
     assert list(convert(tmp_path / "a.gguf", tmp_path / "a", lambda *_: 3))[-1] == 1
     stored = mx.load(str(tmp_path / "a/model.safetensors"))

@@ -93,7 +93,8 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
     [
         "from pxd.chat.chat_worker import *; "
         f"TokenizerWorker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
-        "from pxd.models.convert.copy_process import *; make_copy(iter(()), [], Path('copy'), 0)",
+        "from pxd.executors.copy_worker import *; "
+        f"restrict(CopyJob('quantize', {str(DEMO_DIRECTORY)!r}, 'copy'))",
     ],
     ids=["tokenizer", "converter"],
 )

@@ -30,7 +30,7 @@ from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.multimodal_models import Weights, mlx_lm_classes
 from pxd.executors.protocol import ExecutorError
-from pxd.models.convert.copy_process import (
+from pxd.models.convert.copy_tasks import (
     Admit,
 )
 from pxd.models.describe import INDEX_NAME, Checkpoint, describe_checkpoint

@@ -2,10 +2,13 @@
 
 import os
 import subprocess
-import sys
 import tempfile
+from contextlib import closing
 
+from pxd.models.convert.copy_jobs import COMMAND, CopyJob, Failed, report_decoder
 from pxd.process.child_process import worker_environment
+from pxd.process.worker_socket import FrameSocket, socket_pair
+from pxd.wire import WireError
 
 TIMEOUT_S = 120.0
 
@@ -16,19 +19,26 @@ def why_unusable(source: str) -> str:
     `OSError`."""
     if not os.path.isabs(source) or not os.path.isfile(source):
         return ""
-    with tempfile.TemporaryDirectory(prefix="pxd-") as scratch:
-        module = "pxd.models.convert.gguf_file"
-        try:
-            ended = subprocess.run(
-                [sys.executable, "-P", "-m", module, source, os.path.join(scratch, "copy")],
+    ours, theirs = socket_pair()
+    ours.settimeout(TIMEOUT_S)
+    with tempfile.TemporaryDirectory(prefix="pxd-") as scratch, ours:
+        with theirs:
+            process = subprocess.Popen(
+                [*COMMAND, str(theirs.fileno())],
+                pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
-                capture_output=True,
-                check=False,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
                 env=worker_environment(),
-                timeout=TIMEOUT_S,
             )
-        except subprocess.TimeoutExpired:
+        try:
+            with closing(FrameSocket(ours, report_decoder)) as frames:
+                frames.send(CopyJob("gguf", source, os.path.join(scratch, "copy")))
+                # It says what it needs once it has checked everything.
+                report, _ = frames.receive()
+        except (EOFError, ConnectionError, TimeoutError, WireError):
             return ""
-    # Once all is checked, the process says what it needs, and ends because nobody answers.
-    lines = ended.stdout.decode(errors="replace").splitlines()
-    return "" if not lines or any(line.startswith("needs ") for line in lines) else lines[-1]
+        finally:
+            process.kill()
+            process.wait()
+    return report.reason if isinstance(report, Failed) else ""

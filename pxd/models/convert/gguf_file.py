@@ -1,5 +1,4 @@
-"""Converts a GGUF file to a directory in Hugging Face's layout: the process
-`python -m pxd.models.convert.gguf_file FILE DIRECTORY`. FILE may be Ollama's manifest of one.
+"""Converts a GGUF file, or Ollama's manifest of one, to a directory in Hugging Face's layout.
 
 Quantised weights become MLX's affine ones, which all executors read, with scales in float16; MXFP4
 stays as it is. Plain weights become bfloat16, which models then compute in: some overflow in
@@ -12,7 +11,6 @@ else in a file is an error.
 import json
 import math
 import struct
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
@@ -22,11 +20,10 @@ from typing import Any
 import numpy as np
 from gguf import GGMLQuantizationType, GGUFReader, GGUFValueType
 
-from pxd.models.convert.copy_process import (
+from pxd.models.convert.copy_tasks import (
     Admit,
     Task,
     create_tensors,
-    make_copy,
     row_slices,
     run_tasks,
     write_rows,
@@ -48,15 +45,13 @@ from pxd.models.convert.gguf_tokenizer import (
 )
 from pxd.models.convert.modelfile import generation_config
 from pxd.models.errors import ModelError
-from pxd.models.local_models import gguf_of, layers_of, parts_of
+from pxd.models.local_models import gguf_of, parts_of
 from pxd.models.model_store import make_empty
 from pxd.models.template_files import write_templates
 from pxd.weights.dtypes import to_bfloat16
 from pxd.weights.gguf_blocks import GROUP_SIZE, bits_of, read_blocks, read_mxfp4, read_values
 from pxd.weights.mapped_file import read_mapped
 
-MEMORY = 6 << 30
-"""The address space that converting may take beside the file."""
 _MAX_EXPONENT = 252
 """With a greater one, the largest code of MXFP4 overflows."""
 _LIST, _LENGTH = struct.Struct("<IQ"), struct.Struct("<Q")
@@ -249,11 +244,3 @@ def _converted(tensor: GgufTensor, chunk: np.ndarray) -> list[np.ndarray]:
     if not finite:
         raise ModelError(f"{tensor.stored.name} has weights that are not finite")
     return parts
-
-
-if __name__ == "__main__":
-    source, directory = map(Path, sys.argv[1:])
-    parts = parts_of(gguf_of(source))
-    size = sum(part.stat().st_size for part in parts)
-    files = [path for path in (source, *parts, *layers_of(source).values()) if path.is_file()]
-    sys.exit(make_copy(partial(convert, source, directory), files, directory, size, MEMORY))

@@ -1,4 +1,4 @@
-"""Merges a LoRA adapter into a copy of a model. `pxd.executors.merge_worker` runs it.
+"""Merges a LoRA adapter into a copy of a model. `pxd.executors.copy_worker` runs it.
 
 It reads the adapters of mlx-lm and of PEFT. Whatever would change the output is merged, or refused
 by name. Weights are rounded as `mlx_lm.fuse` and PEFT's `merge_and_unload` do it, unless that loses
@@ -21,7 +21,7 @@ import numpy as np
 from pxd.models.adapter_files import BESIDE, CONFIG, MLX, PEFT, files_of
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.containment import check_directory
-from pxd.models.convert.copy_process import Admit, Task, row_slices, run_tasks, write_rows
+from pxd.models.convert.copy_tasks import Admit, Task, row_slices, run_tasks, write_rows
 from pxd.models.describe import Checkpoint, describe_checkpoint
 from pxd.models.errors import ModelError
 from pxd.models.manifest import TOKENIZERS, metadata_files

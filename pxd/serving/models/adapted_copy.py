@@ -8,6 +8,7 @@ from pathlib import Path
 import trio
 
 from pxd.models.adapter_files import files_of
+from pxd.models.convert.copy_jobs import CopyJob
 from pxd.models.disk_space import disk_error
 from pxd.models.model_store import ModelStore
 from pxd.serving.models.converter import Converter
@@ -31,8 +32,8 @@ async def adapted(
     async def make(target: Path) -> None:
         model, doing = await fetch(), "merging its adapter"
         report(doing)
-        module = "pxd.executors.merge_worker"
-        await converter.run(module, [model, adapter, target], target, doing, percent(report, doing))
+        job = CopyJob("merge", str(model), str(target), adapter=str(adapter))
+        await converter.run(job, doing, percent(report, doing))
         report(f"storing {name}")
         log.info("%s is made with %s", name, adapter)
 

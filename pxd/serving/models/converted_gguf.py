@@ -7,6 +7,7 @@ from pathlib import Path
 
 import trio
 
+from pxd.models.convert.copy_jobs import CopyJob
 from pxd.models.disk_space import disk_error
 from pxd.models.errors import ChecksumError
 from pxd.models.integrity import is_damaged_blob
@@ -31,8 +32,7 @@ async def converted(
         report(f"{doing}: checking it")
         await trio.to_thread.run_sync(_check, file, abandon_on_cancel=True)
         report(f"{doing}: reading its settings and its tokenizer")
-        module = "pxd.models.convert.gguf_file"
-        await converter.run(module, [file, target], target, doing, percent(report, doing))
+        await converter.run(CopyJob("gguf", str(file), str(target)), doing, percent(report, doing))
         report("storing the copy of its GGUF file")
         log.info("%s is converted from %s", name, file)
 

@@ -2,23 +2,29 @@
 
 import math
 import os
-import re
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
-from functools import partial
 from pathlib import Path
 
-import psutil
 import trio
 
 from pxd import hardware
 from pxd.cluster.plan_memory import all_claims, draft_claims, usable_bytes
+from pxd.models.convert.copy_jobs import (
+    COMMAND,
+    CopyJob,
+    Failed,
+    Needs,
+    Progress,
+    Threads,
+    report_decoder,
+)
 from pxd.models.disk_space import reserve_disk
 from pxd.models.errors import ConversionError
-from pxd.process.child_process import worker_environment
+from pxd.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
 from pxd.serving.cluster import Cluster
+from pxd.wire import WireError, encode, read_frame
 
 STALL_TIMEOUT_S = 1800.0
 """The longest wait for progress; the process limits its processor time, as machines may be busy."""
@@ -30,11 +36,8 @@ START_BYTES = 1 << 30
 """The memory for reading a model's settings and tokenizer, if there is so much. Most take a
 third."""
 THREAD_BYTES = 32 << 20
-"""What a thread takes for a slice of `pxd.models.convert.copy_process`."""
+"""What a thread takes for a slice of `pxd.models.convert.copy_tasks`."""
 MAX_THREADS = 32
-LINE_BYTES = 4096
-_NEEDS = re.compile(rb"needs (\d{1,18}) (\d{1,18})")
-_PROGRESS = re.compile(rb"[01]\.\d{3}")
 
 
 class Converter:
@@ -60,26 +63,16 @@ class Converter:
         self, source: Path, target: Path, bits: int, progress: Callable[[float], None]
     ) -> None:
         """Write a quantised copy of the model in `source`. Raises like `run`."""
-        module = "pxd.executors.quantize_worker"
-        await self.run(module, [source, target, bits], target, "quantising it", progress)
+        job = CopyJob("quantize", str(source), str(target), bits=bits)
+        await self.run(job, "quantising it", progress)
 
-    async def run(
-        self,
-        module: str,
-        arguments: list[Path | int],
-        target: Path,
-        doing: str,
-        progress: Callable[[float], None],
-    ) -> None:
-        """Run `module`, which fills the new directory `target` with `copy_process`. Raises
-        `ConversionError`, `DiskFull` and `OSError`, and may leave files."""
-        # -P keeps the daemon's working directory out of the module search path.
-        command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
+    async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
+        """Raises `ConversionError`, `DiskFull` and `OSError`, and may leave files."""
         async with self._lock:
             try:
                 await self._claim(START_BYTES)
                 self._on_start()
-                await self._run(command, target, progress)
+                await self._run(job, progress)
             except (ConversionError, ExceptionGroup) as caught:
                 error = caught.exceptions[0] if isinstance(caught, ExceptionGroup) else caught
                 if isinstance(error, ConversionError):
@@ -103,47 +96,47 @@ class Converter:
             finally:
                 self._cluster.update(copy_bytes=0)
 
-    async def _run(
-        self, command: list[str], target: Path, progress: Callable[[float], None]
-    ) -> None:
-        run = partial(
-            trio.run_process,
-            command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            check=False,
-            env=worker_environment() | {"OPENBLAS_NUM_THREADS": "1"},  # It has its own threads.
-        )
-        last_line, rest, written = b"", b"", None
-        with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
+    async def _run(self, job: CopyJob, progress: Callable[[float], None]) -> None:
+        environment = worker_environment() | {"OPENBLAS_NUM_THREADS": "1"}  # It has its own.
+        child = await ChildProcess.start(COMMAND, "copy", environment)
+        try:
             async with trio.open_nursery() as nursery:
-                process = await nursery.start(run)
+                nursery.start_soon(child.read_output)
                 if self._limited:
-                    nursery.start_soon(self._watch, process)
-                async for data in process.stdout:
-                    *lines, rest = (rest[-LINE_BYTES:] + data).split(b"\n")
-                    for line in lines:
-                        if not written and (needs := _NEEDS.fullmatch(line)):
-                            disk, memory = map(int, needs.groups())
-                            written = stack.enter_context(
-                                reserve_disk("the copy", target.parent, disk)
-                            )
-                            threads = await self._threads(_resident(process), memory)
-                            with suppress(trio.BrokenResourceError):  # Its exit code says why.
-                                await process.stdin.send_all(b"%d\n" % threads)
-                        elif written and _PROGRESS.fullmatch(line):
-                            scope.deadline = trio.current_time() + STALL_TIMEOUT_S
-                            written(float(line))
-                            progress(float(line))
-                        elif line.strip():
-                            last_line = line[-LINE_BYTES:]
-        if scope.cancelled_caught:
-            raise ConversionError(f"nothing happened for {STALL_TIMEOUT_S:g} s")
-        if process.returncode:
-            reason = last_line.decode(errors="replace") if process.returncode > 0 else ""
-            limits = f"it took too much time or memory (signal {-process.returncode})"
-            raise ConversionError(reason or limits)
+                    nursery.start_soon(self._watch, child)
+                with suppress(EOFError, ConnectionError, trio.BrokenResourceError, WireError):
+                    await self._follow(child, job, progress)
+                with trio.move_on_after(REAP_TIMEOUT_S):
+                    await child.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            with trio.CancelScope(shield=True):
+                await child.reap()
+        if child.exit_code != 0:
+            raise ConversionError(child.explain())
+
+    async def _follow(
+        self, child: ChildProcess, job: CopyJob, progress: Callable[[float], None]
+    ) -> None:
+        """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
+        it ends."""
+        await child.stream.send_all(encode(job, 0))
+        written = None
+        with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
+            while True:
+                match (await read_frame(child.read_exactly, report_decoder))[0]:
+                    case Needs(disk, memory) if not written:
+                        reserve = reserve_disk("the copy", Path(job.target).parent, disk)
+                        written = stack.enter_context(reserve)
+                        threads = await self._threads(child.resident, memory)
+                        await child.stream.send_all(encode(Threads(threads), 0))
+                    case Progress(done) if written:
+                        scope.deadline = trio.current_time() + STALL_TIMEOUT_S
+                        written(done)
+                        progress(done)
+                    case Failed(reason):
+                        raise ConversionError(reason)
+        raise ConversionError(f"nothing happened for {STALL_TIMEOUT_S:g} s")
 
     async def _threads(self, resident: int, more: int) -> int:
         """How many threads fit beside what a process has, and `more` bytes."""
@@ -175,9 +168,9 @@ class Converter:
         claims = all_claims(plan.models if plan else (), whole_cache=whole_cache)
         return (usable_bytes([record]) - claims - draft_claims([record]))[record.id]
 
-    async def _watch(self, process: trio.Process) -> None:
-        while process.returncode is None:
-            if (resident := _resident(process)) > self._cluster.record.copy_bytes:
+    async def _watch(self, child: ChildProcess) -> None:
+        while not child.ended:
+            if (resident := child.resident) > self._cluster.record.copy_bytes:
                 raise self._too_little(resident)
             await trio.sleep(POLL_S)
 
@@ -187,13 +180,6 @@ class Converter:
             f"{self._cluster.record.copy_bytes >> 20} MiB of this node's `--memory`: "
             "`pxd models stop` a model first, or raise that limit"
         )
-
-
-def _resident(process: trio.Process) -> int:
-    try:
-        return int(psutil.Process(process.pid).memory_info().rss)
-    except psutil.Error:  # It has ended.
-        return 0
 
 
 def _cores() -> int:

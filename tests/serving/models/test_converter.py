@@ -1,6 +1,7 @@
 """Copies are made within a node's memory and disk."""
 
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import Device, NodeRecord
+from pxd.models.convert.copy_jobs import CopyJob
 from pxd.models.errors import ConversionError, DiskFull
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.cluster import Cluster
@@ -18,9 +20,13 @@ from tests.serving.views import Member, view
 
 MIB = 1 << 20
 WORKER = """
-import sys, time
-print("needs 1000", {memory}, flush=True)
-print("0." + input().zfill(3), flush=True)
+import socket, sys, time
+from pxd.models.convert.copy_jobs import *
+from pxd.process.worker_socket import FrameSocket
+frames = FrameSocket(socket.socket(fileno=int(sys.argv[1])), order_decoder)
+frames.receive()
+frames.send(Needs(1000, {memory}))
+frames.send(Progress(frames.receive()[0].count / 1000))
 taken = b"x" * {takes}
 while taken:
     time.sleep(1)
@@ -36,15 +42,13 @@ def node(offer: int) -> Cluster:
 @pytest.fixture
 def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Runs a process that reports its number of threads as its progress."""
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr(converter, "_cores", lambda: 8)
 
     async def run(own: Converter, memory: int = 0, takes: int = 0) -> int:
-        # Python would take the bytecode of the last one, if it was written in the same second.
-        worker = f"worker_{memory}_{takes}"
-        (tmp_path / f"{worker}.py").write_text(WORKER.format(memory=memory, takes=takes))
+        code = WORKER.format(memory=memory, takes=takes)
+        monkeypatch.setattr(converter, "COMMAND", (sys.executable, "-c", code))
         seen: list[float] = []
-        await own.run(worker, [], tmp_path / "copy", "copying", seen.append)
+        await own.run(CopyJob("gguf", "", str(tmp_path / "copy")), "copying", seen.append)
         return round(1000 * seen[0])
 
     return run

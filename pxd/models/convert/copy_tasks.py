@@ -1,34 +1,16 @@
-"""The parts of a process that makes a copy of a model: its limits, its threads, and its dialogue
-with the daemon.
-
-It prints `needs DISK MEMORY` once, in bytes, and reads how many threads it may use. Then it prints
-the fraction done, a line each time, and at last an error if there is one.
-"""
+"""Writes the tensors of a copy of a model in slices, on several threads."""
 
 import json
 import math
-import os
-import resource
-import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import groupby
 from pathlib import Path
 
 import numpy as np
 
-from pxd.models.disk_space import disk_error
-from pxd.models.errors import ModelError
-from pxd.patches import index_transformers, without_torch
-from pxd.process.sandbox import confine
-from pxd.process.worker_socket import limit_time
 from pxd.weights.safetensors import DTYPE_BITS
 
-START_S, BYTES_PER_S = 300, 4 << 20
-"""The processor time that a copy may take."""
-NICENESS = 10
-"""Lets running requests go first."""
 SLICE = 1 << 19
 """How many weights a thread converts at a time."""
 
@@ -37,39 +19,6 @@ Admit = Callable[[int, int], int]
 what the threads take. Returns the number of threads."""
 Task = Callable[[], int]
 """Converts and writes a slice of a tensor, and returns how many bytes it wrote."""
-
-
-def make_copy(
-    work: Callable[[Admit], Iterator[float]],
-    sources: list[Path],
-    target: Path,
-    size: int,
-    memory: int | None = None,
-) -> int:
-    """Do `work`, which reads `size` bytes from `sources` and fills the directory `target`; `memory`
-    limits the address space beside them. Returns the exit code."""
-    without_torch()
-    index_transformers()
-    os.nice(NICENESS)
-    limit_time(START_S + size // BYTES_PER_S)
-    if memory is not None and sys.platform == "linux":  # macOS refuses any such limit.
-        resource.setrlimit(resource.RLIMIT_AS, (size + memory, size + memory))
-    os.environ["MLX_DISABLE_COMPILE"] = "1"  # The compiler could write no files.
-    confine(sources, [target])
-    try:
-        for line, _ in groupby(f"{done:.3f}" for done in work(_ask_daemon)):
-            print(line, flush=True)
-    except Exception as error:  # noqa: BLE001 - a damaged file may lead to any error
-        reason = disk_error("the copy", error) if isinstance(error, OSError) else error
-        words = str(reason) if isinstance(reason, ModelError) else f"it is damaged: {error!r}"
-        print(" ".join(words.split())[:1000], flush=True)
-        return 1
-    return 0
-
-
-def _ask_daemon(disk: int, memory: int) -> int:
-    print(f"needs {disk} {memory}", flush=True)
-    return int(input())
 
 
 def create_tensors(

@@ -1,0 +1,120 @@
+"""The process that makes a copy of a model; see `pxd.models.convert.copy_jobs`.
+
+It is here because MLX quantises, and checks an adapter of mlx-lm against the weights as it loads
+them. Libraries are imported only once the process is confined.
+"""
+
+import os
+import resource
+import socket
+import sys
+from collections.abc import Collection, Iterator
+from itertools import groupby
+from pathlib import Path
+
+import numpy as np
+
+from pxd.executors.protocol import ExecutorError
+from pxd.models.containment import model_paths
+from pxd.models.convert.copy_jobs import (
+    MAX_FAILURE,
+    CopyJob,
+    Failed,
+    Needs,
+    Progress,
+    Threads,
+    order_decoder,
+)
+from pxd.models.convert.copy_tasks import Admit
+from pxd.models.describe import Checkpoint
+from pxd.models.disk_space import disk_error
+from pxd.models.errors import ModelError
+from pxd.models.local_models import gguf_of, layers_of, parts_of
+from pxd.patches import index_transformers, without_torch
+from pxd.process.sandbox import confine
+from pxd.process.worker_socket import FrameSocket, limit_time
+
+START_S, BYTES_PER_S = 300, 4 << 20
+"""The processor time that a copy may take."""
+NICENESS = 10
+"""Lets running requests go first."""
+GGUF_MEMORY = 6 << 30
+"""The address space that converting may take beside the file."""
+
+
+def main(connection: socket.socket) -> int:
+    """Do one job, and return the exit code."""
+    frames = FrameSocket(connection, order_decoder)
+
+    def admit(disk: int, memory: int) -> int:
+        frames.send(Needs(disk, memory))
+        threads, _ = frames.receive()
+        assert isinstance(threads, Threads)
+        return threads.count
+
+    job, _ = frames.receive()
+    assert isinstance(job, CopyJob)
+    try:
+        restrict(job)
+        for done, _ in groupby(round(done, 3) for done in _work(job, admit)):
+            frames.send(Progress(done))
+    except Exception as error:  # noqa: BLE001 - a damaged file may lead to any error
+        cause = disk_error("the copy", error) if isinstance(error, OSError) else error
+        reason = str(cause) if isinstance(cause, ModelError) else f"it is damaged: {error!r}"
+        frames.send(Failed(" ".join(reason.split())[:MAX_FAILURE]))
+        return 1
+    return 0
+
+
+def restrict(job: CopyJob) -> None:
+    """Limit this process to the files, the time and the memory of a job."""
+    source = Path(job.source)
+    if job.kind == "gguf":
+        weights = list(parts_of(gguf_of(source)))
+        paths = [path for path in (source, *weights, *layers_of(source).values()) if path.is_file()]
+    else:
+        weights = list(source.glob("*.safetensors"))
+        paths = [*model_paths(source), *(model_paths(Path(job.adapter)) if job.adapter else ())]
+    size = sum(path.stat().st_size for path in weights)
+    without_torch()
+    index_transformers()
+    os.nice(NICENESS)
+    limit_time(START_S + size // BYTES_PER_S)
+    if job.kind == "gguf" and sys.platform == "linux":  # macOS refuses any such limit.
+        resource.setrlimit(resource.RLIMIT_AS, (size + GGUF_MEMORY, size + GGUF_MEMORY))
+    os.environ["MLX_DISABLE_COMPILE"] = "1"  # The compiler could write no files.
+    confine(paths, [Path(job.target)])
+
+
+def _work(job: CopyJob, admit: Admit) -> Iterator[float]:
+    source, target = Path(job.source), Path(job.target)
+    match job.kind:
+        case "gguf":
+            from pxd.models.convert.gguf_file import convert
+
+            return convert(source, target, admit)
+        case "merge":
+            from pxd.models.convert.merge_adapter import merge
+
+            return merge(source, Path(job.adapter), target, loaded_by_mlx, admit)
+        case "quantize":
+            from pxd.executors.mlx.quantize import quantize
+
+            return quantize(source, target, job.bits, admit)
+
+
+def loaded_by_mlx(
+    model: Path, checkpoint: Checkpoint, names: Collection[str], count: int
+) -> dict[str, np.ndarray]:
+    """Up to `count` first values ``(values,)`` in float32 of each parameter in `names`, as mlx-lm
+    computes with them. Raises `ModelError`."""
+    from pxd.executors.mlx.loader import first_values  # PEFT's adapters need no MLX.
+
+    try:
+        return first_values(model, checkpoint, names, count)
+    except ExecutorError as error:
+        raise ModelError(str(error)) from error
+
+
+if __name__ == "__main__":
+    sys.exit(main(socket.socket(fileno=int(sys.argv[1]))))
