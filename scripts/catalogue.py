@@ -5,6 +5,9 @@ model of that configuration, with random weights under the repository's kind of 
 Of the makers' quantisations, only MXFP4 is loaded; tests/executors/test_formats.py has the others.
 SGLang need not be installed: it only has to accept the configuration, and tests/sglang loads them.
 
+With --hub, it first fetches each repository's configuration and the headers of its tensors, and
+stores the cost that these and an executor's dry run give.
+
 To add a model, add its name, strengths and repositories' ids, and run this with --hub.
 """
 
@@ -18,8 +21,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import msgspec
 import numpy as np
-from huggingface_hub import hf_hub_download
+from huggingface_hub import get_safetensors_metadata, hf_hub_download
 from safetensors.numpy import load_file, save_file
 
 from pxd.cluster.executor_kinds import KINDS
@@ -29,7 +33,9 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalogue
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.describe import INDEX_NAME
+from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
+from pxd.planning.cost.tensors import StoredTensor, with_tensors
 from pxd.wire import DEFAULT_VARIANT
 
 Config = dict[str, Any]
@@ -44,6 +50,8 @@ VISION = (
     "temporal_patch_size",
 )  # fmt: skip
 """What plans need of a vision encoder's settings."""
+CACHES = "caches.json"
+"""What a dry run found of KV and state."""
 MAX_RULES = 16
 LAYERS = 6
 SMALL = {
@@ -182,8 +190,11 @@ def _refusal(kind: str, directory: Path) -> str:
         if kind == "sglang":
             _describe_for_sglang(directory / "real")
             return ""
-        if unsupported := backend.describe(directory / "real").unsupported:
-            return unsupported
+        description = backend.describe(directory / "real")
+        if description.unsupported:
+            return description.unsupported
+        caches = description.kv_bytes_per_token, description.state_bytes
+        (directory / CACHES).write_text(json.dumps(caches))
         backend.engine().load(spec, lambda _: None)
     except ExecutorError as error:
         return str(error)
@@ -218,6 +229,22 @@ def _fetch(entry: Config) -> None:
         entry["config"], repository["quantization"] = split_config(json.loads(file.read_text()))
 
 
+def _stored_cost(repository: str, directory: Path) -> Config:
+    config = json.loads(Path(hf_hub_download(repository, "config.json")).read_text())
+    tensors = {
+        name: StoredTensor(
+            each.dtype, tuple(each.shape), each.data_offsets[1] - each.data_offsets[0]
+        )
+        for file in get_safetensors_metadata(repository).files_metadata.values()
+        for name, each in file.tensors.items()
+    }
+    kv, state = map(tuple, json.loads((directory / CACHES).read_text()))
+    cost = with_tensors(cost_from_config(config), config, tensors)
+    cost = msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
+    stored: Config = msgspec.to_builtins(catalogue.StoredCost.of(cost))
+    return stored
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m scripts.catalogue", description=__doc__)
     parser.add_argument("names", nargs="*", help="only these models")
@@ -246,6 +273,8 @@ def main() -> None:
         for repository in (each for entry in chosen for each in entry["repositories"]):
             directory = Path(root, repository["id"])
             repository["executors"] = [kind for kind in EXECUTORS if (directory / kind).exists()]
+            if given.hub:
+                repository["cost"] = _stored_cost(repository["id"], directory)
     lines = ",\n".join(f"  {json.dumps(entry)}" for entry in entries)
     PATH.write_text(f"[\n{lines}\n]\n")
 

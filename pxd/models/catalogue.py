@@ -1,8 +1,8 @@
 """Lists well-known models with their short names, strengths and repositories.
 
-catalogue.json lists them, the most capable first, each with the sizes from its
-config.json. So nothing is fetched to compare them. `python -m scripts.catalogue` writes that part,
-and finds out which executors run each repository.
+catalogue.json lists them, the most capable first, each repository with its cost. So nothing is
+fetched to compare them. `python -m scripts.catalogue` writes that part, and finds out which
+executors run each repository.
 """
 
 import re
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from pxd.cluster.model_names import called, nearest, others, without_affixes
 from pxd.cluster.plan_memory import usable_bytes
@@ -19,8 +20,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.models.vision import with_vision
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import AGENT_CONTEXT
-from pxd.planning.cost.config import cost_from_config, with_windows_as_state
-from pxd.planning.cost.encoders import encoder_cost, encoder_task, max_positions
+from pxd.planning.cost.encoders import encoder_cost, max_positions
 from pxd.planning.model import ModelCost, offer_id
 from pxd.planning.working_memory import working_bytes
 
@@ -28,11 +28,39 @@ FAST_ENOUGH = 30.0
 """Tokens per second. Below that, smaller weights gain more than a better executor."""
 
 
+_PER_LAYER = (
+    *("layer_bytes", "kv_bytes_per_token", "layer_flops", "attention_flops"),
+    *("windows", "state_bytes", "experts"),
+)
+
+
+class StoredCost(msgspec.Struct, frozen=True):
+    """A `ModelCost` in short: `kinds` lists equal layers once, and `layers` are indices into it."""
+
+    kinds: ModelCost
+    layers: tuple[int, ...]
+
+    @classmethod
+    def of(cls, cost: ModelCost) -> "StoredCost":
+        columns = {name: values for name in _PER_LAYER if (values := getattr(cost, name))}
+        layers = list(zip(*columns.values(), strict=True))
+        kinds = list(dict.fromkeys(layers))
+        short = dict(zip(columns, zip(*kinds, strict=True), strict=True))
+        return cls(replace(cost, splits=(), **short), tuple(map(kinds.index, layers)))
+
+    def expanded(self) -> ModelCost:
+        columns = {name: values for name in _PER_LAYER if (values := getattr(self.kinds, name))}
+        whole = {name: tuple(values[n] for n in self.layers) for name, values in columns.items()}
+        return replace(self.kinds, splits=tuple(range(1, len(self.layers))), **whole)
+
+
 class Repository(msgspec.Struct, frozen=True):
     id: str
     """On the Hugging Face hub."""
     quantization: dict[str, Any] = {}
     """The fields that its config.json has on top of the entry's."""
+    cost: StoredCost | None = None
+    """None for an encoder."""
     executors: tuple[str, ...] = ()
     """Those that loaded a small model of this architecture, with tensors named as here. SGLang has
     only accepted its configuration."""
@@ -60,10 +88,10 @@ class CatalogueEntry(msgspec.Struct, frozen=True):
     """An encoder's limit, if that is below the number of its positions."""
 
     def cost(self, repository: Repository) -> ModelCost:
-        if encoder_task(self.config):
+        if repository.cost is None:
             context = self.max_tokens or max_positions(self.config)
             return encoder_cost(self.config, self.parameters, context)
-        return with_windows_as_state(cost_from_config(self.config | repository.quantization))
+        return repository.cost.expanded()
 
     def cost_with_vision(self, repository: Repository) -> ModelCost | None:
         """None if it cannot see."""

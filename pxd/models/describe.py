@@ -400,13 +400,13 @@ def _estimated_sizes(
     matrix = min(int(elements * config.element_bytes), total // 3)
     inside = total - matrix * (1 if tied else 2)
     layer_bytes = (-(-inside // layers),) * layers
-    return TensorSizes(layer_bytes, (0,) * layers, matrix, matrix, tied)
+    return TensorSizes(layer_bytes, matrix, matrix, tied)
 
 
 def _has_16_bits(config: ModelConfig, stored: int) -> bool:
     """Whether the `stored` bytes are far too few for a language model in float32."""
     try:
-        return stored < 0.75 * cost_from_config(config.raw).total_bytes
+        return stored < 0.65 * cost_from_config(config.raw).total_bytes
     except ValueError:
         return False  # Only the model's own code knows its shape.
 

@@ -12,6 +12,7 @@ from pxd.models.errors import ModelError
 from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
+from pxd.planning.cost.tensors import StoredTensor, with_tensors
 from pxd.planning.model import Experts, ModelCost
 from pxd.weights.safetensors import read_header
 
@@ -19,8 +20,8 @@ from pxd.weights.safetensors import read_header
 def read_cost(directory: Path) -> ModelCost:
     """The cost of the model in `directory`. Raises `ModelError`.
 
-    Sizes come from the tensors if all weight files are present, from formulas scaled to the index's
-    total if only an index is, and otherwise from formulas alone.
+    Sizes come from the tensors if all weight files are present, from an estimate scaled to the
+    index's total if only an index is, and otherwise from the estimate alone.
     """
     check_directory(directory)
     path = directory / "config.json"
@@ -33,7 +34,7 @@ def read_cost(directory: Path) -> ModelCost:
             return cost
         checkpoint = describe_checkpoint(directory, to_plan=True)
         if checkpoint.exact:
-            return cost_from_config(config, _tensors(directory, checkpoint))
+            return with_tensors(cost, config, read_tensors(directory, checkpoint))
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
     return scaled_cost(msgspec.structs.replace(cost, tied=checkpoint.tied), checkpoint.total_bytes)
@@ -53,9 +54,11 @@ def _has_layout(directory: Path) -> bool:
     return (directory / INDEX_NAME).is_file() or any(directory.glob("model*.safetensors"))
 
 
-def _tensors(directory: Path, checkpoint: Checkpoint) -> dict[str, int]:
+def read_tensors(directory: Path, checkpoint: Checkpoint) -> dict[str, StoredTensor]:
+    """All tensors of a model whose files are there. Raises `ModelError`."""
+    upcast = checkpoint.upcast
     return {
-        name: tensor.loaded_bytes(upcast=checkpoint.upcast)
+        name: StoredTensor(tensor.dtype, tensor.shape, tensor.loaded_bytes(upcast=upcast))
         for file in sorted(set(checkpoint.shards.values()))
         for name, tensor in read_header(directory / file).items()
     }

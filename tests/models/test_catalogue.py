@@ -1,9 +1,18 @@
 """Short names of models, and the configurations from which their sizes follow."""
 
+from typing import Any
+
 import pytest
 
 from pxd.cluster.records import Device, NodeRecord
-from pxd.models.catalogue import CatalogueEntry, Repository, asked_for, catalogue, repository_of
+from pxd.models.catalogue import (
+    CatalogueEntry,
+    Repository,
+    StoredCost,
+    asked_for,
+    catalogue,
+    repository_of,
+)
 from pxd.planning.cost.config import cost_from_config
 
 PUBLISHED = {
@@ -46,12 +55,22 @@ PUBLISHED = {
 """Their published parameter counts, in billions."""
 
 
-def test_the_configurations_are_those_of_the_published_models() -> None:
-    sizes = {
-        known.name: (known.parameters or cost_from_config(known.config).total_bytes / 2) / 1e9
-        for known in catalogue()
-    }
-    assert sizes == pytest.approx(PUBLISHED, rel=0.015)
+def parameters(known: CatalogueEntry) -> float:
+    cost = known.cost(known.repositories[-1])
+    return known.parameters or (sum(cost.layer_bytes) * cost.expansion + cost.ends_bytes()) / 2
+
+
+def repository(id: str, quantization: dict[str, Any], executors: tuple[str, ...]) -> Repository:
+    """Of Qwen3-8B."""
+    [config] = [known.config for known in catalogue() if known.name == "qwen3:8b"]
+    cost = cost_from_config(config | quantization)
+    assert StoredCost.of(cost).expanded() == cost
+    return Repository(id, cost=StoredCost.of(cost), executors=executors)
+
+
+def test_the_stored_costs_are_those_of_the_published_models() -> None:
+    sizes = {known.name: parameters(known) / 1e9 for known in catalogue()}
+    assert sizes == pytest.approx(PUBLISHED, rel=0.02)
 
 
 def test_a_short_name_means_a_repository_and_any_other_itself() -> None:
@@ -76,9 +95,8 @@ def test_a_short_name_finds_a_model_from_any_of_its_repositories() -> None:
 def test_the_repository_is_one_that_most_nodes_run_and_hold(
     gib: dict[str, int], expected: str
 ) -> None:
-    [config] = [known.config for known in catalogue() if known.name == "qwen3:8b"]
-    small = Repository("small", {"quantization": {"bits": 4}}, ("mlx",))
-    entry = CatalogueEntry("m", "", [small, Repository("large", {}, ("mlx", "torch"))], config)
+    small = repository("small", {"quantization": {"bits": 4}}, ("mlx",))
+    entry = CatalogueEntry("m", "", [small, repository("large", {}, ("mlx", "torch"))])
     nodes = [
         NodeRecord(id=kind, name=kind, devices=(Device(executors=(kind,), offer=size << 30),))
         for kind, size in gib.items()
@@ -99,11 +117,10 @@ def test_sglangs_repository_is_taken_if_all_run_it_and_the_gpus_hold_it(
     gpu_gib: int, gbs: float, mac: bool, expected: str
 ) -> None:
     """Qwen3-8B in FP8 takes 8.8 GiB, and 4.5 GiB for the KV of 32,768 tokens."""
-    [config] = [known.config for known in catalogue() if known.name == "qwen3:8b"]
-    small = Repository("small", {"quantization": {"bits": 4}}, ("mlx", "torch"))
-    fp8 = Repository("fp8", {"quantization_config": {"quant_method": "fp8"}}, ("sglang", "torch"))
+    small = repository("small", {"quantization": {"bits": 4}}, ("mlx", "torch"))
+    fp8 = repository("fp8", {"quantization_config": {"quant_method": "fp8"}}, ("sglang", "torch"))
     gpu = Device(kind="cuda", executors=("sglang", "torch"), offer=gpu_gib << 30, bandwidth=gbs)
     boxes = [(gpu, Device(executors=("torch",), offer=64 << 30))]
     boxes += [(Device(kind="metal", executors=("mlx",), offer=16 << 30),)] * mac
     nodes = [NodeRecord(id=str(n), name="", devices=each) for n, each in enumerate(boxes)]
-    assert CatalogueEntry("m", "", [small, fp8], config).repository_for(nodes).id == expected
+    assert CatalogueEntry("m", "", [small, fp8]).repository_for(nodes).id == expected

@@ -3,7 +3,6 @@ import math
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from pxd.executors.mlx.describe import describe
@@ -40,7 +39,7 @@ def test_weights_that_are_there_give_exact_sizes(tmp_path: Path) -> None:
         cost = read_cost(directory)
         assert cost.layer_bytes == (128, 256, 384)
         assert (cost.embedding_bytes, cost.lm_head_bytes, cost.tied) == (160, 16 + 160, False)
-        assert cost.layer_flops == formula(directory).layer_flops
+        assert cost.layer_flops == cost.layer_bytes  # two FLOPs for each weight of two bytes
 
 
 def test_an_index_alone_scales_the_formulas_to_its_total(tmp_path: Path) -> None:
@@ -124,11 +123,9 @@ def test_real_models_cost_what_their_files_and_mlx_say(
     assert (cost.lm_head_bytes, cost.tied) == (files.lm_head_bytes, files.tied)
     assert with_windows_as_state(cost).kv_bytes_per_token == engine.kv_bytes_per_token
     assert cost.splits == engine.splits
-    # The formulas alone come near, although norms weigh more in a model this small.
-    near = formula(directory)
-    assert sum(near.layer_bytes) == pytest.approx(sum(cost.layer_bytes), rel=0.03)
-    experts = [one and one.bytes_each for one in near.experts]
+    experts = [one and one.bytes_each for one in formula(directory).experts]
     assert experts == [one and one.bytes_each for one in cost.experts]
-    sizes = ("layer_bytes", "embedding_bytes", "lm_head_bytes", "experts")
-    same = {name: getattr(cost, name) for name in sizes}
-    assert msgspec.structs.replace(near, **same) == cost
+    if quantize:
+        plain = read_cost(make_tiny_model(architecture, tmp_path / "plain", dtype="bfloat16"))
+        assert cost.layer_flops == plain.layer_flops
+        assert sum(cost.layer_bytes) * cost.expansion == pytest.approx(sum(plain.layer_bytes))

@@ -62,38 +62,6 @@ def test_pytorch_keeps_most_quantised_weights_small(
         assert model(shape, **quantisation).packed_expansion == pytest.approx(times)
 
 
-def test_pytorch_spreads_out_quantised_experts() -> None:
-    found = model(MIXTURE, quantization={"bits": 4, "group_size": 64})
-    assert 1 == found.packed_expansion < found.expansion
-
-
-def test_mlx_may_treat_single_matrices_differently() -> None:
-    mixed = model(
-        DENSE,
-        quantization={
-            "bits": 4,
-            "group_size": 64,
-            "model.layers.1.mlp.down_proj": {"bits": 8, "group_size": 64},
-            "model.layers.1.self_attn.v_proj": False,
-            "lm_head": {"bits": 6, "group_size": 64},
-            "model.embed_tokens": True,
-        },
-    )
-    down, values = 256 * 512, 256 * 64 * 2
-    more = down * (8 - 4) / 8 + values * (2 - 4 / 8 - 4 / 64)
-    assert mixed.layer_bytes[1] - mixed.layer_bytes[0] == more
-    assert mixed.lm_head_bytes == ENDS * (6 / 8 + 4 / 64)
-    assert mixed.embedding_bytes == ENDS * (4 / 8 + 4 / 64)
-
-
-def test_a_whole_tower_or_name_may_be_left_out() -> None:
-    left_out = ["model.layers.0", "mlp.gate", "visual.blocks.0.attn.qkv", "lm_head"]
-    fp8 = model(MIXTURE, **hub("fp8", modules_to_not_convert=left_out))
-    router = 256 * 4
-    assert fp8.layer_bytes[0] == 2 * (ATTENTION + router + 4 * EXPERT)
-    assert fp8.layer_bytes[1] == ATTENTION + 4 * EXPERT + 2 * router
-
-
 def test_mxfp4_is_for_experts_only() -> None:
     quantised, plain = model(MIXTURE, **hub("mxfp4")), model(MIXTURE)
     assert quantised.layer_bytes[0] == plain.layer_bytes[0] - 4 * EXPERT * (2 - 4 / 8 - 1 / 32)
@@ -125,20 +93,6 @@ def test_methods_of_the_hub_leave_the_ends_alone(
     assert quantised.embedding_bytes == quantised.lm_head_bytes == ENDS * 2
 
 
-def test_compressed_tensors_come_in_groups() -> None:
-    groups = {
-        "group_0": {"targets": ["Linear"], "weights": {"num_bits": 8, "type": "float"}},
-        "group_1": {
-            "targets": ["re:.*mlp\\.experts.*"],
-            "weights": {"num_bits": 4, "group_size": 32, "type": "int"},
-        },
-    }
-    ignored = ["lm_head", "re:.*mlp\\.gate$"]
-    quantised = model(MIXTURE, **hub("compressed-tensors", config_groups=groups, ignore=ignored))
-    experts, router = 4 * EXPERT * (4 / 8 + 2 / 32), 256 * 4 * 2
-    assert quantised.layer_bytes[0] == ATTENTION + experts + router
-
-
 @pytest.mark.parametrize(
     ("quantisation", "speed"),
     [({}, 1.0), (hub("fp8"), 1.6), ({"quantization": {"bits": 4, "group_size": 64}}, 3.2)],
@@ -155,8 +109,6 @@ def test_speed_of_the_number_format(quantisation: dict[str, Any], speed: float) 
         ({"quantization": {"bits": 4, "group_size": -7}}, "group_size"),
         ({"quantization": 4}, "quantization = 4"),
         (hub("compressed-tensors", config_groups=[1]), "config_groups"),
-        (hub("fp8", ignore=[7]), "rule"),
-        (hub("fp8", ignore=[f"layer{i}" for i in range(2000)]), "too many"),
     ],
 )
 def test_what_cannot_be_right_is_refused(quantisation: dict[str, Any], complaint: str) -> None:

@@ -11,6 +11,7 @@ torch = pytest.importorskip("torch")
 
 from pxd.planning.cost.fields import ConfigFields  # noqa: E402
 from pxd.planning.cost.formats import WeightSizes  # noqa: E402
+from pxd.planning.cost.tensors import StoredTensor, count_parameters  # noqa: E402
 from pxd.weights.errors import ModelError  # noqa: E402
 from pxd.weights.quant_config import hub_config, mlx_config  # noqa: E402
 from pxd.weights.quantized_weight import MLX_BITS, pack, unpack  # noqa: E402
@@ -105,7 +106,10 @@ def test_the_planner_counts_the_bytes_that_the_reader_reads(form: Format) -> Non
     stored = find(tensors, form)["m.weight"]
     said = form.said | {"bnb_4bit_use_double_quant": "m.weight.nested_absmax" in tensors}
     key = "quantization_config" if "quant_method" in said else "quantization"
-    planned = WeightSizes(ConfigFields({key: said})).default
+    formats = WeightSizes(ConfigFields({key: said}))
+    headers = {n: StoredTensor(DTYPES[t.dtype], t.shape, t.nbytes) for n, t in tensors.items()}
+    assert sum(count_parameters(*each, formats) for each in headers.items()) == math.prod(SHAPE)
+    planned = formats.default
     # The planner takes the scales and biases of integers to have 16 bits, as in real models.
     halved = stored.parts[1:] if stored.format == "mlx" else ()
     size = sum(tensors[part].nbytes // (2 if part in halved else 1) for part in stored.parts)

@@ -1,99 +1,80 @@
-"""Estimates a model's memory and compute from its config, using exact tensor sizes if known.
+"""Estimates a model's memory and compute roughly, from its config.json alone.
 
-Layers are taken one by one: attention over all positions, over a window or over a compressed
-latent, states of fixed size in its place, dense networks and experts in any order.
+One formula serves all families: a layer has attention or a recurrent block, and a gated MLP or
+experts. For a model on disk, its tensors give weights and FLOPs (`tensors.with_tensors`), and the
+executor's dry run gives the KV cache.
 """
 
-import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
+from itertools import cycle, islice
+from typing import Any, NamedTuple
 
 import msgspec
 
 from pxd.engine.blocks import MAX_STATE_WINDOW
-from pxd.planning.cost.attention import MIXERS, Mixer
-from pxd.planning.cost.ffn import FeedForward, feed_forward
 from pxd.planning.cost.fields import MAX_POSITIONS, ConfigFields
-from pxd.planning.cost.formats import WeightSizes, quant_speedup
-from pxd.planning.cost.layers import layer_kinds
-from pxd.planning.cost.tensors import sort_tensors
+from pxd.planning.cost.formats import WeightSizes
+from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
 from pxd.planning.model import Experts, ModelCost, Sharding
 
-MAX_TOTAL = 1 << 60
+RECURRENT_MATRICES, RECURRENT_STATE_BYTES = 6, 1024
+"""A block such as Mamba has so many square matrices, and state for each hidden value."""
+_LETTERS = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
+"""Nemotron-H's layers have either a block that mixes positions or an MLP."""
 
 
-class _Weights(msgspec.Struct, frozen=True):
-    """Of one layer: its bytes, those of one of its experts, those that it takes unquantised
-    (`plain`), and those that it has `packed` by PyTorch; how many weights are active per token, and
-    the `bits` of these, without scales."""
+class _Mixer(NamedTuple):
+    """What mixes positions in a layer. `kv` are values for each position, `state` is in bytes, and
+    `flops` are for each token and attended position."""
 
-    size: int
-    expert: int
-    plain: int
-    packed: int
-    active: int
-    bits: float
+    parameters: int = 0
+    kv: int = 0
+    state: int = 0
+    flops: int = 0
+    window: int = 0
 
 
-def cost_from_config(
-    config: Mapping[str, Any], tensors: Mapping[str, int] | None = None
-) -> ModelCost:
-    """The cost of the model that a Hugging Face config.json describes.
+def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
+    """The cost of the model that a Hugging Face config.json describes. It is within a tenth
+    for current families, and errs upwards for some older ones.
 
-    `tensors` are the bytes of each tensor, by name: with them the sizes of layers, experts and
-    ends are exact, and formulas serve for speed alone. KV caches are taken to be kept in the
-    model's own dtype. Raises ValueError, in one line that names the field.
+    Raises ValueError, in one line that names the field.
     """
     fields = ConfigFields(config)
     formats = WeightSizes(fields)
     count, hidden = fields.count("num_hidden_layers"), fields.count("hidden_size")
-    vocabulary = fields.count("vocab_size")
-    own_inputs = count * (fields.maybe("hidden_size_per_layer_input") or 0)
-    own_inputs *= fields.count("vocab_size_per_layer_input", vocabulary) + hidden
-    mixers, networks, weights = [], [], []
-    for index, (mixer, network) in enumerate(layer_kinds(fields, count)):
-        mixers.append(MIXERS[mixer](fields.at(index)))
-        networks.append(feed_forward(fields.at(index), network))
-        weights.append(_weights(formats, index, mixers[-1], networks[-1]))
-    element_bits = sum(layer.bits for layer in weights) / sum(layer.active for layer in weights)
-    stored = max(1, sum(layer.size for layer in weights))
+    table = fields.count("vocab_size") * hidden
     context = fields.maybe("max_position_embeddings") or 0
+    kinds = _layer_types(fields, count)
+    has_one_block = (
+        not {"mlp", "moe"}.isdisjoint(kinds) or fields.raw("num_attention_heads") is None
+    )
+    mixers, weights, experts = [], [], []
+    for index, kind in enumerate(kinds):
+        layer = fields.at(index)
+        mixers.append(mixer := _mixer(layer, kind))
+        dense, routed = _mlp(layer, kind) if kind in ("mlp", "moe") or not has_one_block else (0, 0)
+        weights.append(_weights(formats, mixer.parameters + dense, routed))
+        experts.append(_experts(layer) if routed else None)
     cost = ModelCost(
-        layer_bytes=tuple(layer.size for layer in weights),
-        embedding_bytes=formats.of(None, "embed_tokens").size(vocabulary * hidden + own_inputs),
-        lm_head_bytes=formats.of(None, "lm_head").size(vocabulary * hidden),
-        tied=fields.flag("tie_word_embeddings"),
+        layer_bytes=(),
+        embedding_bytes=formats.ends.size(table),
+        lm_head_bytes=formats.ends.size(table),
+        tied=fields.flag("tie_word_embeddings", default=True),
         kv_bytes_per_token=tuple(mixer.kv * fields.element_bytes for mixer in mixers),
         splits=tuple(range(1, count)),
-        layer_flops=tuple(2 * layer.active for layer in weights),
         attention_flops=tuple(mixer.flops for mixer in mixers),
         # A window as long as the context is no window.
         windows=tuple(m.window if m.window < (context or MAX_POSITIONS) else 0 for m in mixers),
         state_bytes=tuple(mixer.state for mixer in mixers),
-        experts=tuple(
-            Experts(network.total, network.active, layer.expert) if network.total else None
-            for network, layer in zip(networks, weights, strict=True)
-        ),
-        lm_head_flops=2 * vocabulary * hidden,
-        compute_scale=quant_speedup(element_bits / 8),
+        experts=tuple(experts),
+        lm_head_flops=2 * table,
         hidden_size=hidden,
         activation_bytes=fields.element_bytes,
         context=context,
-        expansion=max(1.0, sum(layer.plain for layer in weights) / stored),
-        packed_expansion=max(1.0, sum(layer.packed for layer in weights) / stored),
-        float8=formats.float8,
-        packs_only_on_cpus=formats.only_on_cpus,
-        shardings=(("", _assumed_sharding(mixers)),),
+        shardings=(("", _assumed_sharding(fields.at(0))),),
     )
-    return within_bounds(_measured(cost, tensors) if tensors else cost)
-
-
-def _assumed_sharding(mixers: Sequence[Mixer]) -> Sharding:
-    """By its heads alone. Only an executor knows whether it shards the family."""
-    units = math.gcd(*(mixer.heads for mixer in mixers))
-    if not 2 <= units <= 1024:
-        return Sharding(refusal="it has no KV heads to share out")
-    return Sharding(units=units, replicated_kv=any(mixer.latent for mixer in mixers))
+    return within_bounds(with_weights(cost, weights, formats))
 
 
 def with_windows_as_state(cost: ModelCost) -> ModelCost:
@@ -112,47 +93,85 @@ def with_windows_as_state(cost: ModelCost) -> ModelCost:
     return msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
 
 
-def within_bounds(cost: ModelCost) -> ModelCost:
-    """The same cost. Raises ValueError where no machine could ever hold or compute it."""
-    sizes = (*cost.layer_bytes, cost.embedding_bytes, cost.lm_head_bytes, *cost.state_bytes)
-    flops = (*cost.layer_flops, *cost.attention_flops, cost.lm_head_flops)
-    if sum(sizes) > MAX_TOTAL or sum(flops) > MAX_TOTAL:
-        raise ValueError("the configuration describes a model of more than 2^60 bytes or FLOPs")
-    return cost
+def _layer_types(fields: ConfigFields, layers: int) -> list[str]:
+    """Each layer's name in `layer_types`, also where the configuration has only a pattern."""
+    names, letters = fields.names("layer_types"), fields.raw("hybrid_override_pattern")
+    if isinstance(letters, str):
+        names = tuple(_LETTERS.get(letter, "attention") for letter in letters[:layers])
+    if names:
+        return list(islice(cycle(names), layers))
+    # Qwen's configurations name a window even where it is off, which is also the default.
+    slides = fields.flag("use_sliding_window", fields.raw("max_window_layers") is None)
+    if period := fields.maybe("full_attention_interval"):
+        other = "linear_attention"
+    elif slides and fields.maybe("sliding_window"):
+        other, period = "sliding_attention", fields.maybe("sliding_window_pattern")
+    else:
+        other = "mamba" if fields.raw("num_attention_heads") is None else "attention"
+    return ["attention" if period and (n + 1) % period == 0 else other for n in range(layers)]
 
 
-def _weights(formats: WeightSizes, layer: int, mixer: Mixer, network: FeedForward) -> _Weights:
-    size = expert = plain = packed = active = 0
-    bits = 0.0
-    for name, elements in (*mixer.matrices.items(), *network.matrices.items()):
-        found = formats.of(layer, name)
-        size += found.size(elements)
-        plain += formats.plain.size(elements)
-        packed += formats.packed(found).size(elements)
-        active += elements
-        bits += elements * found.bits
-    for name, elements in network.expert.items():
-        found = formats.of(layer, name)
-        expert += found.size(elements)
-        plain += network.total * formats.plain.size(elements)
-        active += network.active * elements
-        bits += network.active * elements * found.bits
-        packed += network.total * formats.packed(found).size(elements)
-    return _Weights(size + network.total * expert, expert, plain, packed, active, bits)
-
-
-def _measured(cost: ModelCost, tensors: Mapping[str, int]) -> ModelCost:
-    """The same model with the sizes of its real tensors."""
-    sizes = sort_tensors(tensors, cost.layers)
-    experts = tuple(
-        Experts(one.total, one.active, size // one.total) if one and size else one
-        for one, size in zip(cost.experts, sizes.experts, strict=True)
+def _mixer(fields: ConfigFields, kind: str) -> _Mixer:
+    hidden = fields.count("hidden_size")
+    if kind in ("mlp", "moe"):
+        return _Mixer()
+    if kind in ("linear_attention", "mamba", "conv", "recurrent"):
+        return _Mixer(RECURRENT_MATRICES * hidden**2, state=RECURRENT_STATE_BYTES * hidden)
+    heads = fields.count("num_attention_heads")
+    if latent := fields.maybe("kv_lora_rank"):
+        head_dim, kv = fields.count("v_head_dim"), latent + fields.count("qk_rope_head_dim")
+    else:
+        head_dim = fields.count("head_dim", max(1, hidden // heads))
+        kv = 2 * fields.count("num_key_value_heads", heads) * head_dim
+    has_window = kind in ("sliding_attention", "chunked_attention")
+    return _Mixer(
+        parameters=hidden * (2 * heads * head_dim + kv),
+        kv=kv,
+        flops=4 * heads * head_dim,
+        window=fields.count("sliding_window") if has_window else 0,
     )
-    return msgspec.structs.replace(
-        cost,
-        layer_bytes=sizes.layers,
-        embedding_bytes=sizes.embedding,
-        lm_head_bytes=sizes.lm_head,
-        tied=sizes.tied,
-        experts=experts,
+
+
+def _mlp(fields: ConfigFields, kind: str) -> tuple[int, int]:
+    """The parameters that every token uses, and those of all routed experts."""
+    hidden, total = fields.count("hidden_size"), fields.maybe("num_experts") or 0
+    is_gated = not str(fields.raw("hidden_act")).startswith(("relu", "gelu_new"))
+    per_width = (3 if is_gated else 2) * hidden
+    width = fields.maybe("intermediate_size") or 4 * hidden
+    # One expert is no choice: some configurations write dense models like that.
+    is_dense = total <= 1 or fields.layer < (fields.maybe("first_k_dense_replace") or 0)
+    if kind == "mlp" or is_dense or (fields.layer + 1) % fields.count("decoder_sparse_step", 1):
+        return per_width * width, 0
+    width = fields.maybe("moe_intermediate_size") or width
+    shared = fields.maybe("shared_expert_intermediate_size")
+    shared = shared or width * (fields.maybe("n_shared_experts") or 0)
+    return per_width * shared, per_width * width * total
+
+
+def _experts(fields: ConfigFields) -> Experts:
+    """Without their bytes yet."""
+    total, active = fields.count("num_experts"), fields.count("num_experts_per_tok")
+    if active > total:
+        raise ValueError("config.json says more num_experts_per_tok than num_experts")
+    return Experts(total, active, 0)
+
+
+def _weights(formats: WeightSizes, dense: int, routed: int) -> LayerWeights:
+    plain = dense if formats.only_experts else 0
+    quantized = dense + routed - plain
+    return LayerWeights(
+        size=formats.plain.size(plain) + formats.default.size(quantized),
+        parameters=dense + routed,
+        quantized=quantized if formats.default != formats.plain else 0,
+        expert_size=formats.default.size(routed),
+        expert_parameters=routed,
     )
+
+
+def _assumed_sharding(fields: ConfigFields) -> Sharding:
+    """By its heads alone. Only an executor knows whether it shards the family."""
+    heads, is_latent = fields.maybe("num_attention_heads") or 0, bool(fields.maybe("kv_lora_rank"))
+    units = heads if is_latent else fields.maybe("num_key_value_heads") or heads
+    if not 2 <= units <= 1024:
+        return Sharding(refusal="it has no KV heads to share out")
+    return Sharding(units=units, replicated_kv=is_latent)

@@ -3,8 +3,6 @@
 from collections.abc import Mapping
 from typing import Any
 
-from pxd.planning.cost.families import FAMILIES
-
 MAX_LAYERS = 2000
 MAX_SIZE = 1 << 24
 MAX_VOCABULARY = 1 << 26
@@ -27,7 +25,8 @@ _ALIASES: dict[str, tuple[str, ...]] = {
     "sliding_window": ("attention_window_size", "attention_chunk_size"),
     "sliding_window_pattern": ("_sliding_window_pattern",),
     "layer_types": ("layers_block_type", "block_types", "_block_types"),
-    "attn_layer_indices": ("full_attn_idxs",),
+    "full_attention_interval": ("attn_layer_period",),
+    "hidden_act": ("mlp_hidden_act", "activation_function"),
     "num_experts": ("n_routed_experts", "num_local_experts", "moe_num_experts"),
     "num_experts_per_tok": (
         "num_experts_per_token", "experts_per_token", "moe_k", "moe_topk", "top_k_experts",
@@ -38,14 +37,19 @@ _ALIASES: dict[str, tuple[str, ...]] = {
         "moe_shared_expert_intermediate_size", "shared_intermediate_size",
     ),
     "first_k_dense_replace": ("num_dense_layers", "moe_layer_start_index"),
-    "decoder_sparse_step": ("interleave_moe_layer_step", "moe_layer_interval"),
-    "mamba_num_heads": ("mamba_n_heads",),
-    "mamba_head_dim": ("mamba_d_head",),
-    "mamba_state_size": ("mamba_d_state", "ssm_state_size", "state_size"),
-    "mamba_conv_kernel": ("mamba_d_conv", "conv_kernel"),
-    "mamba_expand": ("expand",),
-    "mamba_dt_rank": ("time_step_rank",),
-    "mamba_n_groups": ("n_groups",),
+    "decoder_sparse_step": (
+        "interleave_moe_layer_step", "moe_layer_interval", "expert_layer_period",
+    ),
+}  # fmt: skip
+# What the configurations of some families leave out, by `model_type` without `_text`.
+_IMPLIED: dict[str, dict[str, int]] = {
+    "gemma2": {"sliding_window_pattern": 2},
+    "gemma3": {
+        "num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 256, "vocab_size": 262208,
+        "sliding_window_pattern": 6, "max_position_embeddings": 131072,
+    },
+    "llama4": {"sliding_window_pattern": 4, "n_shared_experts": 1},
+    "qwen3_next": {"full_attention_interval": 4},
 }  # fmt: skip
 _LIMITS = {
     "num_hidden_layers": MAX_LAYERS,
@@ -70,8 +74,7 @@ class ConfigFields:
         text: Mapping[str, Any] = next((one for one in nested if isinstance(one, Mapping)), {})
         names = [_name(source.get("model_type")) for source in (text, config)]
         families = [name.removesuffix("_text") for name in names]
-        self.family = families[0] or families[1]
-        implied = next((FAMILIES[family] for family in families if family in FAMILIES), {})
+        implied = next((_IMPLIED[family] for family in families if family in _IMPLIED), {})
         self._sources: tuple[Mapping[str, Any], ...] = (text, config, implied)
 
     def at(self, layer: int) -> "ConfigFields":
@@ -111,13 +114,6 @@ class ConfigFields:
         if not all(isinstance(item, str) for item in value):
             raise _wrong(name, value, "which is no list of names, one per layer")
         return tuple(value)
-
-    def indices(self, name: str) -> frozenset[int] | None:
-        """A list of layers; None where there is none."""
-        value = self._typed(name, list | tuple, "which is no list of layers")
-        return (
-            None if value is None else frozenset(_count(name, item, MAX_LAYERS) for item in value)
-        )
 
     def mapping(self, name: str) -> Mapping[str, Any]:
         return self._typed(name, Mapping, "which is no object") or {}

@@ -1,36 +1,14 @@
 """Counts bytes per weight, scales included, in each quantisation."""
 
 import math
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from pxd.planning.cost.fields import ConfigFields
 
-MAX_RULES = 20_000
-MAX_RULES_FOR_ALL = 1024
 _MAX_GROUP = 1 << 20
 _MAX_PACKED = 128
 _FLOAT8 = frozenset({"fp8", "fbgemm_fp8", "finegrained_fp8"})
-_LEFT_OUT = (
-    "modules_to_not_convert", "llm_int8_skip_modules", "ignore", "ignored_layers",
-    "exclude_modules", "exclude",
-)  # fmt: skip
-# Modules of layers that makers name differently.
-_SAME = {
-    "block_sparse_moe": "mlp",
-    "feed_forward": "mlp",
-    "ffn": "mlp",
-    "router": "gate",
-    "switch_mlp": "experts",
-    "shared_expert": "shared_experts",
-    "attn": "self_attn",
-    "attention": "self_attn",
-    "mixer": "mamba",
-}
-_OUTER = frozenset({"re", "model", "language_model", "transformer", "backbone", "decoder"})
-_LAYER_LISTS = frozenset({"layers", "h", "blocks"})
-_OTHER_TOWERS = frozenset({"visual", "vision_tower", "vision_model", "audio_tower", "mtp"})
 
 
 def quant_speedup(element_bytes: float) -> float:
@@ -50,14 +28,11 @@ class WeightSize(NamedTuple):
         return math.ceil(elements * (self.bits / 8 + self.overhead))
 
 
-_Rule = tuple[str, WeightSize]
-"""Matrices whose path, between dots, contains this text have this format."""
-
-
 class WeightSizes:
-    """The formats of a model's matrices. `plain` is that of everything not quantised. `float8`
-    tells whether the others are floating-point numbers of 8 bits, and `packs` whether PyTorch can
-    multiply by them without dequantising them, perhaps `only_on_cpus`."""
+    """The formats of a model's weights: `default` of its layers, or of `only_experts`; `ends` of
+    the embedding and `lm_head`; `plain` of everything not quantised. `float8` tells whether the
+    others are floating-point numbers of 8 bits, and `packs` whether PyTorch can multiply by them
+    without dequantising them, perhaps `only_on_cpus`."""
 
     def __init__(self, fields: ConfigFields) -> None:
         """Raises ValueError for a quantisation that cannot be right.
@@ -67,8 +42,8 @@ class WeightSizes:
         self.plain = WeightSize(8 * fields.element_bytes)
         self.default = self.ends = self.plain
         self.float8 = self.packs = self._float4 = self._mxfp4 = False
-        self._rules: dict[int | None, list[_Rule]] = {None: []}
-        self._found: dict[str, WeightSize | None] = {}
+        self.only_experts = False
+        self._overrides: Mapping[str, Any] = {}
         mlx = fields.mapping("quantization")
         other = fields.mapping("quantization_config") or fields.mapping("compression_config")
         self._group_bytes = 8  # at most: the scales of GPTQ become float32 on a CPU
@@ -81,8 +56,10 @@ class WeightSizes:
         other_floats = self._float4 and not self._mxfp4
         self.only_on_cpus = self.packs and (other_floats or fields.element_bytes == 4)
 
-    def packed(self, stored: WeightSize) -> WeightSize:
+    @property
+    def packed(self) -> WeightSize:
         """What PyTorch keeps: 4 or 8 bits for each weight, and two floats for each group."""
+        stored = self.default
         if not self.packs or stored.bits > 8:
             return self.plain
         if self._mxfp4 and stored.bits == 4:  # A scale of one byte becomes two.
@@ -93,38 +70,26 @@ class WeightSizes:
         groups = max(stored.scales, 1 / _MAX_PACKED)
         return WeightSize(4 if stored.bits <= 4 else 8, self._group_bytes * groups)
 
-    def of(self, layer: int | None, name: str) -> WeightSize:
-        """The format of a matrix such as `self_attn.q_proj`; layer None is outside the layers."""
-        found = None if layer is None else _first(self._rules.get(layer, ()), name)
-        if found is None:
-            if name not in self._found:
-                self._found[name] = _first(self._rules[None], name)
-            found = self._found[name]
-        return found or (self.ends if layer is None else self.default)
+    def bits_of(self, module: str) -> float:
+        """The bits of a quantised module's weights. MLX may give each module its own."""
+        override = self._overrides.get(module)
+        has_bits = isinstance(override, Mapping) and "bits" in override
+        return _bits(self._overrides[module], "bits") if has_bits else self.default.bits
 
     def _read_mlx(self, config: Mapping[str, Any]) -> None:
         self.default = self.ends = _mlx(config)
         self.packs = config.get("mode", "affine") == "affine"
         self._float4 = not self.packs and self.default.bits == 4
         self._mxfp4 = config.get("mode") == "mxfp4"
-        overrides = {
-            name: _mlx(value) if isinstance(value, Mapping) else self.plain
-            for name, value in config.items()
-            if isinstance(value, Mapping) or value is False
-        }
-        self._add(overrides.items())
+        self._overrides = config
 
     def _read(self, config: Mapping[str, Any]) -> None:
         method = config.get("quant_method")
-        for key in _LEFT_OUT:
-            names = config.get(key)
-            if isinstance(names, list | tuple):
-                self._add((name, self.plain) for name in names)
         self.packs = method in ("gptq", "awq")
         self.float8 = method in _FLOAT8 or config.get("quant_algo") == "FP8"
         if method == "mxfp4":
-            self._add([("experts", WeightSize(4, 1 / 32))])
-            self._mxfp4 = True
+            self.default = WeightSize(4, 1 / 32)
+            self._mxfp4 = self.only_experts = True
         elif method in ("compressed-tensors", "modelopt") and config.get("config_groups"):
             self._read_groups(config)
         else:
@@ -145,43 +110,10 @@ class WeightSizes:
             found = _grouped(_bits(weights, "num_bits"), weights, 2.0)
             sizes.add(found.scales)
             self.float8 |= (weights.get("type"), found.bits) == ("float", 8)
-            targets = group.get("targets")
-            targets = targets if isinstance(targets, list) else []
-            if "Linear" in targets or not targets:
-                self.default = found
-            else:
-                self._add((target, found) for target in targets)
+            self.default = min(self.default, found)
         self.packs = types == {"int"}
         self._float4 = types == {"float"} and not self.float8
         self._mxfp4 = self._float4 and sizes == {1 / 32}
-
-    def _add(self, rules: Iterable[tuple[Any, WeightSize]]) -> None:
-        """Take patterns such as `model.layers.*.self_attn` or `re:.*mlp.gate$`.
-
-        They are never run as regular expressions: only the names of modules in them count.
-        """
-        for pattern, found in rules:
-            if not isinstance(pattern, str) or len(pattern) > 500:
-                raise ValueError("config.json has a quantisation rule that is no module's name")
-            modules = [_SAME.get(part, part) for part in re.findall(r"\w+", pattern)]
-            layer = None
-            while modules and modules[0] in _OUTER:
-                del modules[0]
-            if modules and modules[0] in _LAYER_LISTS:
-                del modules[0]
-                if modules and modules[0].isdecimal():
-                    layer = int(modules.pop(0)[:6])
-            if _OTHER_TOWERS.isdisjoint(modules) and (modules or layer is not None):
-                end = "" if pattern.endswith("*") else "."
-                path = "".join(f".{module}" for module in modules) + end
-                self._rules.setdefault(layer, []).append((path, found))
-        total = sum(map(len, self._rules.values()))
-        if total > MAX_RULES or len(self._rules[None]) > MAX_RULES_FOR_ALL:
-            raise ValueError("config.json has too many quantisation rules")
-
-
-def _first(rules: Iterable[_Rule], name: str) -> WeightSize | None:
-    return next((found for part, found in rules if part in f".{name}."), None)
 
 
 def _mlx(config: Mapping[str, Any]) -> WeightSize:

@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import msgspec
 
 from pxd.planning.cluster_file import in_words
-from pxd.planning.cost.config import within_bounds
 from pxd.planning.cost.formats import quant_speedup
+from pxd.planning.cost.weights import within_bounds
 from pxd.planning.model import Experts, ModelCost
 
 Size = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]

@@ -1,10 +1,17 @@
-"""Sums a checkpoint's tensors by their names: bytes per layer, embedding, `lm_head` and expert."""
+"""Sums a checkpoint's tensors by their names: the bytes and parameters of each layer and end."""
 
+import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 import msgspec
+
+from pxd.planning.cost.fields import ConfigFields
+from pxd.planning.cost.formats import WeightSizes
+from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
+from pxd.planning.model import ModelCost
 
 _LAYER = re.compile(r"(?P<prefix>(?:[\w-]+\.)*?)(?P<layer>\d{1,5})\.")
 IGNORED = re.compile(r"(^|[._])(vision|visual|audio|multi_modal|mm_projector|connector|image|mtp)")
@@ -18,14 +25,25 @@ EMBEDDING = re.compile(
 )
 LM_HEAD = re.compile(r"(^|\.)(lm_head|output|embed_out|head|ff_out)\.")
 _EXPERTS = re.compile(r"\.(experts|switch_mlp|switch_glu)\.")
+_SCALES = re.compile(
+    r"[._](scales?|scale_inv|scale_2|biases|qzeros|zero_point|g_idx|shape|absmax|quant_map|SCB)$"
+    r"|\.weight_format$|\.quant_state\."
+)
+"""What a quantisation stores beside the weights."""
+
+
+class StoredTensor(NamedTuple):
+    """A tensor as a safetensors header has it, and its `size` in bytes once it is loaded."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    size: int
 
 
 class TensorSizes(msgspec.Struct, frozen=True):
-    """Bytes. `lm_head` counts a tied projection too; `experts` are all routed ones of each
-    layer."""
+    """Bytes. `lm_head` counts a tied projection too."""
 
     layers: tuple[int, ...]
-    experts: tuple[int, ...]
     embedding: int
     lm_head: int
     tied: bool
@@ -37,7 +55,7 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     Where the names do not number `layers` layers, all of them get an equal part.
     """
     prefix, _ = find_layers(tensors, layers)
-    layer_bytes, expert_bytes = [0] * layers, [0] * layers
+    layer_bytes = [0] * layers
     embedding = other = 0
     tied = True
     for name, size in tensors.items():
@@ -45,7 +63,6 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
         if number is not None:
             if number < layers:  # those behind are for drafting, not loaded
                 layer_bytes[number] += size
-                expert_bytes[number] += size * bool(_EXPERTS.search(name))
             continue
         if VISION.search(name) or (IGNORED.search(name) and not EMBEDDING.search(name)):
             continue
@@ -57,7 +74,46 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     if prefix is None:
         layer_bytes, other = [-(-other // layers)] * layers, 0
     lm_head = other + (embedding if tied else 0)
-    return TensorSizes(tuple(layer_bytes), tuple(expert_bytes), embedding, lm_head, tied)
+    return TensorSizes(tuple(layer_bytes), embedding, lm_head, tied)
+
+
+def with_tensors(
+    estimate: ModelCost, config: Mapping[str, Any], tensors: Mapping[str, StoredTensor]
+) -> ModelCost:
+    """Replace the weights and FLOPs that were estimated from `config` by those of all the model's
+    tensors. Raises ValueError."""
+    formats = WeightSizes(ConfigFields(config))
+    prefix, _ = find_layers(tensors, estimate.layers)
+    layers = [LayerWeights() for _ in range(estimate.layers)]
+    for name, tensor in tensors.items():
+        number = layer_number(name, prefix)
+        if number is None or number >= estimate.layers:
+            continue
+        layer, parameters = layers[number], count_parameters(name, tensor, formats)
+        layer.size += tensor.size
+        layer.parameters += parameters
+        layer.quantized += parameters * (tensor.size < 2 * parameters)
+        if _EXPERTS.search(name):
+            layer.expert_size += tensor.size
+            layer.expert_parameters += parameters
+    sizes = sort_tensors({name: tensor.size for name, tensor in tensors.items()}, estimate.layers)
+    cost = msgspec.structs.replace(
+        estimate if prefix is None else with_weights(estimate, layers, formats),
+        layer_bytes=sizes.layers,
+        embedding_bytes=sizes.embedding,
+        lm_head_bytes=sizes.lm_head,
+        tied=sizes.tied,
+    )
+    return within_bounds(cost)
+
+
+def count_parameters(name: str, tensor: StoredTensor, formats: WeightSizes) -> int:
+    """How many weights a tensor holds. Integers may each pack several. Raises ValueError."""
+    if _SCALES.search(name):
+        return 0
+    if tensor.dtype[:1] in ("U", "I"):
+        return int(8 * tensor.size / formats.bits_of(name.rpartition(".")[0]))
+    return math.prod(tensor.shape)
 
 
 def find_layers(tensors: Iterable[str], layers: int | None) -> tuple[str | None, int | None]:

@@ -70,7 +70,7 @@ def _with_fit(model: HubModel, members: Members) -> FoundModel:
 def _fit(model: HubModel, members: Members) -> tuple[int, int]:
     """The bytes of memory that are missing, and the context that fits. Without a usable
     configuration, only the weights count and the context is 0."""
-    config = {} if encoder_task(model.config) else model.config  # The formulas are for decoders.
+    config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
     with suppress(ValueError):
         cost = scaled_cost(with_windows_as_state(cost_from_config(config)), model.size)
         plan = plan_cluster(inputs_of(model.name, cost, members))

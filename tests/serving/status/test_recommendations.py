@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import Device, NodeRecord
-from pxd.models.catalogue import Repository, catalogue
+from pxd.models.catalogue import catalogue
 from pxd.serving.status import recommendations
 from pxd.serving.status.recommendations import READABLE
 from pxd.startup import GPU_MARGIN
@@ -66,7 +66,7 @@ def test_without_machines_nothing_is_recommended() -> None:
 
 def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     [known] = [each for each in catalogue() if each.name == "qwen3:8b"]
-    only = Repository("mlx/only", {"quantization": {"bits": 4}}, ("mlx",))
+    only = msgspec.structs.replace(known.repositories[0], id="mlx/only", executors=("mlx",))
     entry = msgspec.structs.replace(known, repositories=[only])
     monkeypatch.setattr("pxd.serving.status.recommendations.catalogue", lambda: [entry])
     card = machine("card", 64, 900.0, "torch")
