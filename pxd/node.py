@@ -60,7 +60,6 @@ from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.self_test import SelfTest
-from pxd.serving.speed_test import SpeedTest
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.hints import hints, turned_away
@@ -175,7 +174,6 @@ class Node:
             nursery,
         )
         self._selftest = SelfTest(cluster, self.data_plane, self.models)
-        self._speed_test = SpeedTest(cluster, self.data_plane)
         self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self._contexts = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
@@ -268,7 +266,6 @@ class Node:
         nursery.start_soon(self.former_members.run)
         nursery.start_soon(self._leader.run)
         nursery.start_soon(self._selftest.run)
-        nursery.start_soon(self._speed_test.run)
         nursery.start_soon(self._drafts.run)
         nursery.start_soon(self._contexts.run)
         nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))

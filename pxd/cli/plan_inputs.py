@@ -57,7 +57,6 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
             why_no_images=explain(why, live.model, {}) if spec.has_vision_encoder else "",
             vision=live.options.vision,
             prefer=live.options.prefer,
-            timings=live.timings,
         )
     # A node's measured speed depends on the model that it ran.
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)

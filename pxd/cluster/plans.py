@@ -8,7 +8,7 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support
 from pxd.cluster.model_spec import ModelSpec
-from pxd.planning.grouping.timings import Timings
+from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, NoGroup, Ratio
 from pxd.planning.groups import group_id
 from pxd.planning.model import Chain, EncoderTask, ModelCost, node_and_device, offer_id
 from pxd.planning.result import Basis
@@ -23,7 +23,6 @@ from pxd.wire import (
     ModelOptions,
     ModelVariant,
     Name,
-    Reason,
     Shard,
 )
 
@@ -153,13 +152,12 @@ class PipelinePlan(msgspec.Struct, frozen=True):
 
 
 class GroupingPlan(msgspec.Struct, frozen=True):
-    """What was found out about groups. The other fields are those of `GroupingChoice`."""
+    """What was decided about TP groups: see `GroupingGoal` and `GroupingChoice`."""
 
-    timings: Timings = ()
-    gain: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
-    is_measured: bool = False
-    why_no_group: Reason = ""
-    prompt_slowdown: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
+    failures: Annotated[tuple[GroupFailure, ...], msgspec.Meta(max_length=MAX_FAILURES)] = ()
+    gain: Ratio = 0.0
+    why_no_group: NoGroup | None = None
+    prompt_slowdown: Ratio = 0.0
     """See `long_prompt_slowdown`."""
 
 

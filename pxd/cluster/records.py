@@ -181,9 +181,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0: seconds per token of the whole pipeline for a single request, at a context of about
     `token_context` tokens."""
     token_context: Count = 0
-    tested_token_s: Measure = 0.0
-    """Stage 0, if the model prefers latency: the same in its speed test, which is alike for all
-    pipelines."""
     concurrent_token_s: Measure = 0.0
     """Stage 0: seconds per token for each of `concurrent_requests` that decode at once."""
     concurrent_requests: Count = 0

@@ -9,13 +9,12 @@ from pxd.cluster.held_models import lacks_vision_encoder
 from pxd.cluster.plan_memory import Claims
 from pxd.cluster.plans import ModelPlan
 from pxd.control.describe import Description
-from pxd.control.group_trials import GroupTrials
+from pxd.control.groups import grouping_goal
 from pxd.control.inputs import able_members, inputs_of, with_fixed_layers
 from pxd.control.moves import basis_for
 from pxd.control.several_models import PlanRequest, kept_pipelines, plan_beside
 from pxd.control.snapshot import Memory, Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.grouping.goal import GroupingGoal
 from pxd.planning.result import Basis, PlanInputs
 
 
@@ -55,7 +54,7 @@ def _variants(
     before = same and current
     first = same or plans[0]
     basis = basis_for(first, _inputs(first, snapshot), before, snapshot, memory, timers)
-    goal = _grouping(first, basis, before, snapshot, memory, timers)
+    goal = grouping_goal(first, basis, before, snapshot, timers)
     return [
         PlanRequest(plan, basis, before, goal)
         if plan is first
@@ -90,24 +89,6 @@ def _inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
     if plan.name in snapshot.choice.names and not plan.encoder:
         return with_fixed_layers(inputs, snapshot.members)
     return inputs
-
-
-def _grouping(
-    plan: ModelPlan,
-    basis: Basis,
-    before: ModelPlan | None,
-    snapshot: Snapshot,
-    memory: Memory,
-    timers: Timers,
-) -> GroupingGoal | None:
-    is_latency = plan.options.prefer == "latency"
-    if not is_latency and all(offer.ranks == 1 for offer in basis.inputs.offers):
-        memory.groups.pop(plan.name, None)
-        return None
-    trials = memory.groups.setdefault(plan.name, GroupTrials())
-    goal = trials.goal(basis.inputs, before, snapshot.members, timers.now)
-    timers.is_past(trials.due)
-    return replace(goal, prefers_latency=is_latency)
 
 
 def _with_vision_that_fits(

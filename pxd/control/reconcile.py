@@ -122,7 +122,6 @@ def _remember(memory: Memory, models: Sequence[ModelPlan], candidates: Collectio
     earlier = {name: chains for name, chains in memory.placements.items() if name not in placed}
     memory.placements = dict([*(earlier | placed).items()][-MAX_PLACEMENTS:])
     memory.full_replans = {n: each for n, each in memory.full_replans.items() if n in candidates}
-    memory.groups = {name: each for name, each in memory.groups.items() if name in candidates}
 
 
 def _acceptable(model: ModelPlan) -> ModelPlan:

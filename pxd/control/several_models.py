@@ -28,7 +28,7 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.context import context_of_chain, longest, with_context
 from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
 from pxd.planning.grouping.choose import choose_groups
-from pxd.planning.grouping.goal import WAITING, GroupingGoal
+from pxd.planning.grouping.goal import GroupingGoal
 from pxd.planning.grouping.prompts import long_prompt_slowdown
 from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
@@ -202,7 +202,7 @@ def kept_pipelines(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
     if not there:
         return None
     inputs = beside(request.basis.inputs, reserved)
-    goal = request.grouping and msgspec.structs.replace(request.grouping, waits=WAITING)
+    goal = request.grouping and msgspec.structs.replace(request.grouping, waits="loading")
     basis, _ = _settled(
         msgspec.structs.replace(request.basis, inputs=inputs, rebalance=False), goal
     )
@@ -223,7 +223,7 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
     )
     made = decide(basis)
     if grouping is not None:
-        slowdown = long_prompt_slowdown(basis.inputs, made, grouping.timings)
+        slowdown = long_prompt_slowdown(basis.inputs, made)
         grouping = msgspec.structs.replace(grouping, prompt_slowdown=slowdown)
     plan = msgspec.structs.replace(request.model, basis=basis, grouping=grouping)
     if made.shortage is not None:
@@ -239,8 +239,8 @@ def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPl
     if goal is None:
         return with_kept_context(basis), None
     choice = choose_groups(basis, goal)
-    gain, why = round(min(choice.gain, 1e6), 2), choice.why_no_group[:MAX_REASON]
-    return choice.basis, GroupingPlan(goal.timings, gain, choice.is_measured, why)
+    gain = round(min(choice.gain, 1e6), 2)
+    return choice.basis, GroupingPlan(goal.failures, gain, choice.why_no_group)
 
 
 def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:

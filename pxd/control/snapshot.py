@@ -12,7 +12,6 @@ from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
-from pxd.control.group_trials import GroupTrials
 from pxd.control.inputs import Key
 from pxd.planning.model import Chain
 from pxd.wire import ModelOptions, Name
@@ -72,7 +71,6 @@ class Memory:
     placements: dict[str, tuple[Chain, ...]] = field(default_factory=dict)
     """Where models on demand were last. Those nodes have the files for the next load."""
     full_replans: dict[str, FullReplan] = field(default_factory=dict)
-    groups: dict[str, GroupTrials] = field(default_factory=dict)
 
 
 class Decision(msgspec.Struct, frozen=True):

@@ -67,8 +67,6 @@ def _words(event: Event, who: str) -> str:
             return f"{model} is unloaded"
         case "moved":
             return f"{model} now runs{on}"
-        case "grouped" if event.gain:
-            return f"{model} is {event.gain:.1f} times as fast with its group{on}"
         case "grouped":
             return f"{model} runs as a group{on}"
         case "ungrouped":

@@ -1,8 +1,10 @@
 """Puts a model's groups into words, for the CLI and the page."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import assert_never
 
 from pxd.cluster.records import StageReport
+from pxd.planning.grouping.goal import NoGroup
 from pxd.views.formats import clean, listed, short_time
 from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES
@@ -53,16 +55,78 @@ def all_reduce_words(seconds: float) -> str:
     return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else short_time(seconds)
 
 
-def gain_notes(gain: float | None, slowdown: float | None, *, is_measured: bool) -> list[str]:
+def gain_notes(gain: float | None, slowdown: float | None) -> list[str]:
     """What a group gains for one answer and loses for long prompts, as far as that is known."""
-    notes, how = [], "measured on short answers" if is_measured else "estimated"
+    notes = []
     if gain:
-        notes.append(f"one answer is {gain:.1f} times as fast as without a group ({how})")
+        notes.append(f"one answer is {gain:.1f} times as fast as without a group (estimated)")
     if slowdown:
         notes.append(
             f"long prompts take {slowdown:.1f} times as long as without a group (estimated)"
         )
     return notes
+
+
+def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
+    """A clause in which "it" is the model or its group. `names` are those of nodes, by id."""
+    if why is None:
+        return ""
+    nodes = " and ".join(sorted(names.get(node, node) for node in why.nodes))
+    option = f"`--tp {why.ranks}`"
+    match why.code:
+        case "loading":
+            return "it waits until all machines have loaded their layers"
+        case "busy":
+            return "it is formed when requests pause for half a minute"
+        case "untimed":
+            return "its links are being timed"
+        case "encoder":
+            return "encoders are not sharded"
+        case "fixed-layers":
+            return "with `--layers`, only `--tp` forms groups"
+        case "unsharded":
+            return why.detail or "it has one KV head"
+        case "one-device":
+            return "that takes a second machine or GPU"
+        case "on-host":
+            return "a part of it is on the CPU beside a GPU"
+        case "unlike":
+            return "no two devices with room for it have the same kind, executor and software"
+        case "indirect":
+            return f"{nodes} do not reach each other directly"
+        case "wireless":
+            return f"{nodes} are linked over Wi-Fi; that takes a cable"
+        case "slow":
+            return f"{nodes} is slower than usual now"
+        case "context":
+            return "it fits only with a shorter context, which `--context` can ask for"
+        case "memory":
+            return "the machines' memory cannot hold their shares"
+        case "max-layers":
+            return "the machines' memory or `--max-layers` cannot hold their shares"
+        case "gain":
+            return (
+                f"with all-reduces of {why.all_reduce_s * 1e3:.2g} ms it would "
+                f"{'be slower' if why.gain < 1 else 'gain too little'} "
+                f"(estimated: {why.gain:.1f} times as fast)"
+            )
+        case "prompts":
+            return "prompts would take too long over this link; that takes a faster cable"
+        case "failed":
+            return f"the one that was tried failed: {why.detail}"
+        case "tp-heads":
+            return f"its heads cannot be divided for {option}; `--tp {why.count}` would work"
+        case "tp-devices":
+            return f"{option} takes {why.ranks} devices, and finds only {why.count}, on {nodes}"
+        case "tp-unlike":
+            alike = "of the same kind, executor, software and `--layers`"
+            return f"{option} takes {why.ranks} devices {alike}"
+        case "tp-memory":
+            return "it does not fit into groups"
+        case "tp-layers":
+            return "it does not fit into groups with these `--layers`"
+        case _:
+            assert_never(why.code)
 
 
 def why_no_group_words(why: str, *, has_group: bool) -> str:
@@ -83,9 +147,7 @@ def group_notes(model: ModelView, place: Place) -> list[str]:
         if stage.ranks
     ]
     if notes:
-        notes += gain_notes(
-            model.group_gain, model.group_prompt_slowdown, is_measured=model.group_gain_measured
-        )
+        notes += gain_notes(model.group_gain, model.group_prompt_slowdown)
     if model.why_no_group and model.pipelines:
         notes.append(why_no_group_words(model.why_no_group, has_group=bool(notes)))
     return notes

@@ -11,7 +11,7 @@ from pxd.planning.result import PipelineEstimate, Spare
 from pxd.units import layer_range
 from pxd.views.faster_cable import CableGain
 from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rate, short_time
-from pxd.views.groups import gain_notes, group_words, why_no_group_words
+from pxd.views.groups import explain_no_group, gain_notes, group_words, why_no_group_words
 from pxd.views.one_more_machine import WhatIfCandidate, tokens_per_s
 from pxd.views.plan_report import (
     PlanReport,
@@ -105,9 +105,9 @@ class PlanView:
         notes = []
         if choice:
             slowdown, has_group = self._report.prompt_slowdown, bool(choice.basis.inputs.groups)
-            notes = gain_notes(choice.gain, slowdown, is_measured=choice.is_measured)
-            if choice.why_no_group:
-                notes.append(why_no_group_words(choice.why_no_group, has_group=has_group))
+            notes = gain_notes(choice.gain, slowdown)
+            if why := explain_no_group(choice.why_no_group, self._query.names):
+                notes.append(why_no_group_words(why, has_group=has_group))
         is_apart = len({offer.node for offer in self._inputs.offers}) > 1
         if is_apart and cables is not None and not any(each.cable for each in cables):
             notes.append("a faster cable would gain little or nothing for one answer (estimated)")

@@ -13,7 +13,6 @@ from pxd.planning.grouping.choose import choose_groups
 from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal
 from pxd.planning.grouping.prompts import long_prompt_slowdown
 from pxd.planning.grouping.requested import asks_for_groups
-from pxd.planning.grouping.timings import Timings
 from pxd.planning.groups import Group, ranks_of
 from pxd.planning.machines import MachineSpec
 from pxd.planning.model import Allocation, Chain, ModelCost, NodeOffer, node_and_device
@@ -24,6 +23,7 @@ from pxd.planning.shortage import advise_no_vision
 from pxd.views.causes import NO_ENCODER
 from pxd.views.faster_cable import CableGain, cable_gains
 from pxd.views.formats import GIB
+from pxd.views.groups import explain_no_group
 from pxd.views.one_more_machine import (
     MAX_NODES,
     WhatIfResult,
@@ -56,7 +56,6 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """The cost with the vision encoder, or without if `inputs` have it; why a model that has one
     is planned without; and the model's setting."""
     prefer: str = "throughput"
-    timings: Timings = ()
 
     def place(self, offer: str) -> dict[str, str]:
         """The offer's `node` and, if that has several, its `device`. For a group, of rank 0."""
@@ -87,7 +86,7 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
         chosen = _in_order(query.inputs, query.order)
         return PlanReport(query, chosen, more, "water_fill_only")
     is_latency, has_ratios = query.prefer == "latency", query.inputs.settings.has_ratios
-    goal = GroupingGoal(prefers_latency=is_latency, timings=query.timings, names=query.names)
+    goal = GroupingGoal(prefers_latency=is_latency)
     has_groups = is_latency or (asks_for_groups(query.inputs) and not has_ratios)
 
     def planner(inputs: PlanInputs) -> ClusterPlan:
@@ -109,7 +108,7 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
     if is_free and not found.shortage and len(query.inputs.offers) <= MAX_NODES:
         # With groups, the plan itself shows what the present links gain.
         cables = [each for each in cable_gains(query.inputs, goal) if each.cable or not has_groups]
-    slowdown = long_prompt_slowdown(grouping.basis.inputs, found, goal.timings) if grouping else 0.0
+    slowdown = long_prompt_slowdown(grouping.basis.inputs, found) if grouping else 0.0
     return PlanReport(query, found, more, strategy, grouping, cables, slowdown)
 
 
@@ -152,7 +151,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
     inputs, plan, place = report.query.inputs, report.plan, report.query.place
     by_ratios, vision = inputs.settings.has_ratios, inputs.model.vision
-    grouping = report.grouping
+    grouping, names = report.grouping, report.query.names
     used = {
         rank.node: rank.weight_bytes + rank.kv_bytes
         for pipeline in plan.pipelines
@@ -204,9 +203,8 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "nodes": [_node(offer, report.query, used.get(offer.id, 0)) for offer in inputs.offers],
         "one_more": report.one_more,
         "group_gain": (grouping and grouping.gain) or None,
-        "group_gain_measured": bool(grouping and grouping.is_measured),
         "group_prompt_slowdown": report.prompt_slowdown or None,
-        "why_no_group": grouping.why_no_group if grouping else "",
+        "why_no_group": explain_no_group(grouping.why_no_group if grouping else None, names),
         "cables": report.cables or [],
         "missing_gib": plan.shortage and plan.shortage.missing_bytes / GIB,
         "reason": plan.shortage and plan.shortage.reason,

@@ -217,13 +217,13 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     lacks: list[str] = []
     """Sentences on which nodes cannot run it and why, and on what it is served without."""
     group_gain: float | None = None
-    """How many times faster one answer is than on the fastest pipeline without a group."""
-    group_gain_measured: bool = False
-    """Whether speed tests have found that. Otherwise it is an estimate."""
+    """How many times faster one answer is estimated to be than without a group."""
     group_prompt_slowdown: float | None = None
     """How many times longer a long prompt takes with its group, by estimate, if noticeably so."""
     why_no_group: str = ""
     """Empty if nobody wants a group. If it has one, why some devices with `--tp` are in none."""
+    group_pending: bool = False
+    """Whether `why_no_group` will pass in a moment."""
     on_demand: bool = False
     """Whether requests have had it loaded, so that it is unloaded when idle. Else it is pinned."""
     keep_alive: float | None = None
@@ -355,7 +355,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
     `nodes` has the names that the machines had then, by peer id: the one that it is about, or those
     that run `model`. `since` is the beginning of the absence that ends with this event, if it is
-    known. `count` is a number of answers, and `gain` as `ModelView.group_gain`, if measured.
+    known. `count` is a number of answers.
     """
 
     at: Timestamp
@@ -364,7 +364,6 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
     model: str = ""
     since: Timestamp | None = None
     count: int = 0
-    gain: float | None = None
     reason: str = ""
 
 

@@ -19,6 +19,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from pxd.cluster.plans import DRAFT_PREFIX, SPARE_PREFIX
+from pxd.control.moves import IDLE_S
 from scripts.benchmarks import report
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.delay import Switch, switch
@@ -28,8 +29,8 @@ from scripts.benchmarks.nodes import Cluster, started_nodes
 
 OPTIONS = ("--executor", "torch", "--devices", "cpu")
 POLL_S = 2.0
-"""Rarely, as pxd tests its speed on the same cores meanwhile."""
-CALM_S, LIMIT_S = 16.0, 600.0
+"""Rarely, as the nodes compute on the same cores."""
+CALM_S, LIMIT_S = IDLE_S + 10, 600.0
 """A plan that has stayed so long counts as chosen; and how long to wait for that."""
 
 Stages = list[dict[str, Any]]
@@ -162,16 +163,9 @@ class _Run:
     def _chosen(self, served: Cluster, delay: float) -> tuple[bool, float]:
         """Whether the plan that stays at this delay has a group, and its tokens/s."""
         self._links.delay_s = delay / 1e3
-        served.nodes[0].command("plan")  # which has the link timed now, not within minutes
-        before, deadline = None, time.monotonic() + LIMIT_S
-        while time.monotonic() < deadline:
-            # A group is also judged by the requests that it serves.
-            rate = self._rate(served, self._texts[0], delay)
-            now = _wait(served, _are_tested, CALM_S)
-            if before is not None and _layout(now) == _layout(before):
-                return _are_grouped(now), rate
-            before = now
-        raise BenchError(f"with {delay:g} ms, the plan keeps changing")
+        served.nodes[0].command("plan")  # which has the link timed again
+        is_grouped = _are_grouped(_wait(served, _are_ready, CALM_S))
+        return is_grouped, self._rate(served, self._texts[0], delay)
 
     def _rate(self, served: Cluster, text: str, delay_ms: float = 0) -> float:
         self._links.delay_s = delay_ms / 1e3
@@ -222,10 +216,6 @@ def _are_grouped(stages: Stages) -> bool:
 def _check_grouped(served: Cluster) -> None:
     if not _are_grouped(_stages(served)):
         raise BenchError("the group ended while it was measured")
-
-
-def _are_tested(stages: Stages) -> bool:
-    return _are_ready(stages) and any(stage["tested_token_s"] for stage in stages)
 
 
 def _wait(served: Cluster, holds: Callable[[Stages], bool], calm_s: float = 0.0) -> Stages:

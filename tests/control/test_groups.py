@@ -1,4 +1,4 @@
-"""The leader forms groups where they pay or are asked for, and goes back where they do not."""
+"""The leader forms groups where they pay or are asked for, and gives up those that fail."""
 
 import itertools
 import re
@@ -12,20 +12,19 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import Device, PeerLink
-from pxd.control.group_trials import RETRY_S
+from pxd.control.groups import RETRY_S
+from pxd.control.moves import IDLE_S
 from pxd.planning.links import GroupPath
 from pxd.planning.model import Sharding
-from pxd.serving.leader import Leader as Planner
 from pxd.serving.status.view import model_views
-from pxd.views.groups import group_notes
+from pxd.views.groups import explain_no_group, group_notes
 from tests.control.leader import GIB, Leader, Models, description
 
-ALONE_S = 0.4
 CABLE = GroupPath(median=8e-5, p90=1e-4, bandwidth=1.0)
 
 
-class Trials(Leader):
-    """Nodes that load whatever is planned, and whose speed tests find `ALONE_S`, or `grouped_s`."""
+class Groups(Leader):
+    """Nodes that load whatever is planned."""
 
     def __init__(self, sharding: Sharding | None = None, **memory_gib: float) -> None:
         model = replace(
@@ -36,7 +35,6 @@ class Trials(Leader):
         )
         self.models = Models(lambda: model)
         super().__init__(self.models, **memory_gib)
-        self.grouped_s = 0.27
         self.fails: Callable[[PipelinePlan], bool] = lambda _: False
         for name in memory_gib:
             self.device(name, Device(tflops=0.1, bandwidth=10.0, executors=("mlx",)))
@@ -58,7 +56,7 @@ class Trials(Leader):
     @property
     def why(self) -> str:
         grouping = self.model().grouping
-        return grouping.why_no_group if grouping else ""
+        return explain_no_group(grouping.why_no_group if grouping else None, {})
 
     @property
     def groups_formed(self) -> int:
@@ -76,7 +74,7 @@ class Trials(Leader):
                 reports = (
                     replace(report, state="failed", reason="no good")
                     if report.pipeline in lines and self.fails(lines[report.pipeline])
-                    else replace(report, tested_token_s=self.grouped_s if report.shard else ALONE_S)
+                    else report
                     for report in member.record.stages
                 )
                 self.record(name, stages=tuple(reports))
@@ -93,7 +91,7 @@ class Trials(Leader):
 async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_preference(
     clock: MockClock,
 ) -> None:
-    leader = Trials(a=8, b=8)
+    leader = Groups(a=8, b=8)
     async with leader.running():
         replicas = leader.model().pipelines
         assert (leader.holders, leader.model().grouping) == (["a", "b"], None)
@@ -102,21 +100,16 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_prefe
         assert leader.holders == ["a*4+b*4"]
         first = next(p.models[0] for p in leader.plans if len(p.models[0].pipelines) == 1)
         assert [line.id for line in first.retiring] == [line.id for line in replicas]
-        grouping = leader.model().grouping
-        assert grouping
-        assert (grouping.gain, grouping.is_measured) == (1.48, True)
         [view] = model_views(leader.plan, leader.cluster.members)
         assert group_notes(view, lambda node, _: node) == [
             "group of a 50% and b 50%; all-reduces take 100 µs over TLS",
-            "one answer is 1.5 times as fast as without a group (measured on short answers)",
+            "one answer is 1.9 times as fast as without a group (estimated)",
         ]
 
         leader.set_state("b", "dead")
         await trio.sleep(1.2)
         assert leader.holders == ["a"]
         leader.set_state("b", "alive")
-        await trio.sleep(5)
-        assert leader.holders == ["a", "b"]
         await leader.follow(30)
         assert (leader.holders, leader.groups_formed) == (["a*4+b*4"], 2)
 
@@ -125,48 +118,38 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_prefe
         assert leader.holders == ["a", "b"]
 
 
-async def test_a_group_that_does_not_gain_stays_away_until_its_link_is_faster(
-    clock: MockClock,
-) -> None:
-    leader = Trials(a=8, b=8)
-    leader.link(replace(CABLE, p90=2e-3))
-    leader.grouped_s = 0.39
+async def test_a_group_follows_its_link_but_only_while_it_is_idle(clock: MockClock) -> None:
+    leader = Groups(a=8, b=8)
     leader.ask(prefer="latency")
     async with leader.running():
-        await leader.follow(20)
-        assert (leader.holders, leader.groups_formed) == (["a", "b"], 1)
-        assert (
-            leader.why
-            == "the one that was tried gained too little (measured: 2.56 tokens/s against 2.5)"
-        )
-    leader.planner = Planner(leader.hub.network("new"), leader.view, leader.models, leader.sync)  # type: ignore[arg-type]
-    async with leader.running():
-        leader.link(replace(CABLE, p90=1.8e-3))
-        await leader.follow(3600)
-        assert leader.groups_formed == 1
-        leader.link(CABLE)
-        leader.grouped_s = 0.3
-        await leader.follow(20)
-        assert leader.holders == ["a*4+b*4"]
-        leader.grouped_s = 0.39
-        await leader.follow(20)
-        assert leader.holders == ["a*4+b*4"]
-        leader.grouped_s = 0.45
-        await leader.follow(20)
-        assert (leader.holders, leader.groups_formed) == (["a", "b"], 2)
-        leader.grouped_s = 0.3  # Its machines were only busy.
-        await leader.follow(RETRY_S + 40)
-        assert (leader.holders, leader.groups_formed) == (["a*4+b*4"], 3)
-
-
-async def test_a_group_follows_its_link_there_and_back(clock: MockClock) -> None:
-    leader = Trials(a=8, b=8)
-    leader.ask(prefer="latency")
-    async with leader.running():
-        for p90, leader.grouped_s, holders in ((5e-3, 0.7, ["a", "b"]), (1e-4, 0.27, ["a*4+b*4"])):
+        for p90, holders in ((5e-3, ["a", "b"]), (1e-4, ["a*4+b*4"])):
+            before = leader.holders
+            leader.keep_busy("sums")
             leader.link(replace(CABLE, p90=p90))
-            await leader.follow(20)
+            await leader.follow(100)
+            assert leader.holders == before != holders
+            leader.keep_busy()
+            await leader.follow(IDLE_S + 20)
             assert leader.holders == holders
+
+
+async def test_tp_neither_groups_nor_changes_the_backend_of_what_works(clock: MockClock) -> None:
+    leader = Groups(a=8, b=8)
+    changes: list[Callable[[], object]] = [
+        lambda: [leader.record(name, tensor_parallel=2) for name in "ab"],
+        lambda: leader.link(replace(CABLE, trusted=True)),
+    ]
+    async with leader.running():
+        for change, collective in zip(changes, ("tls", "ring"), strict=True):
+            before = [line.id for line in leader.model().pipelines]
+            leader.keep_busy("sums")
+            change()
+            await leader.follow(100)
+            assert [line.id for line in leader.model().pipelines] == before
+            leader.keep_busy()
+            await leader.follow(IDLE_S + 20)
+            [[stage]] = (line.stages for line in leader.model().pipelines)
+            assert (stage.holder, stage.collective) == ("a*4+b*4", collective)
 
 
 @pytest.mark.parametrize(
@@ -174,7 +157,7 @@ async def test_a_group_follows_its_link_there_and_back(clock: MockClock) -> None
     [
         (replace(CABLE, wireless=True), None, "a and b are linked over Wi-Fi"),
         (replace(CABLE, direct=False), None, "a and b do not reach each other directly"),
-        (replace(CABLE, p90=0.005), None, "all-reduces of 5 ms it would be slower (estimated: 0.9"),
+        (replace(CABLE, p90=0.005), None, "all-reduces of 5 ms it would be slower (estimated: 0.8"),
         (replace(CABLE, bandwidth=0.001), None, "prompts would take too long"),
         (CABLE, Sharding(refusal="gemma is not sharded"), "gemma is not sharded"),
     ],
@@ -182,7 +165,7 @@ async def test_a_group_follows_its_link_there_and_back(clock: MockClock) -> None
 async def test_a_plan_says_why_it_has_no_group(
     path: GroupPath, sharding: Sharding | None, why: str, clock: MockClock
 ) -> None:
-    leader = Trials(sharding, a=8, b=8)
+    leader = Groups(sharding, a=8, b=8)
     leader.link(path)
     leader.ask(prefer="latency")
     async with leader.running():
@@ -193,7 +176,7 @@ async def test_a_plan_says_why_it_has_no_group(
 async def test_ranks_get_kv_for_the_same_tokens_of_a_model_that_fits_no_single_node(
     clock: MockClock,
 ) -> None:
-    leader = Trials(a=4, b=1.9)
+    leader = Groups(a=4, b=1.9)
     leader.ask(prefer="latency")
     async with leader.running():
         assert leader.holders == ["a*5+b*3"]
@@ -204,7 +187,7 @@ async def test_ranks_get_kv_for_the_same_tokens_of_a_model_that_fits_no_single_n
 async def test_tp_forms_groups_at_once_and_falls_back_to_tls_and_then_to_none(
     clock: MockClock,
 ) -> None:
-    leader = Trials(a=8, b=8, c=8)
+    leader = Groups(a=8, b=8, c=8)
     leader.link(replace(CABLE, p90=0.1, trusted=True))
     for name in "abc":
         leader.record(name, tensor_parallel=2)
@@ -223,10 +206,17 @@ async def test_tp_forms_groups_at_once_and_falls_back_to_tls_and_then_to_none(
         await leader.follow(20)
         assert leader.holders == ["a", "b"]
         assert "no good" in leader.why
+        for pause_s in (RETRY_S, 2 * RETRY_S):
+            formed = leader.groups_formed
+            await leader.follow(pause_s - 60)
+            assert leader.groups_formed == formed
+            await leader.follow(30)
+            await leader.follow(40)
+            assert (leader.holders, leader.groups_formed) == (["a", "b"], formed + 1)
 
 
 async def test_a_rank_that_returns_does_not_prolong_the_recovery(clock: MockClock) -> None:
-    leader = Trials(a=8, b=8)
+    leader = Groups(a=8, b=8)
     for name in "ab":
         leader.record(name, tensor_parallel=2)
     async with leader.running():

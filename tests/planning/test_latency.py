@@ -18,6 +18,7 @@ from pxd.planning.links import GroupPath, Link
 from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
 from pxd.planning.result import Basis, PlanInputs
 from pxd.views.faster_cable import cable_gains
+from pxd.views.groups import explain_no_group
 from tests.specs import spec
 
 GB = 10**9
@@ -109,7 +110,7 @@ def test_tp_goes_with_fixed_layers(ranks: list[NodeOffer], first: str, why: str)
     made = planned(inputs_of(*ranks, offer("c", 17)))
     assert [line.chain for line in made.pipelines] == [((first, 0, 6), ("c", 6, 20))]
     assert made.grouping
-    assert made.grouping.why_no_group.endswith(why)
+    assert explain_no_group(made.grouping.why_no_group, {}).endswith(why)
 
 
 def test_people_are_told_what_long_prompts_lose() -> None:

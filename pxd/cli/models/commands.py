@@ -35,7 +35,6 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cluster.model_choice import AUTO, OFF
-from pxd.planning.grouping.goal import UNDECIDED
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
@@ -62,8 +61,8 @@ STOP_HELP = with_examples(
     ("pxd models stop demo", "by the name that `pxd models list` shows"),
 )
 
-DECIDES_S = 180.0
-"""How long `use` waits for the speed tests of `--prefer latency`."""
+TIMING_S = 10.0
+"""How long `use` waits for links to be timed, so that it can say whether there is a group."""
 
 app = typer.Typer(callback=recommend, invoke_without_command=True, rich_markup_mode=None)
 
@@ -149,7 +148,7 @@ def use(
         progress.wait(client, partial(_until_ended, chosen=result), quiet=as_json)
         status = progress.wait(client, served, quiet=as_json)
     if result.options.prefer == "latency":
-        until = time.monotonic() + DECIDES_S
+        until = time.monotonic() + TIMING_S
         decided = partial(_until_decided, served=served, name=result.model, until=until)
         status = progress.wait(client, decided, quiet=as_json)
     [view] = (each for each in status.models if each.name == result.model)
@@ -258,20 +257,15 @@ def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
 
 
 def _until_decided(status: ClusterStatus, served: progress.Left, name: str, until: float) -> str:
-    """Say what is left until a group is kept or turned down. Speed tests wait while clients are
-    served, so after `until` only loading counts."""
+    """Say what is left until a group is loaded or turned down. After `until`, only loading
+    counts."""
     if left := served(status):
         return left
     [model] = (each for each in status.models if each.name == name)
     states = {stage.state for line in model.pipelines for stage in line}
     if states & {"planned", "loading", "testing"}:
         return progress.loading(status) or f"{clean(name)} is loading"
-    if time.monotonic() > until:
-        return ""
-    when = "in pauses between requests"
-    if model.group_gain and not model.group_gain_measured:
-        return f"measuring its speed with the group, {when}"
-    return f"measuring its speed without a group, {when}" if model.why_no_group in UNDECIDED else ""
+    return model.why_no_group if model.group_pending and time.monotonic() < until else ""
 
 
 def _until_served(

@@ -13,6 +13,7 @@ from itertools import pairwise
 import msgspec
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, budgets_of
 from pxd.planning.groups import work_of
@@ -287,6 +288,16 @@ class Problem:
     def _upto(self, per_layer: Floats) -> Floats:
         """Prefix sums at each cut: (layers,) to (cuts,)."""
         return np.concatenate([[0.0], np.cumsum(per_layer)])[list(self.cuts)]
+
+
+def with_rated_speeds(inputs: PlanInputs) -> PlanInputs:
+    """The inputs without what stages have measured, which changes with the clients' contexts.
+    Speeds that are not known are filled in, so that a subset of the offers has the same."""
+    offers = tuple(
+        replace(offer, tflops=tflops, bandwidth=width * offer.expansion, measured=None)
+        for offer, (tflops, width) in zip(inputs.offers, known_speeds(inputs.offers), strict=True)
+    )
+    return replace(inputs, offers=offers)
 
 
 def known_speeds(offers: Sequence[NodeOffer]) -> list[tuple[float, float]]:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations
 
 from pxd.planning.capacity import StageSizes, budget_of
-from pxd.planning.grouping.goal import UNTIMED
+from pxd.planning.grouping.goal import NoGroup
 from pxd.planning.groups import Group, Rank, ranks_of, sent_bytes
 from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
 from pxd.planning.model import Chain, NodeOffer
@@ -62,10 +62,10 @@ class Candidates:
         find = self._links.assumed_path if self._untimed else self._links.group_path
         return LOCAL_PATH if a.node == b.node else find(a.node, b.node)
 
-    def all(self, barred: frozenset[str] = frozenset()) -> Iterator[Group]:
-        """The groups without an offer in `barred`; some in several ways to share."""
+    def all(self) -> Iterator[Group]:
+        """The groups of offers that are not slow; some in several ways to share."""
         for alike in self.alike():
-            offers = [each for each in alike if each.id not in barred and not each.slow]
+            offers = [each for each in alike if not each.slow]
             paired = [a for a in offers if any(self.joins(a, b) for b in offers if b is not a)]
             for count in range(2, MAX_PLANNED_RANKS + 1):
                 for members in combinations(paired[:FASTEST], count):
@@ -76,19 +76,15 @@ class Candidates:
         """The groups of exactly these offers, the one that holds most first."""
         return filter(None, map(self.linked, self._shared(offers)))
 
-    def why_unlinked(self, name: Callable[[str], str]) -> str:
-        """Why the links allow no group of offers that are `alike`; empty if they allow one. `name`
-        is a node's for people."""
+    def why_unlinked(self) -> NoGroup | None:
+        """Why the links allow no group of offers that are `alike`; None if they allow one."""
         pairs = [(a, b, self.path(a, b)) for each in self.alike() for a, b in combinations(each, 2)]
         if not pairs or any(self.joins(a, b) for a, b, _ in pairs):
-            return ""
+            return None
         a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
-        both = " and ".join(sorted((name(a.node), name(b.node))))
-        if not path.direct:
-            return f"{both} do not reach each other directly"
-        if path.wireless:
-            return f"{both} are linked over Wi-Fi; that takes a cable"
-        return UNTIMED
+        if path.direct and not path.wireless:
+            return NoGroup("untimed")
+        return NoGroup("wireless" if path.direct else "indirect", (a.node, b.node))
 
     def joins(self, a: NodeOffer, b: NodeOffer) -> bool:
         path = self.path(a, b)

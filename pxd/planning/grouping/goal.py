@@ -1,74 +1,121 @@
-"""Defines what the choice of groups depends on, and its result."""
+"""Defines what the choice of TP groups depends on, and its result."""
 
-from collections.abc import Mapping
+from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.planning.grouping.timings import PipelineTiming, layout_of
-from pxd.planning.groups import devices_of
-from pxd.planning.model import Chain
+from pxd.planning.groups import Group
+from pxd.planning.model import MAX_REFUSAL, NodeId
 from pxd.planning.result import Basis
+from pxd.wire import MAX_RANKS, CollectiveKind, Count
 
-TESTING = "its speed without one is measured first, when requests pause for a few seconds"
-WAITING = "it waits until all machines have loaded their layers"
-UNTIMED = "its links are being timed"
-UNDECIDED = (TESTING, WAITING, UNTIMED)
-"""The reasons for having no group that soon end by themselves."""
+MAX_FAILURES = 16
+Detail = Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)]
+Ids = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MAX_RANKS)]
+Ratio = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
+
+NoGroupCode = Literal[
+    # These pass by themselves: stages are `loading`, requests keep the model `busy`, or its links
+    # are `untimed` so far.
+    "loading",
+    "busy",
+    "untimed",
+    # The model rules it out. An `unsharded` one has its executor's reason in `detail`, if any.
+    "encoder",
+    "fixed-layers",
+    "unsharded",
+    # The devices do, or the link between the two `nodes`. One of `nodes` is `slow`.
+    "one-device",
+    "on-host",
+    "unlike",
+    "indirect",
+    "wireless",
+    "slow",
+    # Memory does.
+    "context",
+    "memory",
+    "max-layers",
+    # With `all_reduce_s`, it would have too little `gain`, or slow `prompts` too much.
+    "gain",
+    "prompts",
+    # It has `failed`, for the reason in `detail`.
+    "failed",
+    # `--tp` asks for `ranks`. The heads could be divided among `count`; `nodes` have only `count`
+    # devices; these are unlike; or the model does not fit into such groups, or their `--layers`.
+    "tp-heads",
+    "tp-devices",
+    "tp-unlike",
+    "tp-memory",
+    "tp-layers",
+]
+
+
+class NoGroup(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Why devices are in no group: a code with its arguments. `pxd/views/groups.py` words it."""
+
+    code: NoGroupCode
+    nodes: Ids = ()
+    ranks: Count = 0
+    count: Count = 0
+    gain: Ratio = 0.0
+    all_reduce_s: Ratio = 0.0
+    detail: Detail = ""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the decision will follow in a moment."""
+        return self.code in ("loading", "untimed")
+
+
+class GroupFailure(msgspec.Struct, frozen=True):
+    """The group of these sorted `devices` has failed so many `times` with this `collective`. Once
+    that has `expired`, it may be formed again."""
+
+    devices: Ids
+    collective: CollectiveKind
+    detail: Detail
+    times: Count = 1
+    expired: bool = False
 
 
 class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
     """What groups depend on beside a plan's `Basis`."""
 
     prefers_latency: bool = True
-    timings: tuple[PipelineTiming, ...] = ()
     live: bool = False
-    """Whether the pipelines will run and be tested."""
-    waits: str = ""
+    """Whether links must have been timed. Otherwise their round trips stand in."""
+    waits: Literal["", "loading", "busy"] = ""
     """Why the pipelines are to stay as they are for now, if they are."""
-    unsteady: frozenset[str] = frozenset()
-    """Offers that join no new group yet, as they were lost a moment ago."""
-    names: Mapping[str, str] = {}
-    """Of the nodes, by id."""
+    failures: tuple[GroupFailure, ...] = ()
+    without_backends: frozenset[str] = frozenset()
+    """The offers whose groups use TLS, even on a trusted link."""
 
     @property
-    def without_backends(self) -> frozenset[str]:
-        """The offers of groups that have failed, which use only TLS from then on."""
-        return frozenset().union(*(devices_of(t.chain) for t in self.timings if t.failure))
+    def given_up(self) -> list[GroupFailure]:
+        """The groups that did not even work over TLS, and are not to be tried again yet."""
+        return [each for each in self.failures if each.collective == "tls" and not each.expired]
 
     @property
-    def failures(self) -> list[PipelineTiming]:
-        """Of groups that did not even work over TLS."""
-        return [each for each in self.timings if each.failure and each.collective == "tls"]
+    def why_failed(self) -> NoGroup | None:
+        return NoGroup("failed", detail=self.given_up[-1].detail) if self.given_up else None
 
-    @property
-    def why_failed(self) -> str:
-        """For people; empty if no group has failed."""
-        return (
-            f"the one that was tried failed: {self.failures[-1].failure}" if self.failures else ""
-        )
-
-    def has_failed(self, chain: Chain) -> bool:
-        """Whether a pipeline has a group that is not to be tried again yet."""
-        groups = {devices for devices in layout_of(chain) if len(devices) > 1}
-        return any(groups & layout_of(each.chain) for each in self.failures)
-
-    def name(self, node: str) -> str:
-        return self.names.get(node, node)
+    def has_failed(self, group: Group) -> bool:
+        devices = tuple(sorted(offer for offer, _ in group.ranks))
+        return any(each.devices == devices for each in self.given_up)
 
 
 class GroupingChoice(msgspec.Struct, frozen=True):
     """`basis` has the groups and the context. For latency, the first of its `previous` is the
     pipeline that was chosen.
 
-    `gain` is how many times faster that is than the fastest one without a group; 0 if it has no
-    group or that is not known. `why_no_group` is a clause for people. `token_s` is the chosen
-    pipeline's expected time per token, and `grouped_s` that of the best one with a group, chosen or
-    not; 0 if there is none.
+    `gain` is how many times faster that is estimated to be than the fastest one without a group; 0
+    if it has no group or there is no such pipeline. `token_s` is the chosen pipeline's expected
+    time per token, and `grouped_s` that of the best one with a group, chosen or not; 0 if there is
+    none.
     """
 
     basis: Basis
     gain: float = 0.0
-    is_measured: bool = False
-    why_no_group: str = ""
+    why_no_group: NoGroup | None = None
     token_s: float = 0.0
     grouped_s: float = 0.0

@@ -1,16 +1,12 @@
 """Estimates what prompts lose in a group: all of their positions cross its links in every layer."""
 
-from collections.abc import Sequence
-
 from msgspec.structs import replace
 
 from pxd.planning.auto.cutting import as_chain, as_cut
 from pxd.planning.auto.estimate import estimate
-from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.problem import Problem, with_rated_speeds
 from pxd.planning.fixed_layers import fixed_pipelines, has_fixed
-from pxd.planning.grouping.calibration import calibrated
 from pxd.planning.grouping.search import LatencySearch, token_seconds
-from pxd.planning.grouping.timings import PipelineTiming
 from pxd.planning.groups import has_group
 from pxd.planning.model import Chain
 from pxd.planning.result import ClusterPlan, PlanInputs
@@ -28,16 +24,14 @@ def prompt_seconds(inputs: PlanInputs, chain: Chain) -> float:
     return estimate(problem, as_cut(problem, chain)).ttft_s
 
 
-def long_prompt_slowdown(
-    inputs: PlanInputs, plan: ClusterPlan, timings: Sequence[PipelineTiming]
-) -> float:
+def long_prompt_slowdown(inputs: PlanInputs, plan: ClusterPlan) -> float:
     """How many times longer a long prompt takes in the plan's first pipeline with a group than in
     the fastest one without; 0 if that is not noticeable, or if one of them is missing."""
     grouped = next((each.chain for each in plan.pipelines if has_group(each.chain)), None)
     if grouped is None:
         return 0.0
     workload = replace(inputs.workload, prompt=min(LONG_PROMPT, plan.context))
-    plain = calibrated(replace(inputs, groups=(), workload=workload), timings)
+    plain = with_rated_speeds(replace(inputs, groups=(), workload=workload))
     problem = Problem(plain)
     if has_fixed(plain):
         chains = [as_chain(problem, cut) for cut in fixed_pipelines(problem)[0]]

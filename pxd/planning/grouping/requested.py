@@ -12,11 +12,12 @@ from msgspec.structs import replace
 from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
-from pxd.planning.grouping.goal import WAITING, GroupingChoice, GroupingGoal
+from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal, NoGroup
 from pxd.planning.groups import Group, ranks_of
 from pxd.planning.model import NodeOffer
 from pxd.planning.replan import with_kept_context
 from pxd.planning.result import Basis, PlanInputs
+from pxd.wire import MAX_RANKS
 
 
 def asks_for_groups(inputs: PlanInputs) -> bool:
@@ -41,20 +42,22 @@ def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     free = dict(asking)
     for group in filter(None, kept):
         _take(group, groups, free, goal)
-    # A node that returns would have the others drop what they load, while nothing answers.
-    is_loading = goal.waits == WAITING
+    serving = {offer for chain in basis.previous for offer, _, _ in chain}
     for alike in candidates.alike():
         for members in _sets([offer for offer in alike if offer.id in free], candidates):
-            if is_loading and len({offer.node for offer in members}) > 1:
+            # A node that returns would have the others drop what they load, while nothing answers.
+            if goal.waits == "loading" and len({offer.node for offer in members}) > 1:
+                continue
+            if goal.waits == "busy" and any(offer.id in serving for offer in members):
                 continue
             if new := next(candidates.of(members), None):
                 _take(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
-    why = _why_left(inputs, goal, [*free.values()]) if free else ""
+    why = _why_left(inputs, goal, [*free.values()]) if free else None
     if groups and _fits(grouped):
         basis = replace(basis, inputs=grouped)
     elif groups:
-        why = "it does not fit into groups" + " with these `--layers`" * has_fixed(inputs)
+        why = NoGroup("tp-layers" if has_fixed(inputs) else "tp-memory")
     return GroupingChoice(with_kept_context(basis), why_no_group=why)
 
 
@@ -69,7 +72,7 @@ def _fits(inputs: PlanInputs) -> bool:
 def _take(
     group: Group, groups: list[Group], free: dict[str, NodeOffer], goal: GroupingGoal
 ) -> None:
-    if all(id in free for id, _ in group.ranks) and not goal.has_failed(((group.id, 0, 0),)):
+    if all(id in free for id, _ in group.ranks) and not goal.has_failed(group):
         groups.append(group)
         for id, _ in group.ranks:
             del free[id]
@@ -91,22 +94,22 @@ def _sets(offers: Sequence[NodeOffer], candidates: Candidates) -> Iterator[list[
                 yield members
 
 
-def _why_left(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer]) -> str:
+def _why_left(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer]) -> NoGroup:
     """Why these offers are in no group."""
     [(ranks, count)] = Counter(offer.ranks for offer in left).most_common(1)
-    option, sharding = f"`--tp {ranks}`", inputs.model.sharding_on(left[0].executor)
+    sharding = inputs.model.sharding_on(left[0].executor)
     units = sharding.units
     if units < 2:
-        return sharding.refusal or "it has one KV head"
+        return NoGroup("unsharded", detail=sharding.refusal)
     possible = [n for n in range(2, units + 1) if not (sharding.equal_only and units % n)]
     if ranks not in possible:
-        nearest = min(possible, key=lambda n: abs(n - ranks))
-        return f"its heads cannot be divided for {option}; `--tp {nearest}` would work"
+        return NoGroup("tp-heads", ranks=ranks, count=min(possible, key=lambda n: abs(n - ranks)))
     if count < ranks:
-        names = dict.fromkeys(goal.name(offer.node) for offer in left if offer.ranks == ranks)
-        return f"{option} takes {ranks} devices, and finds only {count}, on {' and '.join(names)}"
-    if goal.failures or goal.waits == WAITING:
-        return goal.why_failed or WAITING
+        nodes = tuple(dict.fromkeys(offer.node for offer in left if offer.ranks == ranks))
+        return NoGroup("tp-devices", nodes[:MAX_RANKS], ranks=ranks, count=count)
     candidates = Candidates(inputs, {offer.id: 1.0 for offer in left}, untimed=True)
-    unlike = f"{option} takes {ranks} devices of the same kind, executor, software and `--layers`"
-    return candidates.why_unlinked(goal.name) or unlike
+    if why := goal.why_failed or candidates.why_unlinked():
+        return why
+    if goal.waits and any(next(_sets(each, candidates), None) for each in candidates.alike()):
+        return NoGroup(goal.waits)
+    return NoGroup("tp-unlike", ranks=ranks)

@@ -72,12 +72,6 @@ class StageHost(StageContext):
             if stage.assignment.pipeline.id == pipeline and stage.assignment.is_first:
                 stage.reporter.publish_test(passed=passed, warning=warning)
 
-    def publish_speed(self, pipeline: str, token_s: float) -> None:
-        """Report the result of the speed test of a pipeline that begins here."""
-        for stage in self._stages.values():
-            if stage.assignment.pipeline.id == pipeline and stage.assignment.is_first:
-                stage.reporter.set(tested_token_s=token_s)
-
     def publish(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
         it about once a second."""

@@ -68,7 +68,6 @@ class StageReporter:
             queued=False,
             stalled=False,
             kv=None,
-            tested_token_s=0.0,
             **msgspec.structs.asdict(HeadMetrics()),
         )
 

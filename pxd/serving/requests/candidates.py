@@ -1,7 +1,5 @@
 """Describes a model's pipelines to the router, from the records of their nodes."""
 
-import math
-
 from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
@@ -11,15 +9,10 @@ from pxd.cluster.pipeline_status import (
 )
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
-from pxd.planning.grouping.timings import layout_of
-from pxd.planning.groups import has_group
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.vision_support import cannot_see, stages_without_images
 from pxd.views.causes import explain_stages
-
-SLOWER = 1.15
-"""Speed tests that differ less do not tell pipelines apart."""
 
 
 def _check_sees(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
@@ -69,7 +62,7 @@ def candidates_of(
         if (state.capabilities.takes_images if has_images else state.ready)
     ]
     any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
-    candidates, slower = [], _slower_pipelines(model)
+    candidates = []
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
         # Avoid a pipeline with a self-test warning if another that fits has none.
         ready = state in usable and not (any_clean and state.warning)
@@ -90,7 +83,7 @@ def candidates_of(
             degraded=degraded,
             retires=pipeline in model.retiring,
             prefix_cache=state.capabilities.prefix_cache,
-            is_slower=pipeline.id in slower,
+            is_slower=model.options.prefer == "latency" and pipeline in model.pipelines[1:],
         )
         candidates.append(candidate)
     return candidates
@@ -98,16 +91,3 @@ def candidates_of(
 
 def _fits(state: PipelineStatus, tokens: int) -> bool:
     return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS
-
-
-def _slower_pipelines(model: ModelPlan) -> set[str]:
-    """For latency, the ids of those that are clearly slower than another. Until its test, a group
-    counts as the fastest, and any other pipeline as the slowest."""
-    if model.grouping is None or model.options.prefer != "latency":
-        return set()
-    tests = {layout_of(each.chain): each.token_s for each in model.grouping.timings if each.token_s}
-    seconds = {
-        line.id: tests.get(layout_of(line.chain), 0.0 if has_group(line.chain) else math.inf)
-        for line in model.pipelines
-    }
-    return {id for id, own in seconds.items() if own > SLOWER * min(seconds.values())}

@@ -1,13 +1,15 @@
 """Times all-reduces with other nodes, for `--prefer latency`, `--tp` and `pxd plan`.
 
 Two nodes open a link just as the ranks of a group would, so they time the path that it would take.
-The one with the lesser id begins, and publishes the result.
+The one with the lesser id begins, and publishes the result. A path is timed once; again if the
+nodes were busy then, if their addresses change, and when `pxd plan` asks.
 """
 
 import logging
 import math
 import random
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Annotated
 
 import msgspec
@@ -21,7 +23,6 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import CallFailed, Method, NetworkError, PeerUnreachable
 from pxd.planning.links import GroupPath
 from pxd.serving.cluster import Cluster
-from pxd.serving.status.path_history import KEPT, PathHistory
 
 log = logging.getLogger("pxd.serving.prober")
 
@@ -29,6 +30,8 @@ MAX_PEERS = 8
 """How many of the nearest nodes one node times."""
 CHECK_EVERY_S = (0.3, 0.7)
 SILENCE_S, TIMEOUT_S = 5.0, 30.0
+SOON_S, BLOCKED_S = 2.0, 30.0
+"""When to try again, and when if neither node reaches the other's data port."""
 REFRESH_S = 6.0
 """How long `pxd plan` waits for new times."""
 
@@ -45,6 +48,19 @@ REFRESH: Method[None, int] = Method("pxd.link.refresh", type(None), int, limit=1
 """Returns the version of the record that has the results."""
 
 
+@dataclass
+class _Timing:
+    """Of the connection between two IP addresses, `hosts`, to the process that `started` then."""
+
+    hosts: tuple[str, str]
+    started: float
+    path: GroupPath = field(default_factory=GroupPath)
+    addresses: object = None
+    """Those of both nodes when it was timed: a new one may be a better cable."""
+    was_idle: bool = False
+    not_before: float = -math.inf
+
+
 class AllReduceProber:
     """`publish` puts what `path_to` returns into this node's record."""
 
@@ -59,33 +75,30 @@ class AllReduceProber:
         self._cluster = cluster
         self._has_work = is_busy
         self._publish = publish
-        self._histories: dict[str, PathHistory] = {}
+        self._timings: dict[str, _Timing] = {}
         self._turn = trio.Lock()
         network.serve(TIME, self._serve_time)
         network.serve(REFRESH, self._serve_refresh)
 
     def path_to(self, peer: str) -> GroupPath:
         """The path to a member. Without a connection, the last one counts."""
-        history, hosts = self._histories.get(peer), self._network.hosts_of(peer)
+        timing, hosts = self._timings.get(peer), self._network.hosts_of(peer)
         started = self._cluster.members[peer].record.started
-        if history is not None and hosts in (None, history.hosts) and started == history.started:
-            return history.path
+        if timing is not None and hosts in (None, timing.hosts) and started == timing.started:
+            return timing.path
         return self._network.group_path(peer)
 
     async def run(self) -> None:
-        before: set[str] = set()
         while True:
-            changed, wanted = self._cluster.changed.event, self._models_for_groups()
-            if wanted - before:
-                self._expire()
-            before = wanted
-            if not wanted:
+            changed = self._cluster.changed.event
+            if not self._models_for_groups():
                 await changed.wait()
                 continue
-            for peer, history in self._current_histories().items():
-                now, urgent = trio.current_time(), history.is_urgent(trio.current_time())
-                if urgent or (history.is_due(now) and not self._is_busy()):
-                    await self._time(peer, history, urgent=urgent)
+            for peer, timing in self._current_timings().items():
+                urgent = timing.addresses != self._addresses(peer)
+                is_due = urgent or not (timing.was_idle or self._is_busy())
+                if is_due and trio.current_time() >= timing.not_before:
+                    await self._time(peer, timing, urgent=urgent)
             self._publish()
             await trio.sleep(random.uniform(*CHECK_EVERY_S))
 
@@ -106,11 +119,9 @@ class AllReduceProber:
                 await cluster.changed.event.wait()
 
     async def _serve_refresh(self, _peer: str, _: None) -> int:
-        self._expire()
-        for peer, history in self._current_histories().items():
-            for _attempt in range(KEPT * history.is_due(trio.current_time())):
-                if not (await self._time(peer, history, urgent=True) and history.seems_slower):
-                    break
+        for peer, timing in self._current_timings().items():
+            if trio.current_time() >= timing.not_before:
+                await self._time(peer, timing, urgent=True)
         self._publish()
         return self._cluster.record.version
 
@@ -125,42 +136,42 @@ class AllReduceProber:
     def _is_busy(self) -> bool:
         # The daemons of a group's other ranks see no requests, but their executors compute.
         heads = {record.id for record in self._cluster.live_records() if record.running}
-        return self._has_work() or not heads.isdisjoint(self._cluster.partners)
+        loads = any(stage.state == "loading" for stage in self._cluster.record.stages)
+        return loads or self._has_work() or not heads.isdisjoint(self._cluster.partners)
 
-    def _expire(self) -> None:
-        for history in self._histories.values():
-            history.expire()
+    def _addresses(self, peer: str) -> object:
+        member = self._cluster.members.get(peer)
+        return self._cluster.record.addresses, member and member.record.addresses
 
     def _rtt(self, peer: str) -> float:
         member = self._cluster.members.get(peer)
         return (member and member.rtt) or math.inf
 
-    def _current_histories(self) -> dict[str, PathHistory]:
-        """Those of the nodes that this one is to time. A new path or process has a new history."""
+    def _current_timings(self) -> dict[str, _Timing]:
+        """Those of the nodes that this one is to time. A new path or process is timed anew."""
         cluster, network = self._cluster, self._network
-        found: dict[str, PathHistory] = {}
+        current: dict[str, _Timing] = {}
         wireless = {
             record.id
             for record in cluster.live_records()
             if any(link.peer == cluster.me and link.group.wireless for link in record.links)
         }
-        self._histories = {p: each for p, each in self._histories.items() if p in cluster.members}
+        self._timings = {p: each for p, each in self._timings.items() if p in cluster.members}
         for record in sorted(cluster.live_records(), key=lambda each: self._rtt(each.id)):
             peer = record.id
             hosts, path = network.hosts_of(peer), network.group_path(peer)
             if not (peer > cluster.me and hosts and record.devices and cluster.record.devices):
                 continue
-            if not path.direct or path.wireless or peer in wireless or len(found) == MAX_PEERS:
+            if not path.direct or path.wireless or peer in wireless or len(current) == MAX_PEERS:
                 continue
-            history = self._histories.get(peer)
-            if history is None or (history.hosts, history.started) != (hosts, record.started):
-                history = self._histories[peer] = PathHistory(hosts, record.started)
-            history.note_addresses((cluster.record.addresses, record.addresses))
-            found[peer] = history
-        return found
+            timing = self._timings.get(peer)
+            if timing is None or (timing.hosts, timing.started) != (hosts, record.started):
+                timing = self._timings[peer] = _Timing(hosts, record.started)
+            current[peer] = timing
+        return current
 
-    async def _time(self, peer: str, history: PathHistory, *, urgent: bool) -> bool:
-        """Returns whether that worked."""
+    async def _time(self, peer: str, timing: _Timing, *, urgent: bool) -> None:
+        addresses = self._addresses(peer)
         request, paths, busy = TimingRequest(new_link_id(), urgent), [], [self._is_busy()]
         errors: list[Exception] = []
 
@@ -176,19 +187,21 @@ class AllReduceProber:
                 nursery.start_soon(there)
         except* (NetworkError, GroupBroken) as group:
             errors += group.exceptions
-        now = trio.current_time()
+        timing.not_before = trio.current_time() + SOON_S * bool(errors)
         if not errors:
-            history.add(paths[0], now, busy=any(busy) or self._is_busy())
             log.debug("timed all-reduces with %s: %s", peer, paths[0])
-            return True
+            is_idle = not (any(busy) or self._is_busy())
+            # Other work can only make a path seem slower.
+            if is_idle or addresses != timing.addresses or paths[0].p90 < timing.path.p90:
+                timing.path, timing.addresses, timing.was_idle = paths[0], addresses, is_idle
+            return
         log.debug("did not time all-reduces with %s: %s", peer, errors[0])
         code = errors[0].code if isinstance(errors[0], CallFailed) else ""
-        if code == "busy":
-            history.postpone(now)
-        else:
-            blocked = code == "unreachable" or isinstance(errors[0], PeerUnreachable)
-            history.fail(now, blocked=blocked and peer in self._network.peers())
-        return False
+        is_blocked = code == "unreachable" or isinstance(errors[0], PeerUnreachable)
+        if is_blocked and peer in self._network.peers():
+            timing.not_before += BLOCKED_S
+            # One failure does not end the group on a path that has worked.
+            timing.path = timing.path if timing.path.p90 else GroupPath(direct=False)
 
     async def _serve_time(self, peer: str, request: TimingRequest) -> bool:
         busy = self._is_busy()

@@ -11,7 +11,6 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.records import Timestamp
-from pxd.planning.grouping.goal import UNDECIDED
 from pxd.views.events import latest
 from pxd.views.status_types import (
     ClusterStatus,
@@ -56,7 +55,7 @@ class SeenModel(msgspec.Struct, frozen=True):
     state: Literal["loaded", "interrupted", "failed"]
     nodes: tuple[str, ...] = ()
     down_at: Timestamp | None = None
-    group: Literal["", "untested", "tested"] = ""
+    group: bool = False
 
 
 class EventHistory(msgspec.Struct, frozen=True):
@@ -240,7 +239,7 @@ def _models(
                 reason="" if new.state == "loaded" else model.reason[:MAX_REASON],
             )
             found.append(event)
-        if watched and new.group != (old.group if old else ""):
+        if watched and new.group != bool(old and old.group):
             found += _group_change(model, new, names, now)
     gone = [name for name, old in known.items() if name not in seen and old.state != "failed"]
     return seen, [Event(at=now, kind="unloaded", model=name) for name in gone if watched] + found
@@ -265,24 +264,23 @@ def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel
     return SeenModel("interrupted", down_at=down_at)
 
 
-def _group_now(old: SeenModel | None, model: ModelView) -> Literal["", "untested", "tested"]:
+def _group_now(old: SeenModel | None, model: ModelView) -> bool:
     has_ready_group = any(stage.ranks for line in _ready(model.pipelines) for stage in line)
     if model.state == "stopping" or (model.has_group and not has_ready_group):
-        return old.group if old else ""
-    return "" if not model.has_group else "tested" if model.group_gain_measured else "untested"
+        return bool(old and old.group)
+    return model.has_group
 
 
 def _group_change(
     model: ModelView, new: SeenModel, names: Mapping[str, str], now: float
 ) -> Iterator[Event]:
     if not new.group:
-        reason = "" if model.why_no_group in UNDECIDED else model.why_no_group[:MAX_REASON]
+        reason = "" if model.group_pending else model.why_no_group[:MAX_REASON]
         yield Event(at=now, kind="ungrouped", model=model.name, reason=reason)
         return
     ranks = (rank.node for chain in model.pipelines for stage in chain for rank in stage.ranks)
     nodes = {peer: names.get(peer, "") for peer in ranks}
-    gain = model.group_gain if model.group_gain_measured else None
-    yield Event(at=now, kind="grouped", model=model.name, nodes=nodes, gain=gain)
+    yield Event(at=now, kind="grouped", model=model.name, nodes=nodes)
 
 
 def _ready(lines: list[list[PipelineStageView]]) -> list[list[PipelineStageView]]:

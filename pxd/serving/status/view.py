@@ -32,7 +32,6 @@ from pxd.control.inputs import (
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import explain_left_out
-from pxd.planning.grouping.timings import Timings
 from pxd.planning.groups import devices_of
 from pxd.planning.model import Chain, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
@@ -43,6 +42,7 @@ from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
 from pxd.units import GIB
 from pxd.views.causes import explain, unsupported
+from pxd.views.groups import explain_no_group
 from pxd.views.status_types import (
     DeviceView,
     KvView,
@@ -202,7 +202,7 @@ def model_views(
     """Show the models of a plan, without the speed of their pipelines. `capabilities` are those
     that not all models have. `earlier` are contexts that models have had. `now` is on the
     clock of `uses`."""
-    views = []
+    views, names = [], {node: member.record.name for node, member in members.items()}
     for model in plan.models if plan else ():
         status = model_status(model, members)
         state, use = status.state, (uses or {}).get(model.name, ModelUse())
@@ -245,9 +245,9 @@ def model_views(
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_warning(model, members),
                 group_gain=grouping.gain or None,
-                group_gain_measured=grouping.is_measured,
                 group_prompt_slowdown=grouping.prompt_slowdown or None,
-                why_no_group=grouping.why_no_group,
+                why_no_group=explain_no_group(grouping.why_no_group, names),
+                group_pending=bool(grouping.why_no_group and grouping.why_no_group.is_pending),
                 draft=_draft(model, members),
                 lacks=[
                     *unsupported(model.support, members),
@@ -336,14 +336,14 @@ def _missing_features(model: ModelPlan, members: Members) -> list[str]:
 
 
 def _failed_backends(model: ModelPlan) -> list[str]:
-    """Why a group adds up over TLS although its link is trusted."""
+    """Why a group uses TLS although its link is trusted."""
     groups = (stage for line in model.pipelines for stage in line.stages if stage.other_ranks)
     over_tls = devices_of(chain_of(tuple(group for group in groups if group.collective == "tls")))
     return [
         f"its group uses TLS for some hours, as {COLLECTIVE_NAMES[each.collective]} failed: "
-        f"{each.failure}"
-        for each in (model.grouping.timings if model.grouping else ())
-        if each.failure and each.collective != "tls" and over_tls & devices_of(each.chain)
+        f"{each.detail}"
+        for each in (model.grouping.failures if model.grouping else ())
+        if each.collective != "tls" and not over_tls.isdisjoint(each.devices)
     ]
 
 
@@ -413,7 +413,6 @@ class Planning(msgspec.Struct, frozen=True):
     why_no_images: Cause | None = None
     options: ModelOptions = ModelOptions()
     """These three are as in `ModelPlan`."""
-    timings: Timings = ()
 
 
 def planning(plan: Plan | None, members: Members) -> Planning | None:
@@ -429,7 +428,6 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     lines = zip(model.pipelines, speeds(model, members), strict=True)
     measured = [(line.chain, each.measured) for line, each in lines if each.measured]
     names, labels = _names_and_labels(inputs, members)
-    timings = model.grouping.timings if model.grouping else ()
     return Planning(
         model.name,
         inputs,
@@ -439,7 +437,6 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
         model.spec,
         model.why_no_images,
         model.options,
-        timings,
     )
 
 

@@ -200,7 +200,7 @@ async def test_a_damaged_file_and_a_full_disk_cost_nothing_else(
     assert [each.kind for each in read_history(path)[0].events] == ["started", "met", "stopped"]
 
 
-def test_the_trial_of_a_group() -> None:
+def test_a_group_comes_and_goes() -> None:
     anna, alone, replace = Anna(), model("anna"), msgspec.structs.replace
     anna.sees(BEN, alone)
     ranks = [RankView(node=name, device=0, share=1) for name in ("anna", "ben")]
@@ -209,8 +209,5 @@ def test_the_trial_of_a_group() -> None:
     trial = replace(group, pipelines=loading, retiring=alone.pipelines)
     assert anna.sees(BEN, trial) == ["m now runs on anna and ben"]
     assert anna.sees(BEN, group)[-1] == "m runs as a group on anna and ben"
-    assert anna.sees(BEN, replace(group, group_gain=1.5, group_gain_measured=True)) == [
-        "m is 1.5 times as fast with its group on anna and ben"
-    ]
     back = replace(alone, why_no_group="it was slower")
     assert anna.sees(BEN, back)[-1] == "m no longer has a group: it was slower"

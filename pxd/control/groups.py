@@ -1,0 +1,110 @@
+"""Says when a model's TP groups may change, and gives up those that keep failing.
+
+Failures are kept in the plan, so a new leader knows them. `pxd.planning.grouping` chooses groups.
+"""
+
+from collections.abc import Iterator
+from typing import Literal
+
+from msgspec.structs import replace
+
+from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
+from pxd.control.moves import is_idle
+from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
+from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, GroupingGoal
+from pxd.planning.groups import devices_of
+from pxd.planning.model import MAX_REFUSAL
+from pxd.planning.result import Basis
+
+FAILED_S = 3.0
+"""How long a group may have a failed rank before it is given up."""
+MAX_BREAKS = 3
+"""So often a group may break before it gives up a backend for TLS."""
+RETRY_S, FORGET_S = 120.0, 6 * 3600.0
+"""When a group that failed over TLS is tried again. That doubles each time up to `FORGET_S`, which
+is also how long a backend is given up."""
+
+
+def grouping_goal(
+    wanted: ModelPlan, basis: Basis, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+) -> GroupingGoal | None:
+    """None unless the model prefers latency, or a node has `--tp`. `current` is the same variant in
+    the plan in force."""
+    is_latency = wanted.options.prefer == "latency"
+    if not is_latency and all(offer.ranks == 1 for offer in basis.inputs.offers):
+        return None
+    if current is None:
+        return GroupingGoal(prefers_latency=is_latency, live=True)
+    waits, failures = _waits(basis, current, snapshot, timers), _failures(current, snapshot, timers)
+    over_tls = [each.devices for each in failures if not each.expired]
+    if waits == "busy":
+        # Changing to a backend loads the stage again.
+        stages = (stage for line in current.pipelines for stage in _groups(line))
+        over_tls += [_devices(stage) for stage in stages if stage.collective == "tls"]
+    return GroupingGoal(
+        prefers_latency=is_latency,
+        live=True,
+        waits=waits,
+        failures=failures,
+        without_backends=frozenset().union(*over_tls),
+    )
+
+
+def _waits(
+    basis: Basis, current: ModelPlan, snapshot: Snapshot, timers: Timers
+) -> Literal["", "loading", "busy"]:
+    """Rule 6: a pipeline that works is regrouped only when it is idle, or when people ask."""
+    if basis.rebalance:
+        return ""
+    there = {offer.id for offer in basis.inputs.offers}
+    if any(not there >= devices_of(chain) for chain in basis.previous) or any(
+        pipeline_status(line, snapshot.members).is_starting for line in current.pipelines
+    ):
+        return "loading"
+    return "busy" if current.pipelines and not is_idle(current.name, snapshot, timers) else ""
+
+
+def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[GroupFailure, ...]:
+    """Those of the plan that still count, and those that its pipelines add."""
+    failures = {}
+    for failure in current.grouping.failures if current.grouping else ():
+        pause_s = min(RETRY_S * 2.0 ** min(failure.times - 1, 16), FORGET_S)
+        is_long = failure.expired or failure.collective != "tls"
+        if not timers.has_lasted((current.name, failure), FORGET_S if is_long else pause_s):
+            failures[failure.devices, failure.collective] = failure
+        elif not is_long:
+            failures[failure.devices, failure.collective] = replace(failure, expired=True)
+    for line in current.pipelines:
+        for stage in _groups(line):
+            key = _devices(stage), stage.collective
+            last = failures.get(key)
+            why = _why_failing(line, stage, snapshot.members, timers)
+            if why is not None and (last is None or last.expired):
+                failures[key] = GroupFailure(*key, why[:MAX_REFUSAL], last.times + 1 if last else 1)
+    return tuple(failures.values())[-MAX_FAILURES:]
+
+
+def _why_failing(
+    line: PipelinePlan, stage: StagePlan, members: Members, timers: Timers
+) -> str | None:
+    """What went wrong, if a group of a pipeline is to be given up."""
+    status = pipeline_status(line, members)
+    # Whatever is wrong may come from a node that is about to be declared dead.
+    if status.lost or any(member.state == "suspect" for member in members.values()):
+        return None
+    if "failed" in status.states and timers.has_lasted(("group failed", line.id), FAILED_S):
+        return next(each.detail for each in status.unready if each.state == "failed")
+    first = stage_report(members[stage.node].record, line.id, stage.device)
+    if stage.collective != "tls" and first is not None and first.breaks >= MAX_BREAKS:
+        return f"it broke {first.breaks} times"
+    return None
+
+
+def _groups(line: PipelinePlan) -> Iterator[StagePlan]:
+    return (stage for stage in line.stages if stage.other_ranks)
+
+
+def _devices(stage: StagePlan) -> tuple[str, ...]:
+    return tuple(sorted(rank.offer for rank in stage.ranks))
