@@ -229,9 +229,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         str | None,
         Option(
             "Hold exactly these layers of each pinned model (`pxd models use`), counted from 1 as "
-            "in `pxd status`: 1-16, or 17- up to the last. This machine's devices share them, and "
-            "other machines fill the rest. If that cannot be, it holds none of that model, and "
-            "the status says why. Encoders and models that load on demand are placed freely.",
+            "in `pxd status`: 1-16, or 17- up to the last. This machine's devices share them. "
+            "Only machines with this option then hold such a model, so their ranges must cover "
+            "it; the status says what is missing. Encoders and models that load on demand are "
+            "placed freely.",
             "FIRST-LAST",
         ),
     ] = None

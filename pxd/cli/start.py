@@ -52,7 +52,7 @@ HELP = with_examples(
     ("pxd start --memory 8GB", "use at most that much memory"),
     ("pxd config memory 8GB", "the same, for every later start"),
     ("pxd start --memory 0", "offer nothing, only answer clients"),
-    ("pxd start --layers 1-16", "hold these layers; others fill the rest"),
+    ("pxd start --layers 1-16", "and `--layers 17-` on another machine"),
     ("pxd start --max-requests 2", "two requests at once; more wait"),
     ("pxd start --announce my.example.org", "behind a router that forwards 8471 and 8472"),
     ("pxd start --detach", "run in the background"),

@@ -26,7 +26,7 @@ from pxd.engine.blocks import whole_blocks
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import context_of_chain, longest, with_context
-from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
+from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.grouping.choose import choose_groups
 from pxd.planning.grouping.goal import GroupingGoal
 from pxd.planning.grouping.prompts import long_prompt_slowdown
@@ -34,8 +34,7 @@ from pxd.planning.model import node_and_device
 from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
-from pxd.planning.shortage import advise_no_vision
-from pxd.wire import MAX_REASON
+from pxd.planning.shortage import with_vision_saving
 
 
 class PlanRequest(msgspec.Struct, frozen=True):
@@ -110,7 +109,7 @@ def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
 
 
 def _fits_alone(request: PlanRequest) -> bool:
-    return holds_model(with_fallbacks(with_possible_layers(request.basis.inputs)))
+    return holds_model(with_fallbacks(request.basis.inputs))
 
 
 def _with_common_context(requests: Sequence[PlanRequest], reserved: Claims) -> list[PlanRequest]:
@@ -227,9 +226,8 @@ def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = No
         grouping = msgspec.structs.replace(grouping, prompt_slowdown=slowdown)
     plan = msgspec.structs.replace(request.model, basis=basis, grouping=grouping)
     if made.shortage is not None:
-        advice = (advise_no_vision(basis.inputs, plan.spec.cost), plan.spec.why_unsplit)
-        detail = "; ".join(filter(None, advice))[:MAX_REASON]
-        cause = Cause("no-memory", shortage=made.shortage, detail=detail)
+        shortage = with_vision_saving(made.shortage, basis.inputs, plan.spec.cost)
+        cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
         return msgspec.structs.replace(plan, state="waiting", cause=cause)
     return _with_pipelines(plan, made, request.before)
 

@@ -44,7 +44,6 @@ class Budget(msgspec.Struct, frozen=True, order=True):
 def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Budget:
     memory = max(0, offer.memory - offer.taken - fixed_bytes(offer, settings))
     limit = model.layers if offer.max_layers is None else min(offer.max_layers, model.layers)
-    limit = 0 if offer.left_out else limit
     return Budget(
         weights=math.floor(memory * settings.weight_share / offer.expansion),
         kv=math.floor(memory * settings.kv_share),

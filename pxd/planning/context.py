@@ -15,7 +15,6 @@ from pxd.planning.fallbacks import (
     holds_model,
     with_fallbacks,
     with_fewest_cpu_layers,
-    with_possible_layers,
 )
 from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
 from pxd.planning.result import PlanInputs
@@ -44,7 +43,6 @@ def settings_for(model: ModelCost, requested: int = 0) -> PlanSettings:
 def with_context(inputs: PlanInputs) -> PlanInputs:
     """Decide on the context, which becomes `min_kv_tokens`, and on the use of the hosts' memory.
     Applying it again changes nothing."""
-    inputs = with_possible_layers(inputs)
     eased = with_fallbacks(inputs)
     low, high = inputs.settings.min_kv_tokens, inputs.settings.max_kv_tokens
     if eased != inputs:

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from msgspec.structs import replace
 
 from pxd.planning.capacity import StageSizes, budgets_of
-from pxd.planning.fixed_layers import has_fixed, holds_fixed, leave_out_unplaced
+from pxd.planning.fixed_layers import fixed_chains, has_fixed
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
 from pxd.planning.strategies.farthest import farthest_chain
@@ -44,11 +44,6 @@ def with_fallbacks(inputs: PlanInputs) -> PlanInputs:
     return _with_cpu_layers(inputs, inputs.model.layers)
 
 
-def with_possible_layers(inputs: PlanInputs) -> PlanInputs:
-    """Leave out the nodes whose fixed layers get into no pipeline, not even with fallbacks."""
-    return leave_out_unplaced(inputs, with_fallbacks(inputs)) if has_fixed(inputs) else inputs
-
-
 def with_fewest_cpu_layers(inputs: PlanInputs) -> PlanInputs:
     """Limit the fallbacks that may run stages to the layers without which the model does not fit.
     For peak throughput alone, a plan might leave a GPU idle to save a stage."""
@@ -65,12 +60,11 @@ def _with_cpu_layers(inputs: PlanInputs, layers: int) -> PlanInputs:
 
 
 def holds_model(inputs: PlanInputs) -> bool:
-    """Whether the offers hold one pipeline, and all the layers that are fixed."""
+    """Whether the offers hold one pipeline."""
+    sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
     if has_fixed(inputs):
-        return holds_fixed(inputs)
-    model, settings, budgets = inputs.model, inputs.settings, budgets_of(inputs)
-    reached, _ = farthest_chain(StageSizes(model, settings.min_kv_tokens), budgets)
-    return reached == model.layers
+        return bool(fixed_chains(inputs, sizes))
+    return farthest_chain(sizes, budgets_of(inputs))[0] == inputs.model.layers
 
 
 def _with_host(gpu: NodeOffer, host: NodeOffer, gpus: int, model: ModelCost) -> NodeOffer:

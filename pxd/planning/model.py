@@ -55,8 +55,8 @@ class NodeOffer(msgspec.Struct, frozen=True):
     that could hold this offer's routed experts, and `host_memory` is how many stored bytes of them
     it may get. `fallbacks.with_fallbacks` decides these.
 
-    With `fixed_layers`, the offers of its node hold exactly these layers [start, end) together, or
-    none if `left_out` says why. See `fixed_layers.py`.
+    With `fixed_layers`, the offers of its node hold exactly these layers [start, end) together. See
+    `fixed_layers.py`.
 
     The ranks of a group have the same `kind` of device, `executor` and `software`. `ranks` is the
     size of the groups that `--tp` asks for.
@@ -80,7 +80,6 @@ class NodeOffer(msgspec.Struct, frozen=True):
     host_memory: Size = 0
     device: Annotated[int, msgspec.Meta(ge=0, le=99)] = 0
     fixed_layers: tuple[Layer, Layer] | None = None
-    left_out: Annotated[str, msgspec.Meta(max_length=300)] = ""
     kind: Annotated[str, msgspec.Meta(max_length=32)] = ""
     executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
     software: Annotated[str, msgspec.Meta(max_length=64)] = ""
@@ -328,16 +327,53 @@ class Allocation(msgspec.Struct, frozen=True):
         return tuple((stage.node, stage.start, stage.end) for stage in self.stages)
 
 
-class Shortage(msgspec.Struct, frozen=True):
-    """Why no pipeline is possible; `reason` is a sentence for people.
+MAX_RANGES = 16
 
-    `missing_bytes` are of offered memory. `missing_layers` is how many layers no
-    node takes when memory is used as well as possible.
-    """
+ShortageCode = Literal[
+    # The nodes lack `memory` in sum, `max-layers` limits them, or no `division` fits them, or not
+    # in the `order` that a cluster file asks for.
+    "memory",
+    "max-layers",
+    "division",
+    "order",
+    # No node's `--layers` has `ranges`, or they overlap where no stage can skip layers.
+    "layers-missing",
+    "layers-overlap",
+    # The `ranges` of `node` lie beyond the model or not at its cuts, or exceed its `--max-layers`
+    # or its memory.
+    "layers-beyond",
+    "layers-cut",
+    "layers-limit",
+    "layers-memory",
+]
+_Amount = Annotated[int, msgspec.Meta(ge=0)]
 
-    missing_bytes: int
-    missing_layers: int
-    reason: str
+
+class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Why no pipeline is possible: a code with its numbers. `pxd/views/shortage.py` words it."""
+
+    code: ShortageCode
+    layers: Layer
+    missing_layers: Layer = 0
+    """How many of them no node takes when memory is used as well as possible."""
+    allowed_layers: _Amount = 0
+    """By `--max-layers`."""
+    missing_bytes: _Amount = 0
+    needed_bytes: _Amount = 0
+    offered_bytes: _Amount = 0
+    free_bytes: _Amount = 0
+    """What other models leave of the offers: of all `nodes`, or of one `node`."""
+    nodes: _Amount = 0
+    node: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    ranges: Annotated[tuple[tuple[Layer, _Amount], ...], msgspec.Meta(max_length=MAX_RANGES)] = ()
+    one_node: bool = False
+    """Whether only the largest node counts, as the model is an encoder."""
+    context: Size = 0
+    """The tokens that it must have; 0 for the shortest context."""
+    fitting_context: Size = 0
+    vision_bytes: _Amount = 0
+    """What leaving its vision encoder out would save, if that helps."""
+    fits_without_vision: bool = False
 
 
 SizesT = TypeVar("SizesT", bound=msgspec.Struct)

@@ -10,6 +10,8 @@ points for a local search. The classic allocators' own plans are always among th
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from pxd.planning.auto.cutting import LoadedRanges, as_chain, as_cut, best_cuts
 from pxd.planning.auto.estimate import Cut, estimate
 from pxd.planning.auto.exact_search import best_partitions, effort_of
@@ -18,10 +20,10 @@ from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
 from pxd.planning.auto.redundancy import is_redundant, preferred, value_of
 from pxd.planning.context import with_context
-from pxd.planning.fixed_layers import fixed_pipelines
+from pxd.planning.fixed_layers import fixed_chains, has_fixed
 from pxd.planning.model import Allocation, Chain, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
-from pxd.planning.shortage import explain_shortage
+from pxd.planning.shortage import find_shortage
 from pxd.planning.spares import stand_by
 from pxd.planning.strategies.dynamic import dynamic
 from pxd.planning.strategies.farthest import farthest_chain
@@ -42,10 +44,18 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
     and for a model whose per-layer values are inconsistent.
     """
     problem = Problem(with_context(inputs))
-    fixed, nodes = fixed_pipelines(problem)
-    auto = strategy == "auto"
+    if has_fixed(inputs):
+        return plan_fixed(problem)
+    nodes, auto = range(len(problem.nodes)), strategy == "auto"
     cuts = divide(problem, nodes) if auto else allocate(problem, nodes, strategy)
-    return describe_plan(problem, fixed + cuts)
+    return describe_plan(problem, cuts)
+
+
+def plan_fixed(problem: Problem, kept: Sequence[Chain] = ()) -> ClusterPlan:
+    """The plan if nodes have `--layers`, as in `fixed_chains`. It has no spares."""
+    chains = fixed_chains(problem.inputs, problem.sizes, kept)
+    cuts = [as_cut(problem, chain) for chain in chains]
+    return replace(describe_plan(problem, cuts, kept=chains), spares=())
 
 
 def plan_chain(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
@@ -140,18 +150,14 @@ def describe_plan(
     ]
     used = {problem.nodes[node] for cut in cuts for node in cut.order}
     used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
-    left = [offer.id for offer in offers if offer.id not in used and not offer.fixed_layers]
-    shortage = None
-    if not cuts:
-        reached, _ = farthest_chain(sizes, problem.budgets)
-        shortage = explain_shortage(problem.inputs, sizes, reached)
+    left = [offer.id for offer in offers if offer.id not in used]
     return ClusterPlan(
         pipelines=tuple(pipelines),
         estimates=tuple(estimate(problem, cut) for cut in cuts),
         spares=stand_by(problem, cuts, left, held or {}),
         objective=value_of(cuts),
         context=sizes.min_kv_tokens if cuts else 0,
-        shortage=shortage,
+        shortage=None if cuts else find_shortage(replace(problem.inputs, model=problem.model)),
     )
 
 

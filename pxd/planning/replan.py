@@ -5,7 +5,6 @@ pipelines, and nodes that are free, are planned anew; the others stay as they ar
 node would make one of them so much faster that reloading it pays.
 """
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
@@ -18,11 +17,11 @@ from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_near, is_redundant, preferred, value_of
 from pxd.planning.context import context_of_chain, for_tokens, with_context
-from pxd.planning.fixed_layers import fixed_pipelines
+from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
 from pxd.planning.loaded_stages import join_loaded
 from pxd.planning.model import Chain, covers
-from pxd.planning.planner import describe_plan, divide, divide_in_several
+from pxd.planning.planner import describe_plan, divide, divide_in_several, plan_fixed
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs
 
 INSERT_GAIN = 0.15
@@ -61,12 +60,10 @@ def decide(basis: Basis) -> ClusterPlan:
     for spare in basis.spares:
         held[spare.node].add((spare.start, spare.end))
     previous = _with_joined(problem, basis)
-    can_stay = disjoint(chain for chain in previous if is_served(problem, chain))
-    min_gain = REBALANCE_GAIN if basis.rebalance else math.inf
-    fixed, everything = fixed_pipelines(problem, can_stay, min_gain)
-    taken = {*problem.nodes} - {problem.nodes[node] for node in everything}
-    previous = [chain for chain in previous if taken.isdisjoint(node for node, _, _ in chain)]
-    served = [chain for chain in can_stay if chain in previous]
+    served = disjoint(chain for chain in previous if is_served(problem, chain))
+    if has_fixed(basis.inputs):
+        return plan_fixed(problem, served)
+    everything = range(len(problem.nodes))
     kept = [as_cut(problem, chain) for chain in served]
     used = {node for cut in kept for node in cut.order}
     free = [node for node in everything if node not in used]
@@ -93,7 +90,7 @@ def decide(basis: Basis) -> ClusterPlan:
         # Compare with the current plan: a faster single pipeline is not on offer here.
         several = divide_in_several(problem, everything)
         cuts = several if several and is_near(several, cuts) else cuts
-    plan = describe_plan(problem, fixed + cuts, held, served)
+    plan = describe_plan(problem, cuts, held, served)
     return plan if limit is None else replace(plan, spares=())
 
 

@@ -1,109 +1,119 @@
-"""Explains why a model does not fit on the cluster, and how much more memory it needs."""
+"""Works out why a model does not fit, and how much more memory it needs."""
 
 import math
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.planning.capacity import StageSizes, fixed_bytes
+from pxd.planning.capacity import StageSizes, budgets_of, fixed_bytes
 from pxd.planning.context import MIN_CONTEXT, max_context
 from pxd.planning.fallbacks import holds_model, with_fallbacks
-from pxd.planning.model import ModelCost, PlanSettings, Shortage
+from pxd.planning.fixed_layers import fixed_holders, has_fixed, stages_on
+from pxd.planning.model import MAX_RANGES, ModelCost, NodeOffer, PlanSettings, Shortage
 from pxd.planning.result import PlanInputs
+from pxd.planning.strategies.farthest import farthest_chain
 
-_GIB = 1 << 30
+
+def find_shortage(inputs: PlanInputs) -> Shortage:
+    """Why the offers hold no pipeline."""
+    model, tokens = inputs.model, inputs.settings.min_kv_tokens
+    sizes = StageSizes(model, tokens)
+    shortage = _of_fixed_layers(inputs, sizes) if has_fixed(inputs) else _of_memory(inputs, sizes)
+    if tokens <= MIN_CONTEXT:
+        return shortage
+    fitting = max_context(inputs, BLOCK_TOKENS, tokens)
+    return replace(shortage, context=tokens, fitting_context=min(fitting, model.context or fitting))
 
 
-def explain_shortage(inputs: PlanInputs, sizes: StageSizes, reached: int) -> Shortage:
-    """Why the best chain of the offers ends at layer `reached` and not at the last."""
+def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) -> Shortage:
+    """Add what it would do to leave the vision encoder out, so that the model costs `text`."""
+    if inputs.model.vision is None:
+        return shortage
+    fits = holds_model(with_fallbacks(replace(inputs, model=text)))
+    helps = fits or shortage.code in ("memory", "division")
+    is_limited = _allowed_layers(inputs) < text.layers
+    saved = inputs.model.vision_bytes if helps and not is_limited else 0
+    return replace(shortage, vision_bytes=saved, fits_without_vision=fits)
+
+
+def _of_memory(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     offers, settings, layers = inputs.offers, inputs.settings, sizes.model.layers
     if sizes.model.encoder and len(offers) > 1:
         largest = max(offers, key=lambda o: (o.memory - o.taken - fixed_bytes(o, settings), o.id))
-        alone = explain_shortage(replace(inputs, offers=(largest,)), sizes, 0)
-        return replace(alone, reason=f"an encoder runs on one node; on the largest, {alone.reason}")
-    free = [max(0, offer.memory - offer.taken) for offer in offers]
-    offered = sum(free)
+        return replace(_of_memory(replace(inputs, offers=(largest,)), sizes), one_node=True)
+    reached, _ = farthest_chain(sizes, budgets_of(inputs))
+    free = [_free(offer) for offer in offers]
     # Some nodes hold weights in a wider dtype than the files have.
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))
-    expansion = offered / stored if stored else 1.0
+    expansion = sum(free) / stored if stored else 1.0
     needed, missing = (_memory_from(sizes, settings, start, expansion) for start in (0, reached))
     fixed = [fixed_bytes(offer, settings) for offer in offers]
     # A node that is too small for any stage is of no use, and the first that grows needs it all.
     needed += sum(map(min, free, fixed))
     needed += max(0, min((own - size for size, own in zip(free, fixed, strict=True)), default=0))
-    allowed = _allowed_layers(inputs)
-    count = len({offer.node for offer in offers})
-    several = count > 1
-    nodes = f"{count} nodes" if several else "node"
-    offer = f"the {nodes} offer" if several else f"the {nodes} offers"
-    total = sum(each.memory for each in offers)
-    left = f"{layers - reached} of {layers} layer{'s' if layers > 1 else ''}"
-    tokens = settings.min_kv_tokens
-    memory = (
-        f"of memory for a context of {tokens:,} tokens" if tokens > MIN_CONTEXT else "of memory"
+    allowed, is_short = _allowed_layers(inputs), needed > sum(free) or not offers
+    return Shortage(
+        code="memory" if is_short else "max-layers" if allowed < layers else "division",
+        layers=layers,
+        missing_layers=layers - reached,
+        allowed_layers=allowed,
+        missing_bytes=needed - sum(free) if is_short else missing,
+        needed_bytes=needed,
+        offered_bytes=sum(offer.memory for offer in offers),
+        free_bytes=sum(free),
+        nodes=len({offer.node for offer in offers}),
     )
-    if not offers:
-        [needs] = in_gib(needed)
-        reason = f"the model needs {needs} {memory} and no node offers any"
-    elif needed > offered:
-        missing = needed - offered
-        needs, has, lacks = _sizes_in_words(needed, total, offered, missing)
-        reason = f"the model needs {needs} {memory}, {offer} {has}: {lacks} are missing"
-    elif any(offer.left_out for offer in offers):
-        reason = "no pipeline can be made with the layers that are fixed"
-    elif allowed < layers:
-        limited = f"the {nodes} {'are' if several else 'is'} limited to {allowed}"
-        reason = f"{left} do not fit: {limited} by `--max-layers`"
-    else:
-        needs, has, lacks = _sizes_in_words(needed, total, offered, missing)
-        reason = (
-            f"the model needs {needs} {memory} and {offer} {has}, but {left} ({lacks}) do not "
-            "fit, however it is divided"
+
+
+def _of_fixed_layers(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
+    layers, holders, budgets = sizes.model.layers, fixed_holders(inputs), budgets_of(inputs)
+    for node, start, end in holders:
+        if not {start, end} <= {*sizes.cuts}:
+            wrong = Shortage(code="layers-cut", layers=layers, node=node, ranges=((start, end),))
+            return replace(wrong, code="layers-beyond") if end > layers else wrong
+    if gaps := _gaps([(start, end) for _, start, end in holders], layers):
+        count, ranges = sum(end - start for start, end in gaps), tuple(gaps[:MAX_RANGES])
+        return Shortage(code="layers-missing", layers=layers, missing_layers=count, ranges=ranges)
+    for (node, start, end), devices in holders.items():
+        if stages_on(devices, start, end, sizes, budgets):
+            continue
+        offers = [offer for offer in inputs.offers if offer.node == node]
+        allowed = sum(budgets[device].layers for device in devices)
+        needed = sizes.resident(start, end, offers[0].expansion) + sizes.min_kv(start, end)
+        needed += sum(fixed_bytes(offer, inputs.settings) for offer in offers)
+        return Shortage(
+            code="layers-limit" if allowed < end - start else "layers-memory",
+            layers=layers,
+            missing_layers=end - start,
+            allowed_layers=allowed,
+            # If only its division among the devices fails, room for one more layer is missing.
+            missing_bytes=max(0, needed - sum(map(_free, offers))) or sizes.weights(end - 1, end),
+            needed_bytes=needed,
+            offered_bytes=sum(offer.memory for offer in offers),
+            free_bytes=sum(map(_free, offers)),
+            node=node,
+            ranges=((start, end),),
         )
-    if tokens > MIN_CONTEXT and (fitting := max_context(inputs, BLOCK_TOKENS, tokens)):
-        reason += f"; `--context {min(fitting, sizes.model.context or fitting)}` would fit"
-    return Shortage(missing, layers - reached, reason)
+    return Shortage(code="layers-overlap", layers=layers)
+
+
+def _gaps(ranges: Sequence[tuple[int, int]], layers: int) -> list[tuple[int, int]]:
+    gaps, reached = [], 0
+    for start, end in (*sorted(ranges), (layers, layers)):
+        gaps += [(reached, start)] * (reached < start)
+        reached = max(reached, end)
+    return gaps
+
+
+def _free(offer: NodeOffer) -> int:
+    return max(0, offer.memory - offer.taken)
 
 
 def _allowed_layers(inputs: PlanInputs) -> int:
     """How many layers `--max-layers` lets the nodes hold together."""
     layers, limits = inputs.model.layers, (offer.max_layers for offer in inputs.offers)
     return sum(layers if limit is None else min(layers, limit) for limit in limits)
-
-
-def advise_no_vision(inputs: PlanInputs, text: ModelCost) -> str:
-    """What `--no-vision` does for a model that does not fit, and then costs `text`. Empty if it has
-    no vision encoder, or if limits on layers are in the way."""
-    if inputs.model.vision is None or _allowed_layers(inputs) < inputs.model.layers:
-        return ""
-    if holds_model(with_fallbacks(replace(inputs, model=text))):
-        return "it would fit with `--no-vision`"
-    if any(offer.left_out for offer in inputs.offers):
-        return ""
-    return f"`--no-vision` saves {in_gib(inputs.model.vision_bytes)[0]} of that"
-
-
-def _sizes_in_words(needed: int, total: int, free: int, missing: int) -> tuple[str, str, str]:
-    """What is needed, offered and missing. The offer is the one that the table of nodes shows."""
-    needs, _, lacks = in_gib(needed, free, missing)
-    has, left = (rounded_like(size, lacks) for size in (total, free))
-    return needs, has if has == left else f"{has}, of which other models leave {left}", lacks
-
-
-def rounded_like(size: int, other: str) -> str:
-    """A size in GiB, rounded to the nearest number with as many decimals as `other` has."""
-    decimals = len(other.removesuffix(" GiB").partition(".")[2])
-    return f"{size / _GIB:.{decimals}f} GiB"
-
-
-def in_gib(*sizes: int) -> list[str]:
-    """Sizes in GiB, all with as many decimals as the smallest needs for two significant digits.
-    They are rounded up, so that adding what is said to be missing is enough."""
-    smallest = min((size for size in sizes if size), default=_GIB) / _GIB
-    exponent = int(f"{smallest:.1e}".partition("e")[2])
-    decimals = min(9, max(1, 1 - exponent))
-    scale = 10**decimals
-    return [f"{-(-size * scale // _GIB) / scale:.{decimals}f} GiB" for size in sizes]
 
 
 def _memory_from(sizes: StageSizes, settings: PlanSettings, start: int, expansion: float) -> int:

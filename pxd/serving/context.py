@@ -9,8 +9,8 @@ from pxd.cluster.plan_memory import planned_tokens
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.planning.context import AGENT_CONTEXT
-from pxd.planning.shortage import in_gib
 from pxd.serving.cluster import Cluster
+from pxd.views.shortage import in_gib
 
 log = logging.getLogger("pxd.serving.context")
 

@@ -7,6 +7,7 @@ from pxd.cluster.causes import Cause, StageStatus, Support
 from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import nodes_by_software, present_nodes
 from pxd.units import layer_range
+from pxd.views.shortage import explain_shortage
 
 NO_ENCODER = "it has no vision encoder"
 NO_EXECUTOR = (
@@ -122,7 +123,8 @@ def _stage(stage: StageStatus) -> str:
 
 
 def _shortage(cause: Cause, model: str, members: Members) -> str:
-    shortage = cause.shortage.reason if cause.shortage else ""
+    names = {node: member.record.name for node, member in members.items()}
+    shortage = explain_shortage(cause.shortage, names) if cause.shortage else ""
     return "; ".join(filter(None, (shortage, cause.detail, *_left_out(model, members))))
 
 

@@ -20,6 +20,7 @@ from pxd.views.plan_report import (
     exceeds_own_context,
     group_called,
 )
+from pxd.views.shortage import explain_shortage
 from pxd.views.speeds import THEORETICAL, speed_words
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
@@ -86,7 +87,8 @@ class PlanView:
                 yield from _section("spare", rows)
             yield from self._grouping()
         else:
-            yield Text(f"✗ no pipeline: {clean(plan.shortage.reason)}", RED)
+            reason = explain_shortage(plan.shortage, self._query.names)
+            yield Text(f"✗ no pipeline: {clean(reason)}", RED)
             yield Text()
             yield Padding.indent(self._holdings(width), _INDENT)
         more = self._report.one_more

@@ -19,7 +19,7 @@ from pxd.planning.model import Allocation, Chain, ModelCost, NodeOffer, node_and
 from pxd.planning.planner import plan_chain, plan_cluster
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, ClusterPlan, PipelineEstimate, PlanInputs, Strategy
-from pxd.planning.shortage import advise_no_vision
+from pxd.planning.shortage import with_vision_saving
 from pxd.views.causes import NO_ENCODER
 from pxd.views.faster_cable import CableGain, cable_gains
 from pxd.views.formats import GIB
@@ -31,6 +31,7 @@ from pxd.views.one_more_machine import (
     single_tokens_per_s,
     tokens_per_s,
 )
+from pxd.views.shortage import explain_shortage
 from pxd.views.speeds import THEORETICAL
 from pxd.views.status_types import SpeedMetrics
 
@@ -96,9 +97,8 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
 
     found = planner(query.inputs)
     text = query.other_cost
-    if found.shortage and text and (advice := advise_no_vision(query.inputs, text)):
-        reason = f"{found.shortage.reason}; {advice}"
-        shortage = msgspec.structs.replace(found.shortage, reason=reason)
+    if found.shortage and text:
+        shortage = with_vision_saving(found.shortage, query.inputs, text)
         found = msgspec.structs.replace(found, shortage=shortage)
     speed = single_tokens_per_s if is_latency else tokens_per_s
     more = one_more(query.inputs, query.machines, found, planner, wanted, speed)
@@ -120,8 +120,7 @@ def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
     offers = tuple(offer for offer in inputs.offers if offer.id in order)
     shortage = plan_chain(msgspec.structs.replace(inputs, offers=offers), order).shortage
     if shortage is not None and not shortage.missing_layers:
-        reason = "the nodes of water_fill_only cannot hold the model in this order"
-        shortage = msgspec.structs.replace(shortage, missing_bytes=0, reason=reason)
+        shortage = msgspec.structs.replace(shortage, code="order", missing_bytes=0)
     return msgspec.structs.replace(found, shortage=shortage)
 
 
@@ -207,7 +206,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "why_no_group": explain_no_group(grouping.why_no_group if grouping else None, names),
         "cables": report.cables or [],
         "missing_gib": plan.shortage and plan.shortage.missing_bytes / GIB,
-        "reason": plan.shortage and plan.shortage.reason,
+        "reason": plan.shortage and explain_shortage(plan.shortage, names),
     }
 
 

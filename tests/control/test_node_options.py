@@ -12,16 +12,16 @@ from tests.control.leader import Leader, Models, description
 async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     leader = Leader(Models(description), a=40, b=40, c=40)
     leader.record("a", fixed_layers=(4, 0))
-    leader.record("c", fixed_layers=(0, 7))
+    leader.record("b", fixed_layers=(0, 4))
     await leader.run_for(5)
     assert [line.chain for line in leader.model().pipelines] == [(("b", 0, 4), ("a", 4, 6))]
     [why] = _without_fixed_layers(leader.plan, "c")
-    assert why.endswith("layers 1–7 of sums (`--layers`): the model's last layer is 6")
+    assert why.startswith("it holds none of sums: only machines whose `--layers`")
 
     leader.record("b", drained=True, drain_forced=True)
     leader.record("a", demands=(ModelDemand("other", 1, waiting=True),))
     await leader.run_for(5)
-    assert "the layers that are fixed" in leader.reason()
+    assert "`--layers` leave out 1–4 of its 6 layers" in leader.reason()
     assert leader.model("other").pipelines[0].chain[0][1:] == (0, 6)
 
 

@@ -11,6 +11,7 @@ from pxd.planning.context import AGENT_CONTEXT, settings_for
 from pxd.planning.model import Experts, ModelCost, NodeOffer
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ClusterPlan, PlanInputs
+from pxd.views.shortage import explain_shortage
 
 MIB, GIB = 1 << 20, 1 << 30
 TOKEN_BYTES = 8 * 8192
@@ -71,7 +72,7 @@ def test_a_requested_context_is_met_or_the_reason_says_what_would_fit(
         needs = (stage.end - stage.start) * (GIB + 8192 * context)
         assert needs <= stage.weight_bytes + stage.kv_bytes <= offers[stage.node].memory
     if found.shortage is not None:
-        advice = re.search(r"--context (\d+)", found.shortage.reason)
+        advice = re.search(r"--context (\d+)", explain_shortage(found.shortage, {}))
         fitting = int(advice[1]) if advice else 0
         assert not advice or plan(*offers.values(), context=fitting).pipelines
         assert not plan(*offers.values(), context=fitting + 64).pipelines
@@ -81,7 +82,7 @@ def test_the_missing_memory_is_enough() -> None:
     small = replace(node("a", 9), reserved=GIB // 4, overhead=GIB // 2)
     shortage = plan(small, context=32_768).shortage
     assert shortage is not None
-    assert "for a context of 32,768 tokens" in shortage.reason
+    assert "for a context of 32,768 tokens" in explain_shortage(shortage, {})
     enough = small.memory + shortage.missing_bytes
     assert plan(replace(small, memory=enough), context=32_768).pipelines
     assert not plan(replace(small, memory=enough - 1), context=32_768).pipelines

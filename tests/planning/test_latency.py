@@ -107,7 +107,7 @@ FIRST = {"ranks": 2, "fixed_layers": (0, 6)}
     ],
 )
 def test_tp_goes_with_fixed_layers(ranks: list[NodeOffer], first: str, why: str) -> None:
-    made = planned(inputs_of(*ranks, offer("c", 17)))
+    made = planned(inputs_of(*ranks, offer("c", 17, fixed_layers=(6, 20))))
     assert [line.chain for line in made.pipelines] == [((first, 0, 6), ("c", 6, 20))]
     assert made.grouping
     assert explain_no_group(made.grouping.why_no_group, {}).endswith(why)
@@ -125,7 +125,7 @@ def test_people_are_told_what_long_prompts_lose() -> None:
 
 def test_a_group_is_not_blamed_for_what_fixed_layers_lose() -> None:
     ranks = (offer(name, 30, tflops=1.0, **FIRST) for name in "ab")
-    made = planned(inputs_of(*ranks, offer("c", 30)))
+    made = planned(inputs_of(*ranks, offer("c", 30, fixed_layers=(6, 20))))
     assert made.grouping
     assert made.grouping.prompt_slowdown == 0
 

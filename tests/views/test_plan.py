@@ -70,7 +70,15 @@ def fitting() -> PlanReport:
 
 def short() -> PlanReport:
     missing = int(20.5 * GIB)
-    shortage = Shortage(missing, 20, "20.5 GiB are missing")
+    shortage = Shortage(
+        code="memory",
+        layers=40,
+        missing_bytes=missing,
+        needed_bytes=missing + GIB,
+        offered_bytes=GIB,
+        free_bytes=GIB,
+        nodes=3,
+    )
     more = WhatIfResult(
         [
             WhatIfCandidate("h100", None, True, 500.0, 500.0, None, 2),
@@ -133,7 +141,8 @@ def test_a_wide_screen_shows_machines_and_the_prompt_too() -> None:
 
 def test_a_shortage() -> None:
     assert draw(short(), 80).splitlines()[3:-3] == [
-        "✗ no pipeline: 20.5 GiB are missing",
+        "✗ no pipeline: the model needs 21.5 GiB of memory, the 3 nodes offer 1.0 GiB:",
+        "20.5 GiB are missing",
         "",
         "  node    memory  holds at most, without KV",
         "  anna  24.0 GiB  ━━━────── 17 of 40 layers",

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import as_chain, as_cut
+from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.estimate import estimate
 from pxd.planning.auto.problem import Problem, with_rated_speeds
-from pxd.planning.fixed_layers import fixed_pipelines, has_fixed
+from pxd.planning.fixed_layers import fixed_chains, has_fixed
 from pxd.planning.grouping.search import LatencySearch, token_seconds
 from pxd.planning.groups import has_group
 from pxd.planning.model import Chain
@@ -34,7 +34,7 @@ def long_prompt_slowdown(inputs: PlanInputs, plan: ClusterPlan) -> float:
     plain = with_rated_speeds(replace(inputs, groups=(), workload=workload))
     problem = Problem(plain)
     if has_fixed(plain):
-        chains = [as_chain(problem, cut) for cut in fixed_pipelines(problem)[0]]
+        chains = fixed_chains(plain, problem.sizes)
     else:
         chains = list(LatencySearch(plain).chains())
     alone = min(chains, key=lambda chain: token_seconds(problem, chain), default=None)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.fallbacks import holds_model, with_fallbacks, with_possible_layers
+from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
 from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal, NoGroup
@@ -54,19 +54,11 @@ def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
                 _take(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
     why = _why_left(inputs, goal, [*free.values()]) if free else None
-    if groups and _fits(grouped):
+    if groups and holds_model(with_fallbacks(grouped)):
         basis = replace(basis, inputs=grouped)
     elif groups:
         why = NoGroup("tp-layers" if has_fixed(inputs) else "tp-memory")
     return GroupingChoice(with_kept_context(basis), why_no_group=why)
-
-
-def _fits(inputs: PlanInputs) -> bool:
-    """Whether the model fits, and all groups get their fixed layers."""
-    inputs = with_possible_layers(inputs)
-    ranks = {id for group in inputs.groups for id, _ in group.ranks}
-    is_left_out = any(offer.left_out for offer in inputs.offers if offer.id in ranks)
-    return not is_left_out and holds_model(with_fallbacks(inputs))
 
 
 def _take(

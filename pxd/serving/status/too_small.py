@@ -5,7 +5,7 @@ from collections import defaultdict
 
 from pxd.cluster.plans import Plan
 from pxd.planning.capacity import StageSizes, fixed_bytes
-from pxd.planning.shortage import in_gib, rounded_like
+from pxd.views.shortage import in_gib, rounded_like
 
 
 def too_small(plan: Plan) -> dict[str, str]:

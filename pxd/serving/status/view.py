@@ -31,7 +31,7 @@ from pxd.control.inputs import (
 )
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
-from pxd.planning.fixed_layers import explain_left_out
+from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
 from pxd.planning.model import Chain, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
@@ -301,12 +301,13 @@ def _warning(model: ModelPlan, members: Members) -> str:
 
 
 def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
-    """A model without pipelines has these in its reason."""
+    """Which served models `--layers` keeps a node out of. Others have a shortage."""
     return [
-        f"it {why}"
+        f"it holds none of {model.name}: only machines whose `--layers` together cover a model do"
         for model in (plan.models if plan else ())
-        if model.pipelines and model.basis is not None
-        if (why := explain_left_out(model.basis.inputs, model.name).get(node))
+        if model.pipelines and model.basis is not None and has_fixed(model.basis.inputs)
+        if any(offer.node == node for offer in model.basis.inputs.offers)
+        if not any(node in line.nodes for line in model.pipelines)
     ]
 
 
@@ -423,7 +424,7 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
         return _machines_alone(members) if plan else None
     able = able_members(model.support, members)
     inputs = inputs_of(model.name, model.basis.inputs.model, able, model.options.context)
-    if any(offer.fixed_layers for offer in model.basis.inputs.offers):
+    if has_fixed(model.basis.inputs):
         inputs = with_fixed_layers(inputs, members)
     lines = zip(model.pipelines, speeds(model, members), strict=True)
     measured = [(line.chain, each.measured) for line, each in lines if each.measured]
