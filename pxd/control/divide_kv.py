@@ -15,7 +15,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
 from pxd.engine.cache_sizes import MAX_RUNNING
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import AGENT_CONTEXT, longest
+from pxd.planning.context import BASE_CONTEXT, longest
 from pxd.planning.model import covers
 
 
@@ -48,7 +48,7 @@ def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> li
     caches = {
         pipeline.id: _Cache(
             [rank_sizes(model, sizes, stage) for stage in pipeline.stages],
-            whole_blocks(model.max_context or AGENT_CONTEXT),
+            whole_blocks(model.max_context or BASE_CONTEXT),
         )
         for model in models
         if (sizes := sizes_of(model)) is not None and not model.encoder

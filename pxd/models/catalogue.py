@@ -19,9 +19,8 @@ from pxd.cluster.plan_memory import usable_bytes
 from pxd.cluster.records import NodeRecord
 from pxd.models.vision import with_vision
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import AGENT_CONTEXT
 from pxd.planning.cost.encoders import encoder_cost, max_positions
-from pxd.planning.model import ModelCost, offer_id
+from pxd.planning.model import AGENT_CONTEXT, ModelCost, offer_id
 from pxd.planning.working_memory import working_bytes
 
 FAST_ENOUGH = 30.0

@@ -1,36 +1,45 @@
 """Chooses the context that a model's pipelines are cut for.
 
-It is the one that people asked for; otherwise the model's own, or the longest that fits. Every
-pipeline and spare must hold it, so context comes before a second pipeline.
+It is the one that people asked for; otherwise the model's own, or the longest that fits and
+costs little speed. Every pipeline and spare must hold it, so it comes before a second pipeline.
 """
 
+import operator
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 
+import numpy as np
 from msgspec.structs import replace
 
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.planning.auto.cutting import best_cuts
+from pxd.planning.auto.estimate import Cut, estimate
+from pxd.planning.auto.node_orders import few_orders
+from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes, budgets_of
 from pxd.planning.fallbacks import (
     holds_model,
     with_fallbacks,
     with_fewest_cpu_layers,
 )
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.fixed_layers import has_fixed
+from pxd.planning.model import Chain, ModelCost, PlanSettings
 from pxd.planning.result import PlanInputs
+from pxd.planning.rough_speed import FastestDevices, Times
 from pxd.planning.working_memory import working_bytes
 
 MIN_CONTEXT = 1024
 """Unless people ask for less, a model waits for more memory rather than serve a shorter one."""
-AGENT_CONTEXT = 32_768
-"""What coding agents need."""
-MAX_SLOWDOWN = 4.0
-"""A context beyond `AGENT_CONTEXT` is not worth nodes that are this much slower than the others."""
+BASE_CONTEXT = 32_768
+"""So much is planned whatever speed it costs."""
+MAX_SPEED_LOSS = 0.1
+"""The part of the speed, of prompts and of decoding, that a longer one may cost unasked."""
 
 
 def settings_for(model: ModelCost, requested: int = 0) -> PlanSettings:
     """Settings for exactly the `requested` context or, if that is 0, for the longest that fits."""
-    goal = requested or model.context or AGENT_CONTEXT
+    goal = requested or model.context or BASE_CONTEXT
     # Where an encoder truncates texts must not depend on the memory that happens to be free.
     least = goal if requested or model.encoder else min(MIN_CONTEXT, goal)
     return PlanSettings(
@@ -47,10 +56,9 @@ def with_context(inputs: PlanInputs) -> PlanInputs:
     low, high = inputs.settings.min_kv_tokens, inputs.settings.max_kv_tokens
     if eased != inputs:
         # Each further token pushes weights out of a GPU.
-        high = min(high, AGENT_CONTEXT)
+        high = min(high, BASE_CONTEXT)
     if high > low:
-        offers = _fast_enough(eased) if high > AGENT_CONTEXT else eased.offers
-        low = max_context(replace(eased, offers=offers), low, high) or low
+        low = _worth_its_speed(eased, low, high) or max_context(eased, low, high) or low
     return with_fewest_cpu_layers(for_tokens(eased, low))
 
 
@@ -85,20 +93,69 @@ def longest(low: int, high: int, holds: Callable[[int], bool]) -> int:
     return steps[count - 1] if count else 0
 
 
-def _fast_enough(inputs: PlanInputs) -> tuple[NodeOffer, ...]:
-    """The fastest nodes that hold `AGENT_CONTEXT` together, and those that are not much slower."""
-    offers = inputs.offers
-    speeds = sorted({offer.bandwidth for offer in offers if offer.bandwidth}, reverse=True)
-    if not speeds or speeds[0] <= MAX_SLOWDOWN * speeds[-1]:
-        return offers
-
-    def suffice(speed: float) -> bool:
-        fast = replace(inputs, offers=_at_least(offers, speed))
-        return holds_model(for_tokens(fast, AGENT_CONTEXT))
-
-    slowest = speeds[bisect_left(speeds, True, hi=len(speeds) - 1, key=suffice)]
-    return _at_least(offers, slowest / MAX_SLOWDOWN)
+def slowdown(inputs: PlanInputs, tokens: int, before: int) -> Times | None:
+    """How many times longer a token and a prompt take with a context of `tokens` than with one of
+    `before`; None unless both fit."""
+    times = []
+    for context in (tokens, before):
+        devices = FastestDevices(eased := with_context(for_tokens(inputs, context)))
+        if not holds_model(eased):
+            return None
+        count = devices.count if has_fixed(eased) else _fewest(devices, context)
+        times.append(devices.times(count, context))
+    return Times(*(longer / shorter for longer, shorter in zip(*times, strict=True)))
 
 
-def _at_least(offers: Sequence[NodeOffer], bandwidth: float) -> tuple[NodeOffer, ...]:
-    return tuple(o for o in offers if o.fixed_layers or not 0 < o.bandwidth < bandwidth)
+def _worth_its_speed(inputs: PlanInputs, low: int, high: int) -> int:
+    """Rule 7: context is not bought with speed unasked. The longest one up to `high` that costs
+    less than `MAX_SPEED_LOSS` against `BASE_CONTEXT`, or against `low` if that is more.
+
+    0 if only memory decides: within that context, and where `--layers` has placed the layers.
+    """
+    base = max(low, BASE_CONTEXT)
+    if high <= base or has_fixed(inputs) or not holds_model(for_tokens(inputs, base)):
+        return 0
+    devices = FastestDevices(inputs)
+    fewest = _fewest(devices, base)
+    limits = [seconds / (1 - MAX_SPEED_LOSS) for seconds in devices.times(fewest, base)]
+
+    def is_fast(count: int, tokens: int) -> bool:
+        return all(map(operator.lt, devices.times(count, tokens), limits))
+
+    best = base
+    for count in range(fewest, devices.count + 1):
+        if best == high or not (fast := longest(best, high, partial(is_fast, count))):
+            break
+        best = max_context(devices.only(count), best, fast) or best
+    return best
+
+
+def without_slow_stages(problem: Problem, cut: Cut) -> Cut:
+    """The other half of rule 7. Nor does a slower device join a pipeline only to add KV cache for
+    more requests, if that has `BASE_CONTEXT` without it, and loses `MAX_SPEED_LOSS` with it."""
+    if len(cut.order) == 1 or problem.sizes.min_kv_tokens < BASE_CONTEXT:
+        return cut
+    rows = [problem.kinds[node] for node in cut.order]
+    decode, prefill = (sums[rows, -1] for sums, _ in (problem.decode(1), problem.prefill))
+    slower, kept = np.maximum(decode / decode.min(), prefill / prefill.min()), 1 - MAX_SPEED_LOSS
+    if slower.max() * kept < 1:
+        return cut
+    others = [node for node in cut.order if node != cut.order[int(slower.argmax())]]
+    [shorter] = best_cuts(problem, [few_orders(problem, others)])
+    if shorter is None:
+        return cut
+    shorter = without_slow_stages(problem, shorter)
+    now, then = estimate(problem, cut), estimate(problem, shorter)
+    is_faster = min(then.token_s / now.token_s, then.ttft_s / now.ttft_s) <= kept
+    return shorter if is_faster else cut
+
+
+def _fewest(devices: FastestDevices, tokens: int) -> int:
+    """How many of the fastest devices hold a context that all of them together hold."""
+
+    def hold(count: int) -> bool:
+        return holds_model(for_tokens(devices.only(count), tokens))
+
+    # Few are usually enough, and are checked far sooner than many.
+    limit = next((n for n in (1, 2, 4, 8, 16) if n < devices.count and hold(n)), devices.count)
+    return bisect_left(range(limit), True, lo=1, key=hold)

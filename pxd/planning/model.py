@@ -8,6 +8,8 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 NodeId = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+AGENT_CONTEXT = 65_536
+"""The tokens of context that coding agents need."""
 MAX_SIZE = 1 << 60
 Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_SIZE)]
 Speed = Annotated[float, msgspec.Meta(ge=0, le=1e12)]

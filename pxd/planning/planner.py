@@ -5,7 +5,8 @@ workload's latency bound counts for less; but it takes two pipelines or more rat
 that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
 nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
 points for a local search. The classic allocators' own plans are always among the candidates, so
-`auto` is never worse than they, but for what a second pipeline may cost.
+`auto` is never worse than they, but for what a second pipeline may cost, and for the speed of one
+request that `context.without_slow_stages` keeps.
 """
 
 from collections.abc import Sequence
@@ -19,7 +20,7 @@ from pxd.planning.auto.local_search import LocalSearch, regions
 from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
 from pxd.planning.auto.redundancy import is_redundant, preferred, value_of
-from pxd.planning.context import with_context
+from pxd.planning.context import with_context, without_slow_stages
 from pxd.planning.fixed_layers import fixed_chains, has_fixed
 from pxd.planning.model import Allocation, Chain, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
@@ -87,7 +88,7 @@ def divide(problem: Problem, nodes: Sequence[int], *, redundant: bool = True) ->
     """
     candidates = _candidates(problem, nodes)
     best = preferred(candidates) if redundant else max(candidates, key=value_of)
-    cuts = _best_first(best or _only_chain(problem, nodes))
+    cuts = _best_first(_without_slow_stages(problem, nodes, best or _only_chain(problem, nodes)))
     # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
     return cuts[:1] if problem.model.encoder else cuts
 
@@ -96,7 +97,17 @@ def divide_in_several(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
     """The best two or more pipelines over some nodes among `divide`'s candidates, whatever they
     cost; empty if there are none."""
     several = filter(is_redundant, _candidates(problem, nodes))
-    return _best_first(max(several, key=value_of, default=[]))
+    best = max(several, key=value_of, default=[])
+    return _best_first(_without_slow_stages(problem, nodes, best))
+
+
+def _without_slow_stages(problem: Problem, nodes: Sequence[int], cuts: list[Cut]) -> list[Cut]:
+    """The nodes that pipelines are faster without are divided again."""
+    faster = [without_slow_stages(problem, cut) for cut in cuts]
+    if faster == cuts:
+        return cuts
+    used = {node for cut in faster for node in cut.order}
+    return faster + divide(problem, [node for node in nodes if node not in used], redundant=False)
 
 
 def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[Cut]]:

@@ -16,7 +16,7 @@ from pxd.planning.auto.estimate import Cut, score
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_near, is_redundant, preferred, value_of
-from pxd.planning.context import context_of_chain, for_tokens, with_context
+from pxd.planning.context import context_of_chain, for_tokens, with_context, without_slow_stages
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
 from pxd.planning.loaded_stages import join_loaded
@@ -271,6 +271,8 @@ def _with_one_more(
         choices = [few_orders(problem, (*cut.order, node)) for node in sorted(distinct.values())]
         for grown in best_cuts(problem, choices):
             if grown is None or grown.value < cut.value * (1 + INSERT_GAIN):
+                continue
+            if without_slow_stages(problem, grown) != grown:
                 continue
             if grown.value - cut.value > max_gain * (1 + _TIE):
                 max_gain = grown.value - cut.value

@@ -8,8 +8,9 @@ from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plan_memory import planned_tokens
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.planning.context import AGENT_CONTEXT
+from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.cluster import Cluster
+from pxd.serving.context_price import context_price
 from pxd.views.shortage import in_gib
 
 log = logging.getLogger("pxd.serving.context")
@@ -52,7 +53,7 @@ def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> tup
 
 
 def is_short(model: ModelPlan, context: int) -> bool:
-    """Whether memory makes a context too short for coding agents."""
+    """Whether the machines make a context too short for coding agents."""
     return 0 < context < min(AGENT_CONTEXT, model.max_context)
 
 
@@ -74,6 +75,11 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     if clipped := _clipped_nodes(model, members, tokens):
         why = f"Too little memory is free on {clipped}, so the context is {tokens:,} tokens{was}."
         return f"{why}{agents} End other programs there, or offer less with `--memory`."
+    # A context within a quarter of what memory allows counts as limited by that.
+    price = context_price(model, plan, members, min(model.max_context, tokens * 5 // 4), tokens)
+    if price and price.costs_speed and not model.options.context:
+        why = f"More than {tokens:,} tokens of context would make it slower{was}."
+        return f"{why}{agents} `{use} N` asks for up to {model.max_context:,}."
     models = plan.models if plan else ()
     others = [m.name for m in models if m.name != model.name and m.pipelines and not m.on_demand]
     away = [

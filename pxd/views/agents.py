@@ -10,6 +10,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from pxd.planning.model import AGENT_CONTEXT
+from pxd.views.shortage import in_gib
 from pxd.views.status_types import ClusterStatus, ModelView
 
 NO_KEY = "none"
@@ -78,8 +80,6 @@ class Recipe(msgspec.Struct, frozen=True):
 class Agent(msgspec.Struct, frozen=True):
     title: str
     install: str
-    min_context: int
-    """The tokens that it needs for its own prompt, its reserve, and some work."""
     recipe: Callable[[AgentTarget], Recipe]
 
 
@@ -181,11 +181,11 @@ def _aider(target: AgentTarget) -> Recipe:
 
 
 AGENTS = {
-    "claude": Agent("Claude Code", "npm install -g @anthropic-ai/claude-code", 65_536, _claude),
-    "codex": Agent("Codex", "npm install -g @openai/codex", 32_768, _codex),
-    "opencode": Agent("opencode", "npm install -g opencode-ai", 32_768, _opencode),
-    "qwen": Agent("Qwen Code", "npm install -g @qwen-code/qwen-code", 32_768, _qwen),
-    "aider": Agent("aider", "uv tool install --python 3.12 aider-chat", 8_192, _aider),
+    "claude": Agent("Claude Code", "npm install -g @anthropic-ai/claude-code", _claude),
+    "codex": Agent("Codex", "npm install -g @openai/codex", _codex),
+    "opencode": Agent("opencode", "npm install -g opencode-ai", _opencode),
+    "qwen": Agent("Qwen Code", "npm install -g @qwen-code/qwen-code", _qwen),
+    "aider": Agent("aider", "uv tool install --python 3.12 aider-chat", _aider),
 }
 """By the name of their command."""
 
@@ -201,24 +201,36 @@ def loaded_for_agents(status: ClusterStatus, usable: Collection[str]) -> list[Mo
 
 
 def context_warning(agent: Agent, model: ModelView) -> str:
-    """What to do about a context that is too small for an agent; empty if it suffices."""
-    if model.context >= agent.min_context:
+    """How to get the context that agents need, and at what price; empty if the model has it."""
+    if model.context >= AGENT_CONTEXT:
         return ""
     # `use` would pin it.
     verb, name = "set" if model.on_demand else "use", shlex.quote(model.name)
-    more = f"`pxd models {verb} {name} --context {agent.min_context >> 10}k`"
-    if 0 < model.options.context < agent.min_context:
-        remedy = f"That is its setting: {more} raises it."
-    elif model.max_context < agent.min_context:
-        most = f" than {model.max_context:,}" if model.context < model.max_context else ""
-        remedy = f"The model allows no more{most}; `pxd models` recommends others."
-    else:
+    more = f"`pxd models {verb} {name} --context {AGENT_CONTEXT >> 10}k`"
+    price, is_set = model.agent_context_price, 0 < model.options.context < AGENT_CONTEXT
+    if model.max_context < AGENT_CONTEXT and not is_set:
         remedy = (
-            f"{more} makes room for that, or says how much memory is missing; "
-            "`--kv-bits 8` with it needs about half as much."
+            f"The model's own is {model.max_context:,}; `pxd models` recommends others. If its "
+            f"makers allow rope scaling, {more} extends it"
         )
+    else:
+        remedy = f"That is its setting: {more} raises it" if is_set else f"{more} asks for that"
+    if price is None:
+        remedy += "."
+    elif price.missing_bytes:
+        remedy += f", but {in_gib(price.missing_bytes)[0]} of memory are missing."
+    elif price.costs_speed:
+        remedy += (
+            f"; answers then take {price.token_slowdown:.1f} times as long, and prompts "
+            f"{price.prompt_slowdown:.1f} times (estimated)."
+        )
+    else:
+        remedy += ", at about the same speed."
+    if price and (price.missing_bytes or price.costs_speed):
+        halves = " With `--kv-bits 8`, the KV cache takes about half as much memory."
+        remedy += halves * (model.options.kv_bits != 8)
         remedy += " `--no-vision` frees memory, too." * bool(model.vision_memory)
     return (
         f"{model.name} has a context of {model.context:,} tokens, and {agent.title} needs "
-        f"{agent.min_context:,} to work well. {remedy}"
+        f"{AGENT_CONTEXT:,} to work well. {remedy}"
     )

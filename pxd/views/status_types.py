@@ -173,6 +173,19 @@ class SpareView(msgspec.Struct, frozen=True, kw_only=True):
     device: int = 0
 
 
+class ContextPrice(msgspec.Struct, frozen=True):
+    """How many times longer a token and a prompt would take with a longer context, by estimate; or
+    the memory that is missing for it."""
+
+    token_slowdown: float = 1.0
+    prompt_slowdown: float = 1.0
+    missing_bytes: int = 0
+
+    @property
+    def costs_speed(self) -> bool:
+        return round(max(self.token_slowdown, self.prompt_slowdown), 1) > 1
+
+
 class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """`metrics` and `kv` have one entry for each of `pipelines`, but none for an encoder.
     `retiring` pipelines serve until others replace them.
@@ -201,7 +214,9 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     context_note: str = ""
     """Sentences on why `context` is not the model's own, and what to do."""
     context_warning: bool = False
-    """Whether memory makes it too short for coding agents."""
+    """Whether the machines make it too short for coding agents."""
+    agent_context_price: ContextPrice | None = None
+    """Of the context that coding agents need; None if it has that, or has no pipeline."""
     options: ModelOptions = ModelOptions()
     """What people asked for; defaults are left out."""
     source: str = ""

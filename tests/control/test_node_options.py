@@ -1,12 +1,14 @@
 """The leader's plans with endpoints and fixed layers."""
 
+import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.records import Device, ModelDemand
-from pxd.serving.status.view import _without_fixed_layers
+from pxd.serving.status.view import _without_fixed_layers, model_views
 from pxd.views.causes import explain
-from tests.control.leader import Leader, Models, description
+from tests.control.leader import GIB, Leader, Models, description
 
 
 async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
@@ -36,3 +38,20 @@ async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: Mock
         leader.record("a", devices=(Device(tflops=1.0, offer=40 << 30),))
         leader.changed.notify()
     assert leader.model().pipelines[0].chain == (("a", 0, 6),)
+
+
+async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> None:
+    model = replace(description(), context=1 << 17, kv_bytes_per_token=(1 << 14,) * 6)
+    leader = Leader(Models(lambda: model), a=14)
+    leader.device("a", Device(tflops=100.0, bandwidth=1000.0))
+    await leader.run_for(5)
+    [alone] = model_views(leader.plan, leader.cluster.members)
+    assert alone.agent_context_price.missing_bytes == pytest.approx(1.5 * GIB, rel=0.01)
+
+    leader.add("b", 14)
+    leader.device("b", Device(tflops=10.0, bandwidth=250.0))
+    await leader.run_for(5)
+    [view] = model_views(leader.plan, leader.cluster.members)
+    assert view.context == alone.context
+    assert view.agent_context_price.token_slowdown == pytest.approx(1.6, rel=0.25)
+    assert "would make it slower" in view.context_note

@@ -116,7 +116,7 @@ def test_the_repository_is_one_that_most_nodes_run_and_hold(
 def test_sglangs_repository_is_taken_if_all_run_it_and_the_gpus_hold_it(
     gpu_gib: int, gbs: float, mac: bool, expected: str
 ) -> None:
-    """Qwen3-8B in FP8 takes 8.8 GiB, and 4.5 GiB for the KV of 32,768 tokens."""
+    """Qwen3-8B in FP8 takes 8.8 GiB, and 5.6 GiB for the KV of 40,960 tokens."""
     small = repository("small", {"quantization": {"bits": 4}}, ("mlx", "torch"))
     fp8 = repository("fp8", {"quantization_config": {"quant_method": "fp8"}}, ("sglang", "torch"))
     gpu = Device(kind="cuda", executors=("sglang", "torch"), offer=gpu_gib << 30, bandwidth=gbs)

@@ -7,10 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.context import AGENT_CONTEXT, settings_for
+from pxd.planning.context import BASE_CONTEXT, settings_for, slowdown
 from pxd.planning.model import Experts, ModelCost, NodeOffer
 from pxd.planning.planner import plan_cluster
-from pxd.planning.result import ClusterPlan, PlanInputs
+from pxd.planning.replan import decide, with_kept_context
+from pxd.planning.result import Basis, ClusterPlan, PlanInputs
 from pxd.views.shortage import explain_shortage
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -25,6 +26,9 @@ DENSE = ModelCost(
     context=131_072,
 )
 MIXTURE = replace(DENSE, experts=(Experts(total=96, active=4, bytes_each=10 * MIB),) * 8)
+FINE = replace(
+    DENSE, layer_bytes=(GIB // 8,) * 64, kv_bytes_per_token=(1024,) * 64, splits=tuple(range(1, 64))
+)
 HOST = NodeOffer("host", 32 * GIB, 1.0, 50.0, fallback=True)
 
 
@@ -48,18 +52,52 @@ def test_the_context_is_the_models_own_or_what_the_weights_leave() -> None:
 
 
 def test_context_comes_before_a_second_pipeline() -> None:
-    two = node("a", 12), node("b", 12)
+    two = node("a", 12, bandwidth=100), node("b", 12, bandwidth=100)
     assert (nodes(plan(*two)), plan(*two).context) == ([{"a", "b"}], DENSE.context)
     assert nodes(plan(*two, context=8192)) == [{"a"}, {"b"}]
 
 
-@pytest.mark.parametrize(("gib", "used"), [(11, {"gpu"}), (9, {"gpu", "old"})])
-def test_a_slow_node_is_used_for_an_agents_context_but_not_for_more(
-    gib: int, used: set[str]
+@pytest.mark.parametrize("bandwidth", [50, 273, 546])
+@pytest.mark.parametrize("gib", [11, 9])
+def test_beyond_the_base_context_a_slower_node_costs_little_speed_unless_asked(
+    gib: int, bandwidth: float
 ) -> None:
-    found = plan(node("gpu", gib), node("old", 8, bandwidth=50))
-    assert nodes(found) == [used]
-    assert found.context >= AGENT_CONTEXT
+    both = node("gpu", gib), node("mac", 9, bandwidth)
+    auto, base = plan(*both, model=FINE), plan(*both, model=FINE, context=BASE_CONTEXT)
+    assert nodes(auto) == [{"gpu"} if gib == 11 else {"gpu", "mac"}]
+    assert auto.context > BASE_CONTEXT
+    # The rule goes by a rough estimate, and the planner cuts a little differently.
+    assert auto.estimates[0].token_s * 0.83 < base.estimates[0].token_s
+    assert plan(*both, context=DENSE.context).context == DENSE.context
+
+
+def test_a_slower_node_that_joins_adds_no_stage_for_the_sake_of_more_requests() -> None:
+    model = replace(FINE, state_bytes=(8 * MIB,) * 64)
+    offers = node("gpu", 12), node("mac", 7, 273)
+    [alone] = plan(offers[0], model=model).pipelines
+    settings = replace(settings_for(model), working_bytes=0)
+    inputs = PlanInputs(model=model, offers=offers, settings=settings)
+    assert nodes(plan(*offers, model=model, context=8192)) == [{"gpu", "mac"}]
+    for previous in ((), (alone.chain,)):
+        basis = with_kept_context(Basis(inputs=inputs, previous=previous, rebalance=True))
+        assert decide(basis).pipelines == (alone,)
+
+
+def test_slow_prompts_alone_keep_a_node_out_and_a_request_may_still_need_it() -> None:
+    offers = node("gpu", 11), replace(node("mac", 9), tflops=10.0)
+    assert plan(*offers).context == 3 * GIB // TOKEN_BYTES
+    settings = replace(settings_for(DENSE), min_kv_tokens=65_536, working_bytes=0)
+    assert plan_cluster(PlanInputs(model=DENSE, offers=offers, settings=settings)).context >= 65_536
+
+
+def test_the_price_of_a_context_is_near_the_planners_own_estimate() -> None:
+    offers = node("gpu", 11), node("mac", 9, 273)
+    settings = replace(settings_for(DENSE), working_bytes=0)
+    inputs = PlanInputs(model=FINE, offers=offers, settings=settings)
+    now, then = (plan(*offers, model=FINE, context=each).estimates[0] for each in (0, 65_536))
+    expected = then.token_s / now.token_s, then.ttft_s / now.ttft_s
+    assert slowdown(inputs, 65_536, 49_152) == pytest.approx(expected, rel=0.15)
+    assert slowdown(inputs, 1 << 20, 49_152) is None
 
 
 @given(st.lists(st.floats(1, 6), min_size=1, max_size=4), st.integers(1025, 131_072))
@@ -97,7 +135,7 @@ def test_the_host_is_used_only_if_the_model_does_not_fit_otherwise() -> None:
 
 def test_routed_experts_move_for_a_useful_context_if_they_can() -> None:
     tight = replace(node("gpu", 8.25), host="host")
-    assert plan(tight, HOST, model=MIXTURE).context == AGENT_CONTEXT
+    assert plan(tight, HOST, model=MIXTURE).context == BASE_CONTEXT
     assert plan(tight, HOST, model=replace(MIXTURE, separable_experts=False)).context == 4096
 
 
@@ -106,6 +144,6 @@ def test_routed_experts_move_to_the_host_before_whole_layers_do() -> None:
     found = plan(gpu, HOST, model=MIXTURE)
     [[stage]] = [pipeline.stages for pipeline in found.pipelines]
     # 2 GiB of KV leave 3 GiB for weights, and each layer sheds 960 MiB.
-    assert (stage.node, found.context, stage.host_layers) == ("gpu", AGENT_CONTEXT, 6)
+    assert (stage.node, found.context, stage.host_layers) == ("gpu", BASE_CONTEXT, 6)
     alone = plan(node("gpu", 12), model=MIXTURE)
     assert found.estimates[0].token_s > 2 * alone.estimates[0].token_s

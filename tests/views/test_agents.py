@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.views.agents import AGENTS, AgentTarget, context_warning, loaded_for_agents
-from pxd.views.status_types import ModelView
+from pxd.views.status_types import ContextPrice, ModelView
 from pxd.wire import ModelOptions
 from tests.api.fakes import serving_status
 
@@ -31,7 +31,7 @@ def model(name: str = "big", **fields: Any) -> ModelView:
 @pytest.mark.parametrize("name", AGENTS)
 def test_the_readme_has_the_recipe(name: str) -> None:
     agent = AGENTS[name]
-    title = f"# pxd launch {name}: {agent.title}, which needs {agent.min_context:,} tokens"
+    title = f"# pxd launch {name}: {agent.title}"
     assert f"{title}\n{agent.recipe(EXAMPLE).for_shell()}\n" in README.read_text()
 
 
@@ -64,14 +64,22 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
 @pytest.mark.parametrize(
     ("fields", "remedy"),
     [
-        ({"max_context": 262_144}, "`pxd models use big --context 64k` makes room"),
+        (
+            {"agent_context_price": ContextPrice()},
+            "--context 64k` asks for that, at about the same",
+        ),
+        (
+            {"agent_context_price": ContextPrice(2.0, 7.5)},
+            "2.0 times as long, and prompts 7.5 times",
+        ),
+        ({"agent_context_price": ContextPrice(missing_bytes=3 << 30)}, "but 3.0 GiB of memory are"),
         ({"max_context": 8192, "options": ModelOptions(context=8192)}, "That is its setting"),
-        ({"max_context": 40_960}, "The model allows no more than 40,960"),
+        ({"max_context": 40_960}, "The model's own is 40,960"),
     ],
 )
 def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:
-    assert remedy in context_warning(AGENTS["claude"], model(**fields))
-    assert context_warning(AGENTS["aider"], model(**fields)) == ""
+    assert remedy in context_warning(AGENTS["claude"], model(**{"max_context": 1 << 18} | fields))
+    assert context_warning(AGENTS["claude"], model(context=65_536)) == ""
 
 
 def test_agents_get_loaded_chat_models_and_the_default_one_first() -> None:

@@ -39,7 +39,7 @@ def recommend(
         ),
         "",
     )
-    print("`memory` is for a context of 32k; `needs … more` is for one of 1k.")
+    print("`memory` is for a context of 64k; `needs … more` is for one of 1k.")
     print("A speed is shown once it is measured; `slow` is likely slower than you read.")
     if fitting:
         print(f"`pxd run {fitting[0].name}` downloads the first, and chats with it.")

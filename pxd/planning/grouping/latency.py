@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.planning.auto.problem import with_rated_speeds
-from pxd.planning.context import AGENT_CONTEXT, context_of_chain, for_tokens
+from pxd.planning.context import BASE_CONTEXT, context_of_chain, for_tokens
 from pxd.planning.fallbacks import holds_model
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
@@ -59,7 +59,7 @@ class _Chooser:
         self._searches: dict[int, tuple[LatencySearch, Candidates]] = {}
         self._context = tokens = plain.inputs.settings.min_kv_tokens
         # Every rank has an embedding and a process, so a group holds a little less.
-        floor = max(tokens // 2, AGENT_CONTEXT) if tokens >= AGENT_CONTEXT else 0
+        floor = max(tokens // 2, BASE_CONTEXT) if tokens >= BASE_CONTEXT else 0
         self._floor = max(floor or int(tokens * (1 - CONTEXT_GAIN)), self._settings.min_kv_tokens)
         if not holds_model(plain.inputs):
             # Layers that cannot be split may still be sharded.

@@ -9,9 +9,8 @@ from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import inputs_of, nodes_by_software
 from pxd.models.catalogue import CatalogueEntry, Repository, catalogue
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import AGENT_CONTEXT
 from pxd.planning.fallbacks import holds_model, with_fallbacks
-from pxd.planning.model import ExecutorRefusal
+from pxd.planning.model import AGENT_CONTEXT, ExecutorRefusal
 from pxd.planning.planner import plan_cluster
 from pxd.views.status_types import Recommendation
 

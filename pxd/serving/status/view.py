@@ -33,10 +33,11 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
-from pxd.planning.model import Chain, encoder_of, offer_id
+from pxd.planning.model import AGENT_CONTEXT, Chain, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
+from pxd.serving.context_price import context_price
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
@@ -224,6 +225,9 @@ def model_views(
                 max_context=model.max_context,
                 context_note=explain_context(model, plan, members, had),
                 context_warning=is_short(model, limits.advertised),
+                agent_context_price=context_price(
+                    model, plan, members, AGENT_CONTEXT, limits.advertised
+                ),
                 options=model.options,
                 source=model.source,
                 size=_size(model),
