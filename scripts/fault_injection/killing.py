@@ -4,7 +4,6 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 
 import msgspec
 import trio
@@ -112,7 +111,8 @@ class Killing:
     def __init__(self, cluster: Cluster, testbed: Testbed, kind: Kind, rng: random.Random) -> None:
         self.problem = ""
         self._cluster = cluster
-        self._rank_faults = RankFaults(cluster, testbed, partial(_settled, cluster))
+        self._rank_faults = RankFaults(cluster, testbed, self._regrouped)
+        self._pause = trio.Lock()
         self._kind = kind
         self._rng = rng
         self._acts: list[_Kill] = []
@@ -128,6 +128,7 @@ class Killing:
             expected = _unlimited(expected)
         began = trio.current_time()
         clients = Clients(self._cluster, expected, seed, began, self._traces.append)
+        self._pause = clients.pause
         async with trio.open_nursery() as nursery:
             for client in range(number):
                 nursery.start_soon(clients.run, client)
@@ -184,12 +185,18 @@ class Killing:
         try:
             await self._rank_faults.commit(self._kind, act.node, began)
             await trio.sleep(AWAY_S)
-            await _settled(self._cluster)
+            await self._regrouped()
         finally:
             act.over = time.time()
         for node in self._cluster.nodes:
             # As with executors: so many failures would be a reason to do without it.
             await node.command("resume", node.name)
+
+    async def _regrouped(self) -> None:
+        """A node that serves alone joins a group again only when requests pause."""
+        if await self._cluster.settle(AWAY_S):
+            async with self._pause:
+                await _settled(self._cluster)
 
     async def _victim(self) -> Node:
         """Wait until the cluster has settled and has a node of this kind."""
