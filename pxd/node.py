@@ -42,6 +42,7 @@ from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.download_progress import download_views
+from pxd.serving.models.downloads import Downloads
 from pxd.serving.models.manager import ModelManager
 from pxd.serving.models.stored import stored_models
 from pxd.serving.operations.access_control import AccessControl
@@ -51,6 +52,7 @@ from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.operations.leave import ActiveRequests, GracefulShutdown
 from pxd.serving.operations.logs import NodeLogs
 from pxd.serving.operations.model_settings import SettingsManager
+from pxd.serving.operations.operations import Operations
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.served_models import ServedModels, from_state
@@ -115,8 +117,6 @@ class Node:
         """Whether its process should start again once `run` has returned."""
         self._cluster_id = who.ring.cluster
         self._stop = trio.Event()
-        self._closing = trio.Event()
-        self._http_done = trio.Event()
         self._expects_peers = bool(settings.join) or settings.files.peers.exists()
         self.network = Libp2pNetwork(
             node_seed=who.node_seed,
@@ -164,22 +164,24 @@ class Node:
             nursery,
             quantizes=any(KINDS[kind].reads_mlx_weights for kind in first.executors),
         )
-        self.models, self.downloads = self._model_manager.models, self._model_manager.downloads
+        models = self._model_manager.models
         self.data_plane = DataPlane(
             self.network,
             cluster,
-            self.models,
+            models,
             executors.open,
             settings,
             nursery,
         )
-        self._selftest = SelfTest(cluster, self.data_plane, self.models)
-        self._drafts = DraftModelChooser(cluster, self.models, self.data_plane.stages)
         self._contexts = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
-        self._leader = Leader(self.network, cluster, self.models, self.plans)
+        self._loops = (
+            Leader(self.network, cluster, models, self.plans).run,
+            SelfTest(cluster, self.data_plane, models).run,
+            DraftModelChooser(cluster, models, self.data_plane.stages).run,
+        )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
-        self.served_models = ServedModels(
+        served_models = ServedModels(
             cluster,
             self._model_manager,
             settings.model,
@@ -187,20 +189,23 @@ class Node:
             settings.vision,
             settings.prefer,
         )
-        self.former_members = FormerMembers(cluster, self.access, settings.files.former_members)
         self.api_keys = ApiKeys(self.network, cluster, self.access)
-        self.remover = ModelRemover(
-            self.network,
-            cluster,
-            self.downloads,
-            self.served_models,
-            self.loader.unload,
-            self.access.set_revision,
+        self.operations = Operations(
+            served_models,
+            ModelRemover(
+                self.network,
+                cluster,
+                self.downloads,
+                served_models,
+                self.loader.unload,
+                self.access.set_revision,
+            ),
+            Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready),
+            FormerMembers(cluster, self.access, settings.files.former_members),
+            NodeLogs(self.network, cluster, settings.files.log),
+            Restarter(self.network, cluster, self._stop_to_restart),
         )
-        self.drains = Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready)
         self.events = EventLog(cluster, self.status, settings.files.events, self._log_event)
-        self.logs = NodeLogs(self.network, cluster, settings.files.log)
-        self.restarter = Restarter(self.network, cluster, self._stop_to_restart)
         self._link_prober = LinkProber(self.network, cluster, self._model_manager)
         self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
@@ -238,20 +243,22 @@ class Node:
         `is_copy` is set afterwards, this machine should continue as another node."""
         log_output.name_nodes(self._node_names)
         await self._on_access(self.access.ring, self.access.bans.banned)
-        nursery = self._nursery
+        nursery, closing, http_done = self._nursery, trio.Event(), trio.Event()
         try:
             await nursery.start(self.network.run)
+            # A node that answers knows its models.
+            await nursery.start(self._model_manager.run)
             http = endpoint(self.settings.http, DEFAULT_HTTP)
             app, tls = create_app(self, page_routes), startup.tls_context(self.settings)
             server = partial(
                 serve_http,
                 app,
                 *http,
-                shutdown=self._closing,
+                shutdown=closing,
                 tls=tls,
                 network=self.sharing.listener,
             )
-            self._http_url = await nursery.start(self._serve_http, server)
+            self._http_url = await nursery.start(_serve, server, http_done)
         except OSError as error:
             raise StartupError(str(error)) from error
         await self.sharing.restore()
@@ -262,19 +269,13 @@ class Node:
         await nursery.start(self.gossip.run)
         nursery.start_soon(self._keep_addresses_published)
         nursery.start_soon(self.cluster.keep_state_saved)
-        nursery.start_soon(self.drains.run)
-        nursery.start_soon(self.former_members.run)
-        nursery.start_soon(self._leader.run)
-        nursery.start_soon(self._selftest.run)
-        nursery.start_soon(self._drafts.run)
+        for loop in (*self._loops, self.operations.run):
+            nursery.start_soon(loop)
         nursery.start_soon(self._contexts.run)
         nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
         nursery.start_soon(self._link_prober.run)
         nursery.start_soon(self._link_prober.all_reduces.run)
-        nursery.start_soon(self.served_models.run)
-        await nursery.start(self._model_manager.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
-        nursery.start_soon(self.remover.run)
         nursery.start_soon(self._end_as_copy)
         if sys.platform == "darwin":
             stages = self.data_plane.stages
@@ -288,21 +289,13 @@ class Node:
             # After STOPPING, systemd kills a process that does not end.
             notify("STATUS=restarting" if self.will_restart else "STOPPING=1")
             await self._shutdown.prepare()
-        self._closing.set()
+        closing.set()
         await self.events.close()
         # Others would take a copy's goodbye for that of the original.
         if not self.network.copied.is_set():
             await self.gossip.leave(LEAVE_DEADLINE_S)
-        await self._http_done.wait()
+        await http_done.wait()
         nursery.cancel_scope.cancel()
-
-    async def _serve_http(
-        self, server: Callable[..., Awaitable[None]], *, task_status: "trio.TaskStatus[str]"
-    ) -> None:
-        try:
-            await server(task_status=task_status)
-        finally:
-            self._http_done.set()
 
     async def _end_as_copy(self) -> None:
         await self.network.copied.wait()
@@ -338,6 +331,10 @@ class Node:
         if event.model or event.kind == "lost":
             level = logging.WARNING if event.kind in WARNING_EVENTS else logging.INFO
             log.log(level, "%s", event_sentence(event, self._node_names()))
+
+    @property
+    def downloads(self) -> Downloads:
+        return self._model_manager.downloads
 
     @property
     def ingress(self) -> ChatIngress:
@@ -405,7 +402,7 @@ class Node:
             models=model_views(
                 plan,
                 self.cluster.members,
-                self.models.optional_capabilities,
+                self._model_manager.models.optional_capabilities,
                 self._contexts.longest,
                 self.cluster.model_uses(),
                 now,
@@ -417,7 +414,8 @@ class Node:
                 self.network.discovery(),
                 self.network.refusals(),
                 connected=bool(peers),
-                expects_peers=self._expects_peers and not self.former_members.all_left_on_purpose,
+                expects_peers=self._expects_peers
+                and not self.operations.former_members.all_left_on_purpose,
                 uptime=uptime,
                 now=time.time(),
             ),
@@ -428,7 +426,7 @@ class Node:
             pending=unplanned_views(self.cluster),
             default_model=default_model(self.cluster),
             events=list(latest(self.events.history.events, notable=40, routine=10)),
-            inspecting=self.models.inspecting,
+            inspecting=self._model_manager.models.inspecting,
             waits_for=self._shutdown.waits_for,
         )
 
@@ -458,7 +456,7 @@ class Node:
 
     def _on_event(self, _event: GossipEvent) -> None:
         """Notify all parts that depend on the view of the cluster that it has changed."""
-        self.served_models.on_change()
+        self.operations.served_models.on_change()
         relays = {peer for peer, m in self.cluster.members.items() if m.live and m.record.relay}
         self.network.use_relays(frozenset(relays))
         self.plans.on_change()
@@ -515,3 +513,12 @@ class Node:
         else:
             self.cluster.frame_arrived()
             await self.data_plane.on_frame(peer, frame, body)
+
+
+async def _serve(
+    server: Callable[..., Awaitable[None]], done: trio.Event, *, task_status: "trio.TaskStatus[str]"
+) -> None:
+    try:
+        await server(task_status=task_status)
+    finally:
+        done.set()

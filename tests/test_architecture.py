@@ -281,3 +281,16 @@ def test_no_library_is_patched_outside_a_patches_file() -> None:
 )
 def test_a_patch_is_found(source: str) -> None:
     assert len(patches_in(source)) == 1
+
+
+@pytest.mark.parametrize("place", ["node.py", "serving", "control"])
+def test_no_class_grows_beyond_what_a_reader_keeps_in_mind(place: str) -> None:
+    paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
+    trees = (ast.parse(path.read_text()) for path in paths)
+    for each in (n for tree in trees for n in ast.walk(tree) if isinstance(n, ast.ClassDef)):
+        fields = {ast.unparse(line.target) for line in each.body if isinstance(line, ast.AnnAssign)}
+        stored = (n for n in ast.walk(each) if isinstance(n, ast.Attribute))
+        stored = (n for n in stored if isinstance(n.ctx, ast.Store))
+        assert len(fields | {n.attr for n in stored if ast.unparse(n.value) == "self"}) <= 28, (
+            each.name
+        )

@@ -208,7 +208,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
     async def use(body: UseBody) -> object:
         options = {field: getattr(body, field) for field in ModelOptions.__struct_fields__}
         changes = {field: value or None for field, value in options.items() if value is not None}
-        return await daemon.served_models.use(
+        return await daemon.operations.served_models.use(
             resolve(body.model),
             only=body.only,
             wanted=body.name,
@@ -228,8 +228,8 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         pinned = [model.name for model in status.models if not model.on_demand]
         was_loaded = any(model.name == name for model in status.models)
         result = ModelChoiceResult(name, pinned, [], was_loaded, on_demand=True)
-        if daemon.served_models.is_pinned(name):
-            result = await daemon.served_models.stop(name)
+        if daemon.operations.served_models.is_pinned(name):
+            result = await daemon.operations.served_models.stop(name)
         daemon.loader.stop(name)
         return result
 
@@ -239,17 +239,17 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         )
 
     async def drain(body: DrainBody) -> object:
-        return await daemon.drains.set(body.node, Drain(True, body.force, body.seconds))
+        return await daemon.operations.drains.set(body.node, Drain(True, body.force, body.seconds))
 
     async def remove(body: ModelBody) -> object:
-        removed = await daemon.remover.remove(body.model)
+        removed = await daemon.operations.remover.remove(body.model)
         return msgspec.structs.asdict(removed) | {"message": " ".join(removal_sentences(removed))}
 
     async def stop(body: StopBody) -> object:
         return Leaving(daemon.stop(now=body.now))
 
     async def restart(body: RestartBody) -> object:
-        return await daemon.restarter.restart(body.node, now=body.now)
+        return await daemon.operations.restarter.restart(body.node, now=body.now)
 
     return [
         read("doctor", lambda: daemon.doctor()),
@@ -263,7 +263,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         change("sign-in", EmptyBody, link),
         change("stop", StopBody, stop, status=202),
         change("restart", RestartBody, restart, status=202),
-        change("logs", LogsBody, lambda body: daemon.logs.read(body.node, body.query)),
+        change("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
         change("key/rotate", RotateBody, lambda body: daemon.access.rotate(body.grace)),
         read("api-keys", lambda: daemon.api_keys.views()),
         change("api-keys/create", CreateKeyBody, create_key),
@@ -273,10 +273,12 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         change("sharing/on", ShareBody, lambda body: daemon.sharing.share(body.url)),
         change("sharing/off", EmptyBody, lambda _: daemon.sharing.stop()),
         change("kick", KickBody, lambda body: daemon.access.kick(body.node, rotate=body.rotate)),
-        change("forget", NodeBody, lambda body: daemon.former_members.forget(body.node)),
+        change("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         change("pardon", NodeBody, lambda body: daemon.access.pardon(body.node)),
         change("drain", DrainBody, drain),
-        change("resume", ResumeBody, lambda body: daemon.drains.set(body.node, Drain(False))),
+        change(
+            "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
+        ),
         change("models/use", UseBody, use),
         change("models/stop", ModelBody, stop_model),
         change("models/show", ModelBody, lambda body: daemon.model_settings.show(body.model)),

@@ -8,14 +8,9 @@ from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.models.downloads import Downloads
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
-from pxd.serving.operations.drain import Drains
-from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.operations.leave import ActiveRequests
-from pxd.serving.operations.logs import NodeLogs
 from pxd.serving.operations.model_settings import SettingsManager
-from pxd.serving.operations.remove_model import ModelRemover
-from pxd.serving.operations.restart import Restarter
-from pxd.serving.operations.served_models import ServedModels
+from pxd.serving.operations.operations import Operations
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.status.event_log import EventLog
@@ -34,22 +29,16 @@ class Daemon(Protocol):
     """Counts the requests of this node's clients."""
     access: AccessControl
     """The cluster's own key, and the bans."""
-    former_members: FormerMembers
-    """The machines that are offline or stopped."""
-    drains: Drains
-    """Which nodes are drained and take no part in plans."""
+    operations: Operations
     events: EventLog
-    logs: NodeLogs
-    restarter: Restarter
-    served_models: ServedModels
-    """Which models the cluster should serve."""
     model_settings: SettingsManager
     """The settings and aliases of models."""
-    downloads: Downloads
-    """Which models were added to this node."""
-    remover: ModelRemover
     control_token: str
     """The token that a program needs to control this daemon. Never log it."""
+
+    @property
+    def downloads(self) -> Downloads:
+        """Which models were added to this node."""
 
     @property
     def ingress(self) -> ChatIngress: ...

@@ -64,7 +64,7 @@ class PullAndDelete:
         asked, key = await self._read(request), caller_of(request).key
         if key is not None and key.models:
             raise forbidden(f"the API key {key.name} is restricted, so it may not delete models")
-        removed = await self._daemon.remover.remove(asked.model or asked.name)
+        removed = await self._daemon.operations.remover.remove(asked.model or asked.name)
         if any(copy.error for copy in removed.copies):
             raise ApiError(500, " ".join(removal_sentences(removed)), type=SERVER)
         return json_response({"status": "success"})

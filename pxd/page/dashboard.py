@@ -4,9 +4,7 @@ It must show at a glance whether the cluster is healthy and what limits it, with
 fifty.
 """
 
-from collections.abc import Sequence
 from datetime import UTC, datetime
-from itertools import zip_longest
 
 import msgspec
 
@@ -25,11 +23,10 @@ from pxd.views.formats import (
     rate,
     short_time,
 )
-from pxd.views.groups import group_notes, report_key, shard_words, slowest_name, stage_name
-from pxd.views.speeds import speed_words
+from pxd.views.groups import shard_words
+from pxd.views.status_rows import PipelineRow, StatusRows, brief_reason
 from pxd.views.status_text import (
     Health,
-    StatusText,
     condition,
     context_words,
     model_sentence,
@@ -39,11 +36,8 @@ from pxd.views.status_text import (
 )
 from pxd.views.status_types import (
     ClusterStatus,
-    KvView,
     ModelView,
     NodeView,
-    PipelineMetrics,
-    PipelineStageView,
     SpeedMetrics,
 )
 from pxd.views.stored import disk_notes
@@ -57,7 +51,6 @@ FULL = 0.9
 """The KV cache usage from which it counts as the bottleneck."""
 _ICONS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
 """The icon for each kind of device. All others get the CPU icon."""
-_ORDER = {"suspect": 0, "dead": 0, "alive": 1, "left": 2}
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -68,11 +61,11 @@ class Segment(msgspec.Struct, frozen=True):
     layers: str = ""
     hue: int = 0
     state: str = "ready"
-    words: str = ""
+    label: str = ""
     slowest: bool = False
 
 
-class PipelineRow(msgspec.Struct, frozen=True):
+class PipelineBar(msgspec.Struct, frozen=True):
     """One pipeline of a model: all its layers, from the first to the last."""
 
     parts: list[Segment]
@@ -94,7 +87,7 @@ class ModelCard(msgspec.Struct, frozen=True):
     state: str
     speed: str
     """Tokens per second for a single request; empty if not known."""
-    rows: list[PipelineRow]
+    rows: list[PipelineBar]
     context: str
     notes: list[str]
     summary: str
@@ -136,11 +129,11 @@ class Dashboard(msgspec.Struct, frozen=True):
     disks: list[DiskItem]
     disk_notes: list[str]
     inspecting: str
-    """The model that this node is examining."""
+    """The model that this node is describing."""
     me: str
     served: list[tuple[str, str]]
     vision: list[str]
-    """Those of `served` that see images."""
+    """Those of `served` that support images."""
 
 
 def build_dashboard(status: ClusterStatus) -> Dashboard:
@@ -150,32 +143,27 @@ def build_dashboard(status: ClusterStatus) -> Dashboard:
 class _Builder:
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
-        self._words = StatusText(status)
-        self._name, self._place = self._words.name, self._words.place
+        self._rows = StatusRows(status)
+        self._name = self._rows.name
         colourful = len(status.nodes) <= HUES
         self._hues = {
             node.id: number if colourful else 0 for number, node in enumerate(status.nodes)
-        }
-        self._layers = {model.name: model.layers for model in status.models}
-        self._reports = {
-            report_key(node.id, stage.model, stage): stage
-            for node in status.nodes
-            for stage in node.stages
         }
 
     def dashboard(self) -> Dashboard:
         status = self._status
         models = [self._model(model) for model in status.models]
-        nodes = sorted(status.nodes, key=lambda node: _ORDER[node.state])
-        headline = self._words.headline()
+        # Among fifty cards, those with a problem must come first.
+        nodes = sorted(self._rows.nodes(), key=lambda node: node.state not in ("suspect", "dead"))
+        headline = self._rows.headline()
         return Dashboard(
             health=headline.health,
             headline=headline.text,
             limit=self._limit(),
-            count=self._words.count(),
+            count=self._rows.count(),
             machines=[self._machine(node) for node in nodes],
             models=models,
-            problems=self._words.problems(),
+            problems=self._rows.problems(),
             events=event_lines(reversed(status.events), status.nodes),
             model_list=model_items(status),
             disks=disk_items(status),
@@ -202,12 +190,7 @@ class _Builder:
             ):
                 return f"{loaded}% of {short_name(model.name)} is loaded"
         for model in self._status.models:
-            chains = zip(model.pipelines, model.metrics, strict=False)
-            slowest = {
-                name: None
-                for chain, metrics in chains
-                if metrics.measured and (name := slowest_name(metrics.measured, chain, self._place))
-            }
+            slowest = {row.slowest: None for row in self._rows.pipelines(model) if row.slowest}
             if slowest:
                 verb = "limits" if len(slowest) == 1 else "limit"
                 return f"{listed(slowest)} {verb} the speed of {short_name(model.name)}"
@@ -216,22 +199,14 @@ class _Builder:
         return ""
 
     def _model(self, model: ModelView) -> ModelCard:
-        rows = [
-            self._row(model, chain, metrics, kv)
-            for chain, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv)
-            if chain
-        ]
-        rows += [self._row(model, chain, None, None, "retiring") for chain in model.retiring]
+        rows = [self._bar(model, row) for row in self._rows.pipelines(model)]
         nodes = dict.fromkeys(
             n for chain in model.pipelines for stage in chain for n in stage.nodes
         )
         name = clean(model.name)
         on = f" on {listed(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
-        said = (self._reason(model), model.warning, model.context_note, *model.lacks)
-        notes = group_notes(model, self._place) + [clean(note) for note in said if note]
-        if spares := self._words.spares(model):
-            notes.append(spares)
+        notes = [each.text for each in self._rows.notes(model, brief_reason(self._status, model))]
         if len(model.pipelines) > MAX_DETAILS:
             notes.append(f"{len(model.pipelines)} replicas serve in parallel")
         return ModelCard(
@@ -244,84 +219,58 @@ class _Builder:
             summary=model_sentence(model) + on,
         )
 
-    def _row(
-        self,
-        model: ModelView,
-        chain: Sequence[PipelineStageView],
-        metrics: PipelineMetrics | None,
-        kv: KvView | None,
-        kind: str = "",
-    ) -> PipelineRow:
-        measured = (metrics and metrics.measured) or SpeedMetrics()
-        slowest = measured.bottleneck, measured.bottleneck_device
+    def _bar(self, model: ModelView, row: PipelineRow) -> PipelineBar:
         parts = [
             Segment(
-                size=stage.end - stage.start,
-                name=stage_name(stage, self._place),
-                layers=layer_range(stage.start, stage.end),
-                hue=self._hues.get(stage.node, 0),
+                size=stage.view.end - stage.view.start,
+                name=stage.name,
+                layers=stage.layers,
+                hue=self._hues.get(stage.view.node, 0),
                 state=_kind(stage.state),
-                words=stage_state(stage.state, self._report(model.name, stage)),
-                slowest=len(chain) > 1 and slowest == (stage.node, stage.device),
+                label=stage.label,
+                slowest=stage.name == row.slowest,
             )
-            for stage in chain
+            for stage in row.stages
         ]
-        few, token_ms = len(model.pipelines) <= MAX_DETAILS, measured.token_ms or 0.0
-        words = speed_words(measured) if few else []
-        if few and kv and kv.total and kv.free < kv.total:
-            words.append(f"{max(1 - kv.free / kv.total, 0.01):.0%} of the KV cache in use")
-        speed = rate(1000 / token_ms) if token_ms else ""
-        is_running = any(
-            node.id == chain[0].node and node.state == "alive" and node.running > 0
-            for node in self._status.nodes
-        )
-        breakdown = self._breakdown(model.name, chain, token_ms, measured.network_ms) if few else []
-        token_time = short_time(token_ms / 1000)
-        return PipelineRow(
-            parts, speed, " · ".join(words), token_ms, token_time, breakdown, kind, is_running
+        measured, few = row.speed or SpeedMetrics(), len(model.pipelines) <= MAX_DETAILS
+        token_ms, head = measured.token_ms or 0.0, row.stages[0].view.node
+        return PipelineBar(
+            parts=parts,
+            speed=rate(1000 / token_ms) if token_ms else "",
+            details=" · ".join(row.facts) if few else "",
+            token_ms=token_ms,
+            token_time=short_time(token_ms / 1000),
+            breakdown=self._breakdown(row, token_ms, measured.network_ms) if few else [],
+            kind="retiring" if row.retires else "",
+            is_running=any(
+                node.id == head and node.state == "alive" and node.running > 0
+                for node in self._status.nodes
+            ),
         )
 
-    def _report(self, model: str, stage: PipelineStageView) -> StageReport | None:
-        return self._reports.get(report_key(stage.node, model, stage))
-
-    def _breakdown(
-        self, model: str, chain: Sequence[PipelineStageView], token_ms: float, network_ms: float
-    ) -> list[Segment]:
+    def _breakdown(self, row: PipelineRow, token_ms: float, network_ms: float) -> list[Segment]:
         """Where the time of a token goes: to the machines' computing, the network, and waiting."""
-        reports = [self._report(model, stage) for stage in chain]
-        shares = [report.decode_s * 1000 if report else 0.0 for report in reports]
+        shares = [stage.report.decode_s * 1000 if stage.report else 0.0 for stage in row.stages]
         # With speculation, a token takes less than a step.
         if not all(shares) or sum(shares) > 1.2 * token_ms:
             return []
         rest = max(token_ms - sum(shares), 0.0)
         network = min(network_ms, rest)
-        found = [
+        times = [
             *(
-                (
-                    stage_name(stage, self._place),
-                    share,
-                    self._hues.get(stage.node, 0),
-                    "ready",
-                )
-                for stage, share in zip(chain, shares, strict=True)
+                (stage.name, share, self._hues.get(stage.view.node, 0), "ready")
+                for stage, share in zip(row.stages, shares, strict=True)
             ),
             ("network", network, 0, "network"),
             ("waiting", rest - network, 0, "waiting"),
         ]
         return [
             Segment(
-                size=round(ms * 1000), name=name, words=short_time(ms / 1000), hue=hue, state=state
+                size=round(ms * 1000), name=name, label=short_time(ms / 1000), hue=hue, state=state
             )
-            for name, ms, hue, state in found
+            for name, ms, hue, state in times
             if ms >= token_ms / 100
         ]
-
-    def _reason(self, model: ModelView) -> str:
-        """Why a model is in its state. While it loads, bars say all but what the machines do."""
-        if model.state != "loading":
-            return model.reason
-        stages = [report for report in self._reports.values() if report.model == model.name]
-        return "; ".join(dict.fromkeys(each.reason for each in stages if each.reason))
 
     def _machine(self, node: NodeView) -> MachineCard:
         name = self._name(node.id)
@@ -330,8 +279,8 @@ class _Builder:
             f"{node.running} running": node.running,
             f"{node.waiting} waiting": node.waiting,
         }
-        roles = self._words.roles(node) + [role for role, has in more.items() if has]
-        roles += self._words.limits(node)
+        roles = self._rows.roles(node) + [role for role, has in more.items() if has]
+        roles += self._rows.limits(node)
         end = node.drained_until
         if len(self._status.nodes) == 1:
             roles = [role for role in roles if role not in ("this node", "leader")]
@@ -365,7 +314,7 @@ class _Builder:
         )
 
     def _position_bar(self, node: NodeView, stage: StageReport) -> list[Segment]:
-        total = max(self._layers.get(stage.model, 0), stage.end)
+        total = self._rows.total_layers(stage)
         held = Segment(
             size=stage.end - stage.start,
             name=self._name(node.id),
@@ -374,7 +323,7 @@ class _Builder:
             ),
             hue=self._hues[node.id],
             state=_kind(stage.state),
-            words=stage_state(stage.state, stage),
+            label=stage_state(stage.state, stage),
         )
         return [
             part

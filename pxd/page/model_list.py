@@ -2,10 +2,10 @@
 
 import msgspec
 
-from pxd.cluster.records import StageReport
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import clean
+from pxd.views.status_rows import brief_reason, stage_reports
 from pxd.views.status_text import context_words
 from pxd.views.status_types import ClusterStatus
 
@@ -82,23 +82,13 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     )
 
 
-def _stages(status: ClusterStatus, name: str) -> list[StageReport]:
-    return [stage for node in status.nodes for stage in node.stages if stage.model == name]
-
-
 def _note(status: ClusterStatus, model: stored.ListedModel) -> str:
-    """While a model loads, its bar says all but what the machines do."""
-    if model.planned is None:
-        return model.note
-    if model.planned.state != "loading":
-        return model.planned.reason
-    reasons = (stage.reason for stage in _stages(status, model.name))
-    return "; ".join(dict.fromkeys(filter(None, reasons)))
+    return brief_reason(status, model.planned) if model.planned else model.note
 
 
 def loaded_percent(status: ClusterStatus, name: str) -> int | None:
     """How much of a model its machines have loaded; None if not known."""
-    sizes = [(each.progress, each.end - each.start) for each in _stages(status, name)]
+    sizes = [(each.progress, each.end - each.start) for each in stage_reports(status, name)]
     return _share([(share * layers, layers) for share, layers in sizes])
 
 

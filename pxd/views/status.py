@@ -1,7 +1,6 @@
 """Draws what a node knows of its cluster, for `pxd status`."""
 
 from collections.abc import Callable
-from itertools import zip_longest
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.padding import Padding
@@ -14,17 +13,15 @@ from pxd.units import layer_range
 from pxd.views.drain import until
 from pxd.views.events import event_lines, event_table, latest
 from pxd.views.formats import GIB, clean, device, gib, seconds
-from pxd.views.groups import group_notes, report_key, shard_words, slowest_name, stage_name
-from pxd.views.speeds import NOT_MEASURED, device_speed, speed_words
-from pxd.views.status_text import StatusText, condition, context_words, node_state, stage_state
+from pxd.views.groups import shard_words
+from pxd.views.speeds import NOT_MEASURED, device_speed
+from pxd.views.status_rows import PipelineRow, StatusRows
+from pxd.views.status_text import condition, context_words, node_state, stage_state
 from pxd.views.status_types import (
     ClusterStatus,
     DeviceView,
-    KvView,
     ModelView,
     NodeView,
-    PipelineMetrics,
-    PipelineStageView,
 )
 from pxd.views.stored import download_lines
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
@@ -41,7 +38,6 @@ _SIGNS = {
     **dict.fromkeys(("suspect", "loading"), "◐"),
     **{state: "✗" for state, colour in _COLOURS.items() if colour == RED},
 }
-_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 
 
 class Overview:
@@ -49,14 +45,8 @@ class Overview:
 
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
-        self._words = StatusText(status)
-        self.name, self.place = self._words.name, self._words.place
-        self._totals = {model.name: model.layers for model in status.models}
-        self._held = {
-            report_key(node.id, stage.model, stage): stage
-            for node in status.nodes
-            for stage in node.stages
-        }
+        self._rows = StatusRows(status)
+        self.name, self.place = self._rows.name, self._rows.place
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         yield self._heading()
@@ -66,7 +56,7 @@ class Overview:
         yield self._nodes(options.max_width)
         for line in download_lines(self._status):
             yield Text(line, BLUE)
-        if problems := self._words.problems():
+        if problems := self._rows.problems():
             grid = Table.grid(padding=(0, 1, 0, 0))
             grid.add_column(style=AMBER, no_wrap=True)
             for name, problem in problems:
@@ -86,14 +76,14 @@ class Overview:
         return Group(*(part for model in self._status.models for part in self._model(model)))
 
     def _heading(self) -> Text:
-        status, headline = self._status, self._words.headline()
+        status, headline = self._status, self._rows.headline()
         return Text.assemble(
             ("pxd ", f"bold {BLUE}"),
             (self.name(status.self_id), "bold"),
             f"  {clean(status.http)}",
             (f"  up {seconds(status.uptime)}  {clean(status.version)}\n", GREY),
             (headline.text, _HEALTH[headline.health]),
-            (f"\n{self._words.count()} · leader {self.name(status.leader)}", GREY),
+            (f"\n{self._rows.count()} · leader {self.name(status.leader)}", GREY),
         )
 
     def _model(self, model: ModelView) -> list[RenderableType]:
@@ -107,57 +97,21 @@ class Overview:
         if (parts := split_adapter(model.source))[1]:
             head.append(f"  {clean(with_adapter(*parts))}", GREY)
         below: list[RenderableType] = []
-        for chain, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv):
-            if chain:
-                below.append(self._pipeline(model, chain))
-                if words := "; ".join(filter(None, (self._speed(metrics, chain), _blocks(kv)))):
-                    below.append(Padding.indent(Text(words, GREY), 2))
-        below += [Text(note, GREY) for note in group_notes(model, self.place)]
-        for chain in model.retiring:
-            below.append(Text("retiring: ", GREY).append(self._pipeline(model, chain)))
-        if spares := self._words.spares(model):
-            below.append(Text(spares, GREY))
-        if model.draft:
-            below.append(Text(f"draft: {clean(model.draft)}", GREY))
-        if model.reason:
-            below.append(Text(clean(model.reason), _colour(state)))
-        if model.context_warning:
-            below.append(Text(f"! {clean(model.context_note)}", AMBER))
-        elif model.context_note:
-            below.append(Text(clean(model.context_note), GREY))
-        below += [Text(clean(each), GREY) for each in model.lacks]
-        if model.warning:
-            below.append(Text(clean(model.warning), AMBER))
+        for row in self._rows.pipelines(model):
+            below.append(Text("retiring: " * row.retires, GREY).append(_pipeline(row)))
+            is_new = model.metrics and not row.speed and not row.retires
+            is_new = is_new and all(stage.state == "ready" for stage in row.stages)
+            facts = [NOT_MEASURED] if is_new else []
+            facts += row.facts + [f"{row.slowest} is the slowest"] * bool(row.slowest)
+            if facts:
+                below.append(Padding.indent(Text("; ".join(facts), GREY), 2))
+        styles = {"info": GREY, "warning": AMBER, "reason": _colour(state)}
+        for note in self._rows.notes(model, model.reason):
+            below.append(Text("! " * (note.kind == "warning") + note.text, styles[note.kind]))
         return [head, *(Padding.indent(each, 2) for each in below)]
 
-    def _pipeline(self, model: ModelView, chain: list[PipelineStageView]) -> Text:
-        text = Text()
-        for number, stage in enumerate(chain):
-            text.append(" → " if number else "", GREY)
-            text.append(stage_name(stage, self.place), "bold")
-            text.append(f" {layer_range(stage.start, stage.end)}")
-            held = self._held.get(report_key(stage.node, model.name, stage))
-            if held is not None and held.state != "ready":
-                # The table of the nodes says what a stage is doing.
-                text.append(f" {stage_state(held.state, held)}", _colour(held.state))
-            elif stage.state != "ready":
-                text.append(f" {stage_state(stage.state, None)}", _colour(stage.state))
-        return text
-
-    def _speed(self, metrics: PipelineMetrics | None, chain: list[PipelineStageView]) -> str:
-        if metrics is None or any(stage.state != "ready" for stage in chain):
-            return ""
-        if (speed := metrics.measured) is None:
-            return NOT_MEASURED
-        words = speed_words(speed)
-        if slowest := slowest_name(speed, chain, self.place):
-            words.append(f"{slowest} is the slowest")
-        return "; ".join(words)
-
     def _nodes(self, width: int) -> Table:
-        nodes = sorted(
-            self._status.nodes, key=lambda node: (_ORDER[node.state], node.name, node.id)
-        )
+        nodes = self._rows.nodes()
         models = {stage.model for node in nodes for stage in node.stages}
         bar_width = min(16, max(5, width // 8))
 
@@ -169,13 +123,13 @@ class Overview:
 
         def roles(node: NodeView) -> str:
             # A drain is noted beside the layers, as a narrow screen has no room for this column.
-            return ", ".join(each for each in self._words.roles(node) if each != "drained") or "-"
+            return ", ".join(each for each in self._rows.roles(node) if each != "drained") or "-"
 
         def stages(node: NodeView, index: int) -> Text:
             held = (stage for stage in node.stages if stage.device == index)
             lines = [self._stage(stage, bar_width, named=len(models) > 1) for stage in held]
             notes = [f"drained{until(node.drained_until)}"] * node.drained
-            if not index and (notes := notes + self._words.limits(node)):
+            if not index and (notes := notes + self._rows.limits(node)):
                 lines.append(Text(", ".join(notes), GREY))
             return Text("\n").join(lines) if lines else Text("-", GREY)
 
@@ -221,7 +175,7 @@ class Overview:
     def _stage(self, stage: StageReport, width: int, *, named: bool) -> Text:
         """Draw the stage's position among all layers, and its state."""
         colour = _colour(stage.state)
-        total = max(self._totals.get(stage.model, 0), stage.end)
+        total = self._rows.total_layers(stage)
         done = stage.progress if stage.state == "loading" else 1.0
         text = bar(stage.start, stage.end, total, width, colour=colour, done=done)
         text.append(f" {layer_range(stage.start, stage.end)} ")
@@ -230,6 +184,16 @@ class Overview:
         text.append(f"{clean(stage.model)} " if named else "")
         text.append(stage_state(stage.state, stage, brief=False), colour)
         return text.append(f" {clean(stage.executor)}" if stage.executor else "", GREY)
+
+
+def _pipeline(row: PipelineRow) -> Text:
+    text = Text(style="default")
+    for number, stage in enumerate(row.stages):
+        text.append(" → " if number else "", GREY)
+        text.append(stage.name, "bold").append(f" {stage.layers}")
+        if stage.state != "ready":
+            text.append(f" {stage.label}", _colour(stage.state))
+    return text
 
 
 def _colour(state: str) -> str:
@@ -254,7 +218,3 @@ def _devices(node: NodeView) -> list[DeviceView]:
 
 def _compute(each: DeviceView) -> str:
     return device_speed(each.tflops, each.bandwidth_gbs) if each.tflops else "-"
-
-
-def _blocks(kv: KvView | None) -> str:
-    return f"KV cache {(kv.total - kv.free) / kv.total:.0%} in use" if kv and kv.total else ""

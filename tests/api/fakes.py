@@ -473,6 +473,7 @@ class FakeDaemon:
         self.served_models = FakeChoices(self.model_settings)
         self.downloads = FakeDownloads()
         self.remover = FakeRemover()
+        self.operations = self
         self.control_token = TOKEN
         self.ingress = FakeIngress()
         self.loader = FakeLoader()

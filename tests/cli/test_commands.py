@@ -16,7 +16,6 @@ from rich.text import Text
 import pxd as package
 from pxd.cli import stop as stop_module
 from pxd.cli.main import app
-from pxd.old_names import with_old_fields
 from pxd.serving.status.recommendations import recommend
 from pxd.views.status_types import Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
@@ -36,7 +35,7 @@ def test_status_as_json(server: LiveServer, default_instance: Path) -> None:
     result = pxd("status", "--json")
     assert result.exit_code == 0
     content = json.loads(result.stdout)
-    assert content == with_old_fields(serving_status())
+    assert content == json.loads(msgspec.json.encode(serving_status()))
     assert {"self", "leader", "term", "epoch", "nodes", "models"} <= content.keys()
 
 

@@ -46,7 +46,7 @@ def test_values_are_shown_with_their_origins_until_they_are_unset(tmp_path: Path
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("set demo --top-k 1 --top-p 2", "--top-p: give a number from 0 to 1"),
+        ("set demo --top-k 1 --top-p 2", "--top-p: give 0 to 1"),
         ("set demo --temperature nan", "--temperature: give"),
         ("set demo --top-k 1 --context 4k", "its maximum is 2048"),
         ("set demo --top-k 1 --alias Other:latest", "already names the model other"),

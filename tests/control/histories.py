@@ -74,7 +74,7 @@ class History:
         self.demands: dict[str, ModelDemand] = {}
         self.tracker = DemandTracker()
         self.loading: dict[object, float] = {}
-        self.disturbed_at = -math.inf
+        self.disturbed_at = self.joined_at = -math.inf
         """When a machine last went, or a command last changed what is wanted."""
         self.log: list[str] = []
         for _ in range(self.rng.randint(1, 3)):
@@ -112,7 +112,7 @@ class History:
         device = Device(tflops=self.rng.choice((1, 4)), bandwidth=50, offer=gib * GIB)
         limit = self.rng.choice((None, None, None, 2))
         record = NodeRecord(id=name, name=name, devices=(device,), max_layers=limit)
-        self.members[name] = Member(record, "alive", self.now, 0)
+        self.members[name], self.joined_at = Member(record, "alive", self.now, 0), self.now
         return name, gib, limit
 
     def die(self) -> object:
@@ -271,7 +271,9 @@ class History:
         if model and status.state == "serving":
             longest = min(max(model.full_context, planned_context(model)), model.max_context)
             return request.tokens > longest
-        is_refused = status.state == "no_memory" and self.now > self.disturbed_at
+        is_refused = status.state == "no_memory" and self.now > max(
+            self.disturbed_at, self.joined_at
+        )
         if is_refused:
             names = request.model, *self.choice.names
             assert not self.fit_together(names), f"{request.model} is refused, though it fits"

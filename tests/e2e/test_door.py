@@ -61,7 +61,7 @@ def test_too_little_capacity_says_what_is_missing(three: list[Daemon]) -> None:
             "the shortage is known",
         )
         [model] = status["models"]
-        assert model["state"] == "waiting"
+        assert model["state"] == "no_memory"
         assert "GiB" in model["reason"]
         assert "missing" in model["reason"]
         response = daemon.chat("What is 17 + 25?")

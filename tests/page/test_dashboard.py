@@ -71,7 +71,7 @@ def test_what_a_part_of_a_model_does() -> None:
     half = stage(0, 3, state="loading", progress=0.5, reason="fetching from carl")
     status = model(state="loading", reason="anna is loading, 50% done", pipelines=[parts])
     [demo] = build_dashboard(replace(status, nodes=[node("anna", half)])).models
-    shown = [(part.state, part.words) for part in demo.rows[0].parts]
+    shown = [(part.state, part.label) for part in demo.rows[0].parts]
     assert shown == [("loading", "loading 50%"), ("failed", "offline")]
     assert demo.notes == ["fetching from carl"]
 

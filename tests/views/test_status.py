@@ -91,7 +91,7 @@ def test_how_fast_a_pipeline_is() -> None:
     shown = draw(measured_status())
     assert (
         "77 tokens/s at a context of 1,100; 20 tokens/s each for 8 requests at once; first token "
-        "after 400 ms for a prompt of 1,024 tokens; ben is the slowest; KV cache 4% in use"
+        "after 400 ms for a prompt of 1,024 tokens; KV cache 4% in use; ben is the slowest"
     ) in " ".join(shown.split())
     assert "spare: carl 4–8" in shown
     assert "4–8 spare, ready" in shown

@@ -1,5 +1,7 @@
 """Describes a model's pipelines to the router, from the records of their nodes."""
 
+import math
+
 from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
@@ -7,15 +9,18 @@ from pxd.cluster.pipeline_status import (
     is_stalled,
     pipeline_status,
 )
-from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.serving.requests.choose_pipeline import PipelineCandidate, Router, RoutingHints
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.vision_support import cannot_see, stages_without_images
 from pxd.views.causes import explain_stages
 
+SLOWER = 2.0
+"""From this ratio on, waiting for the faster pipeline beats running on the slower one."""
 
-def _check_sees(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
+
+def _check_images(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
     """Raises `NotReady` while no pipeline that may take images is ready, and `InvalidRequest` if
     there is none."""
     if why := stages_without_images(model, members):
@@ -41,7 +46,7 @@ def pick_pipeline(
     """
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if hints.has_images:
-        _check_sees(model, states, members)
+        _check_images(model, states, members)
     candidates = candidates_of(model, states, members, tokens, has_images=hints.has_images)
     chosen = router.choose(candidates, hints, now)
     return next(pipeline for pipeline in model.all_pipelines if pipeline.id == chosen)
@@ -62,7 +67,7 @@ def candidates_of(
         if (state.capabilities.takes_images if has_images else state.ready)
     ]
     any_clean = any(not state.warning and _fits(state, tokens) for state in usable)
-    candidates = []
+    candidates, slower = [], _slower_pipelines(model, members)
     for pipeline, state in zip(model.all_pipelines, states, strict=True):
         # Avoid a pipeline with a self-test warning if another that fits has none.
         ready = state in usable and not (any_clean and state.warning)
@@ -83,7 +88,7 @@ def candidates_of(
             degraded=degraded,
             retires=pipeline in model.retiring,
             prefix_cache=state.capabilities.prefix_cache,
-            is_slower=model.options.prefer == "latency" and pipeline in model.pipelines[1:],
+            is_slower=pipeline in slower,
         )
         candidates.append(candidate)
     return candidates
@@ -91,3 +96,19 @@ def candidates_of(
 
 def _fits(state: PipelineStatus, tokens: int) -> bool:
     return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS
+
+
+def _slower_pipelines(model: ModelPlan, members: Members) -> list[PipelinePlan]:
+    """Those that a request should get only while the others are busy. Decoding reads all weights,
+    so its time follows the devices' memory bandwidth."""
+    if model.options.prefer == "latency":
+        return list(model.pipelines[1:])
+
+    def seconds(stage: StagePlan) -> float:
+        records = ((members[r.node].record, r.device) for r in stage.ranks if r.node in members)
+        devices = (device for record, at in records for device in record.devices[at : at + 1])
+        bandwidth = sum(device.bandwidth for device in devices)
+        return (stage.end - stage.start) / bandwidth if bandwidth else math.inf
+
+    times = {line: sum(map(seconds, line.stages)) for line in model.pipelines}
+    return [line for line, time in times.items() if time > SLOWER * min(times.values())]

@@ -41,7 +41,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
 
     `fits` says whether its KV cache can hold the request, `degraded` that one of its nodes or
     executors is not responding, `retires` that the plan is retiring it, and `prefix_cache` whether
-    it has one. If a model prefers latency, each but its first pipeline `is_slower`.
+    it has one. One that `is_slower` than another gets requests only while that is busy.
     """
 
     id: str

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.cluster.records import NodeRecord, StageReport
+from pxd.cluster.records import Device, NodeRecord, StageReport
 from pxd.engine.capabilities import Capabilities
 from pxd.serving.requests.candidates import pick_pipeline
 from pxd.serving.requests.choose_pipeline import Router, RoutingHints
@@ -119,3 +119,10 @@ def test_a_retiring_pipeline_is_taken_only_if_there_is_no_other() -> None:
     model = replace(MODEL, pipelines=tuple(others), retiring=(first,))
     assert pick(members(running={"b": 5, "c": 9}), model=model) == "b"
     assert pick(members(b="dead", c="dead"), model=model) == "a"
+
+
+def test_a_far_slower_replica_gets_requests_only_while_the_fast_one_is_busy() -> None:
+    seen, router = members(c="dead"), Router()
+    for node, bandwidth in (("a", 270), ("b", 1000)):
+        seen[node].record = replace(seen[node].record, devices=(Device(bandwidth=bandwidth),))
+    assert [pick(seen, router=router) for _ in range(3)] == ["b", "b", "a"]

@@ -1,0 +1,30 @@
+"""Gathers what the commands that control a cluster act through."""
+
+from typing import NamedTuple
+
+import trio
+
+from pxd.serving.operations.drain import Drains
+from pxd.serving.operations.former_members import FormerMembers
+from pxd.serving.operations.logs import NodeLogs
+from pxd.serving.operations.remove_model import ModelRemover
+from pxd.serving.operations.restart import Restarter
+from pxd.serving.operations.served_models import ServedModels
+
+
+class Operations(NamedTuple):
+    served_models: ServedModels
+    """Which models are pinned."""
+    remover: ModelRemover
+    drains: Drains
+    """Which nodes are drained and take no part in plans."""
+    former_members: FormerMembers
+    """The machines that are offline or stopped."""
+    logs: NodeLogs
+    restarter: Restarter
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for part in (self.served_models, self.remover, self.drains, self.former_members):
+                nursery.start_soon(part.run)

@@ -1,0 +1,128 @@
+"""Arranges the status in the rows that the terminal and the page both draw."""
+
+from collections.abc import Sequence
+from itertools import zip_longest
+from typing import Literal
+
+import msgspec
+
+from pxd.cluster.records import StageReport
+from pxd.units import layer_range
+from pxd.views.formats import clean
+from pxd.views.groups import group_notes, report_key, slowest_name, stage_name
+from pxd.views.speeds import speed_words
+from pxd.views.status_text import StatusText, stage_state
+from pxd.views.status_types import (
+    ClusterStatus,
+    KvView,
+    ModelView,
+    NodeView,
+    PipelineStageView,
+    SpeedMetrics,
+)
+
+_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+
+
+class Note(msgspec.Struct, frozen=True):
+    """A line below a model. A `reason` explains its state."""
+
+    text: str
+    kind: Literal["info", "warning", "reason"] = "info"
+
+
+class StageRow(msgspec.Struct, frozen=True):
+    view: PipelineStageView
+    report: StageReport | None
+    name: str
+    layers: str
+    state: str
+    """Its own if it reports trouble, and otherwise its node's."""
+    label: str
+    """The state, with its progress."""
+
+
+class PipelineRow(msgspec.Struct, frozen=True):
+    stages: list[StageRow]
+    retires: bool
+    speed: SpeedMetrics | None
+    """None until it is measured."""
+    slowest: str
+    """The name of the stage that limits its speed; empty if none does."""
+    facts: list[str]
+    """Its speed, and how full its KV cache is."""
+
+
+class StatusRows(StatusText):
+    def __init__(self, status: ClusterStatus) -> None:
+        super().__init__(status)
+        self._reports = {
+            report_key(node.id, stage.model, stage): stage
+            for node in status.nodes
+            for stage in node.stages
+        }
+
+    def nodes(self) -> list[NodeView]:
+        """Those that are online first."""
+        return sorted(self._status.nodes, key=lambda node: (_ORDER[node.state], node.name, node.id))
+
+    def total_layers(self, stage: StageReport) -> int:
+        """The layers of a stage's model, as far as they are known."""
+        layers = (model.layers for model in self._status.models if model.name == stage.model)
+        return max((stage.end, *layers))
+
+    def pipelines(self, model: ModelView) -> list[PipelineRow]:
+        rows = [
+            self._pipeline(model, stages, metrics.measured if metrics else None, kv)
+            for stages, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv)
+            if stages
+        ]
+        return rows + [self._pipeline(model, stages, retires=True) for stages in model.retiring]
+
+    def notes(self, model: ModelView, reason: str) -> list[Note]:
+        """`reason` is the model's own, or `brief_reason`."""
+        notes = [
+            *map(Note, group_notes(model, self.place)),
+            Note(self.spares(model)),
+            Note(model.draft and f"draft: {clean(model.draft)}"),
+            Note(clean(reason), "reason"),
+            Note(clean(model.context_note), "warning" if model.context_warning else "info"),
+            *(Note(clean(each)) for each in model.lacks),
+            Note(clean(model.warning), "warning"),
+        ]
+        return [note for note in notes if note.text]
+
+    def _pipeline(
+        self,
+        model: ModelView,
+        stages: Sequence[PipelineStageView],
+        speed: SpeedMetrics | None = None,
+        kv: KvView | None = None,
+        *,
+        retires: bool = False,
+    ) -> PipelineRow:
+        speed = speed if all(stage.state == "ready" for stage in stages) else None
+        facts = speed_words(speed) if speed else []
+        if kv and kv.free < kv.total:
+            facts.append(f"KV cache {max(1 - kv.free / kv.total, 0.01):.0%} in use")
+        slowest = slowest_name(speed, stages, self.place) if speed else ""
+        rows = [self._stage(model, stage) for stage in stages]
+        return PipelineRow(rows, retires, speed, slowest, facts)
+
+    def _stage(self, model: ModelView, stage: PipelineStageView) -> StageRow:
+        report = self._reports.get(report_key(stage.node, model.name, stage))
+        state = report.state if report and report.state != "ready" else stage.state
+        name, layers = stage_name(stage, self.place), layer_range(stage.start, stage.end)
+        return StageRow(stage, report, name, layers, state, stage_state(state, report))
+
+
+def stage_reports(status: ClusterStatus, model: str) -> list[StageReport]:
+    return [stage for node in status.nodes for stage in node.stages if stage.model == model]
+
+
+def brief_reason(status: ClusterStatus, model: ModelView) -> str:
+    """Why a model is in its state, beside bars that show how far it is loaded."""
+    if model.state != "loading":
+        return model.reason
+    reasons = (stage.reason for stage in stage_reports(status, model.name))
+    return "; ".join(dict.fromkeys(filter(None, reasons)))
