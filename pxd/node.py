@@ -164,11 +164,12 @@ class Node:
             nursery,
             quantizes=any(KINDS[kind].reads_mlx_weights for kind in first.executors),
         )
-        models = self._model_manager.models
+        specs, tokenizers = self._model_manager.specs, self._model_manager.tokenizers
         self.data_plane = DataPlane(
             self.network,
             cluster,
-            models,
+            self._model_manager.models,
+            tokenizers,
             executors.open,
             settings,
             nursery,
@@ -176,9 +177,9 @@ class Node:
         self._contexts = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self._loops = (
-            Leader(self.network, cluster, models, self.plans).run,
-            SelfTest(cluster, self.data_plane, models).run,
-            DraftModelChooser(cluster, models, self.data_plane.stages).run,
+            Leader(self.network, cluster, specs, self.plans).run,
+            SelfTest(cluster, self.data_plane, tokenizers).run,
+            DraftModelChooser(cluster, specs, self.data_plane.stages).run,
         )
         self.model_settings = SettingsManager(cluster, self.access, self._model_manager)
         served_models = ServedModels(
@@ -402,7 +403,7 @@ class Node:
             models=model_views(
                 plan,
                 self.cluster.members,
-                self._model_manager.models.optional_capabilities,
+                self._model_manager.tokenizers.optional_capabilities,
                 self._contexts.longest,
                 self.cluster.model_uses(),
                 now,
@@ -426,7 +427,7 @@ class Node:
             pending=unplanned_views(self.cluster),
             default_model=default_model(self.cluster),
             events=list(latest(self.events.history.events, notable=40, routine=10)),
-            inspecting=self._model_manager.models.inspecting,
+            describing=self._model_manager.models.describing,
             waits_for=self._shutdown.waits_for,
         )
 

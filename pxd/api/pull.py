@@ -26,7 +26,6 @@ from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import without_affixes
 from pxd.models.catalogue import asked_for, repositories_of, repository_of, unknown_model_advice
 from pxd.models.hugging_face import DEMO, is_hub_id
-from pxd.serving.models.source import FROM_HUB
 from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import listed_models, removal_sentences
 from pxd.wire import Name
@@ -122,9 +121,11 @@ class _Pull:
             if each.model == self._name or each.repository.lower() in repositories:
                 return self.transferred(each.done, each.total)
         added = next((each for each in status.added if each.name == self._name), None)
-        size = next((each.size for each in status.stored if each.name == self._name), 0)
-        if added and size and added.progress and added.reason != FROM_HUB:
-            return self.transferred(round(added.progress * size), size)
+        model = next((each for each in status.stored if each.name == self._name), None)
+        # A download from the hub has sizes of its own, which may come a moment later.
+        on_peers = model and any(copy.node != status.self_id for copy in model.copies)
+        if added and added.progress and model and model.size and on_peers:
+            return self.transferred(round(added.progress * model.size), model.size)
         return {"status": "checking the model" if self.total else "pulling manifest"}
 
     def transferred(self, done: int, total: int) -> Line:

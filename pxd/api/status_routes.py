@@ -36,7 +36,7 @@ class StatusRoutes:
             for model in models
         ]
         # A model that has to be fetched or converted first is not in the plan yet.
-        reasons += filter(None, (status.inspecting, *(node.problem for node in status.nodes)))
+        reasons += filter(None, (status.describing, *(node.problem for node in status.nodes)))
         planned = status.epoch is not None
         nothing = "no model is chosen to be served" if planned else "the cluster has no plan yet"
         return _not_ready("; ".join(reasons) or nothing)

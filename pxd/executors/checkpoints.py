@@ -177,14 +177,11 @@ def listed(names: Collection[str]) -> str:
 
 
 @contextmanager
-def explained(spec: LoadSpec) -> Iterator[None]:
+def explained() -> Iterator[None]:
     """Turns any exception that a library raises about a model's files into an `ExecutorError`."""
     try:
         yield
     except ExecutorError:
         raise
     except Exception as error:
-        raise ExecutorError(
-            f"cannot load layers {layer_range(spec.start, spec.end)} of {spec.path}: "
-            f"{type(error).__name__}: {error}"
-        ) from error
+        raise ExecutorError(f"{type(error).__name__}: {error}") from error

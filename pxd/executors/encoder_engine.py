@@ -98,7 +98,7 @@ class EncoderEngine:
         self._has_types = config.raw.get("type_vocab_size", 2) > 1
         token_bytes = sum(description.kv_bytes_per_token)
         self._batch_tokens = (spec.kv_bytes + spec.scratch_bytes) // token_bytes
-        with explained(spec):
+        with explained():
             self._dense = [read_dense(path, layer) for layer in self._embedding.dense]
             size = sum(description.layer_bytes) + description.embedding_bytes
             self._model = load_encoder(spec, checkpoint, size)

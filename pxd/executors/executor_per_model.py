@@ -9,7 +9,6 @@ preferred one runs every stage, except in these cases:
 """
 
 import logging
-import re
 from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -131,8 +130,6 @@ class ExecutorSelector:
         self._crashes[model] += 1
         if not loaded or self._crashes[model] >= MAX_CRASHES:
             log.warning("%s no longer runs %s here: %s", selection.executor, model, why)
-            # Status has little room, and names the stage already.
-            why = re.sub(r"cannot load layers .*?: ", "", why)
             self._failures[model] = f"it {'keeps failing' if loaded else 'failed to load'}: {why}"
 
     def planned(self, plan: Plan) -> None:

@@ -128,7 +128,7 @@ class Dashboard(msgspec.Struct, frozen=True):
     model_list: list[ModelListItem]
     disks: list[DiskItem]
     disk_notes: list[str]
-    inspecting: str
+    describing: str
     """The model that this node is describing."""
     me: str
     served: list[tuple[str, str]]
@@ -168,7 +168,7 @@ class _Builder:
             model_list=model_items(status),
             disks=disk_items(status),
             disk_notes=disk_notes(status),
-            inspecting="" if status.downloads else clean(status.inspecting),
+            describing="" if status.downloads else clean(status.describing),
             me=self._name(status.self_id),
             served=[(clean(name), state) for name, state in chat_models(status).items()],
             vision=[clean(name) for name in vision_models(status)],

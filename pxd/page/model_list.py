@@ -61,22 +61,17 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     notes = stored.download_lines(status, model.name) or [clean(_note(status, model))]
     is_staying = planned is not None and planned.state != "stopping"
     is_pinned = is_staying and planned is not None and not planned.on_demand
-    tones = {
-        "loaded": "loaded",
-        "failed": "failed",
-        "does not fit": "failed",
-        stored.ON_DISK: "idle",
-    }
+    tones = {"serving": "loaded", "failed": "failed", "no_memory": "failed", "on_disk": "idle"}
     removable = not is_pinned and model.name != DEMO_MODEL
     return ModelListItem(
         name=model.name,
-        state=", ".join(filter(None, (model.state, model.until))),
+        state=", ".join(filter(None, (model.label, model.until))),
         tone=tones.get(model.state, ""),
         facts=" · ".join(facts),
         copies=" · ".join(stored.copy_words(names, copy) for copy in model.stored.copies),
         notes=[each for each in notes if each],
         percent=_percent(status, model),
-        can_pin=not is_pinned and model.state not in (stored.DOWNLOADING, "fetching"),
+        can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
         can_stop=is_staying,
         removal=stored.removal_question(status, model.stored) if removable else "",
     )

@@ -8,6 +8,7 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.pipeline.head_host import HeadHost
 from pxd.serving.pipeline.stage_context import OpenExecutor
 from pxd.serving.pipeline.stage_host import StageHost
@@ -29,16 +30,17 @@ class DataPlane:
         network: Network,
         cluster: Cluster,
         models: ModelSource,
+        tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,
         nursery: trio.Nursery,
     ) -> None:
         self._cluster = cluster
         self._incarnations: dict[str, float] = {}
-        self.stages = StageHost(network, cluster, models, open_executor, settings)
+        self.stages = StageHost(network, cluster, models, tokenizers, open_executor, settings)
         self._metrics = Metrics(log_requests=settings.log_requests)
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
-        self.ingress = ChatIngress(network, cluster, models, nursery, self._metrics, settings)
+        self.ingress = ChatIngress(network, cluster, tokenizers, nursery, self._metrics, settings)
         network.on_peer(self._on_peer)
         network.on_frames_lost(lambda peer: nursery.start_soon(self.stages.frames_lost, peer))
 

@@ -17,7 +17,7 @@ from pxd.executors.ready_executors import DESCRIBE_TIMEOUT_S
 from pxd.models.errors import ModelError
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import ModelSource
+from pxd.serving.models.specs import ModelSpecs
 from pxd.wire import MAX_REASON
 
 GOSSIP_S = 10.0
@@ -41,7 +41,7 @@ DESCRIBE: Method[_Describe, ModelSpec] = Method("model.describe", _Describe, Mod
 class Describer:
     """Answers the leader's queries and, on the leader, asks them. `specs` are the answers."""
 
-    def __init__(self, network: Network, cluster: Cluster, models: ModelSource) -> None:
+    def __init__(self, network: Network, cluster: Cluster, models: ModelSpecs) -> None:
         self._network, self._cluster, self._models = network, cluster, models
         self.specs: dict[SpecQuery, ModelSpec] = {}
         self._asking: dict[SpecQuery, trio.CancelScope] = {}
@@ -145,7 +145,7 @@ class Describer:
             raise CallFailed("not-described", str(error)) from error
 
     async def _describe(self, query: SpecQuery) -> ModelSpec:
-        """With this node's executor. Raises what `ModelSource.spec` raises, but no refusal."""
+        """With this node's executor. Raises what `ModelSpecs.spec` raises, but no refusal."""
         try:
             spec = await self._models.spec(query.model, query.options, query.revision)
         except ExecutorError as error:

@@ -12,7 +12,7 @@ from pxd.control.snapshot import Memory, Snapshot
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.describer import Describer
-from pxd.serving.models.source import ModelSource
+from pxd.serving.models.specs import ModelSpecs
 from pxd.serving.plan_sync import PlanSync
 from pxd.units import layer_range
 from pxd.views.causes import explain
@@ -31,7 +31,7 @@ class Leader:
     """The loop around `pxd.control`. Every node has one, which rests while another node leads."""
 
     def __init__(
-        self, network: Network, cluster: Cluster, models: ModelSource, sync: PlanSync
+        self, network: Network, cluster: Cluster, models: ModelSpecs, sync: PlanSync
     ) -> None:
         self._cluster, self._sync = cluster, sync
         self._describer = Describer(network, cluster, models)

@@ -18,7 +18,7 @@ from pxd.models.errors import CodeRefused, ModelError
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
-from pxd.serving.models.source import ModelSource
+from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.wire import SamplingParams
@@ -66,9 +66,9 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
 class SelfTest:
     """Tests the pipelines that begin at this node."""
 
-    def __init__(self, cluster: Cluster, plane: DataPlane, models: ModelSource) -> None:
+    def __init__(self, cluster: Cluster, plane: DataPlane, tokenizers: Tokenizers) -> None:
         self._cluster = cluster
-        self._heads, self._stages, self._models = plane.heads, plane.stages, models
+        self._heads, self._stages, self._tokenizers = plane.heads, plane.stages, tokenizers
         self._dispatch = plane.ingress.dispatch
         self._known: set[str] = set()
         plane.stages.requires_self_test = True
@@ -94,7 +94,7 @@ class SelfTest:
                 continue
             model, pipeline = found
             try:
-                tokenizer = await self._models.tokenizer(model.name)
+                tokenizer = await self._tokenizers.tokenizer(model.name)
                 ask = partial(self._likeliest, model.name, pipeline)
                 warning = await find_warning(ask, await tokenizer.probes())
             except CodeRefused as error:

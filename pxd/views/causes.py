@@ -122,9 +122,14 @@ def _stage(stage: StageStatus) -> str:
             return f"{name}, {layers}: {stage.detail}"
 
 
-def _shortage(cause: Cause, model: str, members: Members) -> str:
+def missing_memory(cause: Cause | None, members: Members) -> str:
+    """Empty unless the cause is a shortage."""
     names = {node: member.record.name for node, member in members.items()}
-    shortage = explain_shortage(cause.shortage, names) if cause.shortage else ""
+    return explain_shortage(cause.shortage, names) if cause and cause.shortage else ""
+
+
+def _shortage(cause: Cause, model: str, members: Members) -> str:
+    shortage = missing_memory(cause, members)
     return "; ".join(filter(None, (shortage, cause.detail, *_left_out(model, members))))
 
 

@@ -28,8 +28,7 @@ def why_blocked(node: NodeView, status: ClusterStatus) -> str:
     name, who = clean(node.name), node_argument(node.name, node.id, status)
     models = [model for model in status.models if model.name in node.drain_blocked_by]
     names = listed(clean(model.name) for model in models)
-    # The reason goes on with hints, of which one is this drain.
-    why = next((f" ({clean(each.reason.split('; ')[0])})" for each in models if each.reason), "")
+    why = next((f" ({clean(each.shortage)})" for each in models if each.shortage), "")
     return (
         f"The drain of {name} cannot finish: {names} cannot stay loaded without it{why}. "
         f"`pxd drain --force{who}` frees its memory anyway; `pxd resume{who}` ends the drain."

@@ -27,14 +27,14 @@ from pxd.views.stored import download_lines
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _COLOURS = {
-    **dict.fromkeys(("alive", "ready", "loaded"), GREEN),
-    **dict.fromkeys(("dead", "failed", "does not fit", "interrupted"), RED),
+    **dict.fromkeys(("alive", "ready", "serving"), GREEN),
+    **dict.fromkeys(("dead", "failed", "no_memory", "interrupted"), RED),
     "left": GREY,
 }
 """All other states are yellow."""
 _HEALTH = {"ok": GREEN, "busy": AMBER, "error": RED}
 _SIGNS = {
-    **dict.fromkeys(("alive", "loaded"), "●"),
+    **dict.fromkeys(("alive", "serving"), "●"),
     **dict.fromkeys(("suspect", "loading"), "◐"),
     **{state: "✗" for state, colour in _COLOURS.items() if colour == RED},
 }
@@ -87,8 +87,8 @@ class Overview:
         )
 
     def _model(self, model: ModelView) -> list[RenderableType]:
-        state = condition(model)
-        head = _state(state, state).append(f"  {clean(model.name)}", "bold")
+        state = model.state
+        head = _state(state, condition(model)).append(f"  {clean(model.name)}", "bold")
         head.no_wrap = False
         if model.layers:
             head.append(f"  {model.layers} layers", GREY)

@@ -1,11 +1,13 @@
 """Words for the models on the machines' disks, their downloads and their removal."""
 
 from collections.abc import Mapping
+from typing import Literal
 
 import msgspec
 
+from pxd.cluster.model_status import ModelState
 from pxd.views.formats import clean, gib, gib_of, listed, seconds
-from pxd.views.status_text import StatusText, condition
+from pxd.views.status_text import MODEL_STATES, StatusText
 from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
@@ -17,7 +19,8 @@ from pxd.views.status_types import (
     StoredModel,
 )
 
-ON_DISK, INCOMPLETE, DOWNLOADING = "on disk", "incomplete", "downloading"
+ListedState = ModelState | Literal["downloading", "fetching", "on_disk", "incomplete"]
+_LABELS: dict[str, str] = dict([*MODEL_STATES.items(), ("on_disk", "on disk")])
 
 
 class ListedModel(msgspec.Struct, frozen=True):
@@ -30,14 +33,19 @@ class ListedModel(msgspec.Struct, frozen=True):
     downloads: list[DownloadView]
 
     @property
-    def state(self) -> str:
+    def state(self) -> ListedState:
         if self.planned and not (self.downloads and self.planned.state != "serving"):
-            return condition(self.planned)
+            return self.planned.state
         if self.downloads:
-            return DOWNLOADING
+            return "downloading"
         if self.added and self.added.state != "here" and not self.stored.complete:
             return self.added.state
-        return ON_DISK if self.stored.complete else INCOMPLETE
+        return "on_disk" if self.stored.complete else "incomplete"
+
+    @property
+    def label(self) -> str:
+        """Its state in a word or three."""
+        return _LABELS.get(self.state, self.state)
 
     @property
     def until(self) -> str:
@@ -56,12 +64,12 @@ class ListedModel(msgspec.Struct, frozen=True):
         """Why it cannot be loaded, or what is being done to fetch it; else empty."""
         if self.downloads:
             return ""
-        if self.planned and self.planned.state in ("failed", "waiting"):
+        if self.planned and self.planned.state in ("failed", "waiting", "no_memory", "interrupted"):
             return self.planned.reason
         if (added := self.added) and added.state != "here":
             here = f"{added.progress:.0%} here" if added.state == "fetching" else ""
             return ", ".join(filter(None, (here, added.reason)))
-        if self.state == INCOMPLETE:
+        if self.state == "incomplete":
             return "files are missing; `pxd pull` fetches the rest, `pxd rm` frees the space"
         return ""
 

@@ -78,7 +78,7 @@ def test_a_drain_waits_while_the_plan_has_the_node_load_something() -> None:
 
 def test_a_drain_of_what_nobody_can_replace_says_so(server: LiveServer) -> None:
     chain = pipeline(("anna", 0, 4), ("ben", 4, 8))
-    needed = model("demo", "serving", "1.2 GiB are missing", retiring=[chain])
+    needed = model("demo", "serving", shortage="1.2 GiB are missing", retiring=[chain])
     show(server, node("ben", stage(4, 8), drained=True, drain_blocked_by=["demo"]), models=[needed])
     done = pxd("drain", "ben")
     assert done.exit_code == 1
@@ -255,13 +255,13 @@ def test_what_takes_long_is_waited_for_and_explained(
         polls += 1
         if polls == 3:
             answered.set()
-        return msgspec.structs.replace(serving_status(), inspecting="other: taking its time")
+        return msgspec.structs.replace(serving_status(), describing="other: taking its time")
 
     monkeypatch.setattr(Client, "status", status)
     monkeypatch.setattr(progress, "QUIET_S", 0.0)
     monkeypatch.setattr(progress, "EVERY_S", 0.0)
 
-    with progress.while_waiting(Client(None), lambda status: status.inspecting, quiet=False):
+    with progress.while_waiting(Client(None), lambda status: status.describing, quiet=False):
         assert answered.wait(60)
     assert capsys.readouterr().err == "  other: taking its time\n"
 

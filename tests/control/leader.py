@@ -18,7 +18,7 @@ from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import VisionCost
 from pxd.serving.cluster import Cluster
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.models.source import merged_cost
+from pxd.serving.models.specs import merged_cost
 from pxd.serving.plan_sync import PlanSync
 from pxd.views.causes import explain
 from pxd.wire import ModelOptions

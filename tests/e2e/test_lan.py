@@ -67,7 +67,8 @@ def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     with lan(NAMES) as machines:
         try:
             for name, machine in zip(NAMES, machines, strict=True):
-                daemons.append(Daemon(root, name, join=ticket, machine=machine))
+                pinned = () if daemons else ("--model", "demo")
+                daemons.append(Daemon(root, name, *pinned, join=ticket, machine=machine))
                 assert daemons[0].url
             wait_for(lambda: agreed(daemons), "one cluster of five")
             yield daemons

@@ -459,7 +459,8 @@ class ServingNode:
                 self.plane = plane = DataPlane(
                     self.network,
                     self.view,
-                    FakeModels(),  # type: ignore[arg-type]
+                    files := FakeModels(),  # type: ignore[arg-type]
+                    files,  # type: ignore[arg-type]
                     self.open_executor,
                     self.settings,
                     self.nursery,

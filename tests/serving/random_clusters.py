@@ -33,7 +33,7 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
 from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as Planner
-from pxd.serving.models.source import merged_cost
+from pxd.serving.models.specs import merged_cost
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
 from pxd.views.status_types import ModelView

@@ -22,7 +22,7 @@ from pxd.executors.protocol import (
 )
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import Basis
-from pxd.serving.models.source import merged_cost
+from pxd.serving.models.specs import merged_cost
 from pxd.serving.status.view import _problems
 from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description
@@ -150,7 +150,7 @@ async def test_pytorch_takes_over_at_once_if_sglang_fails_to_load(
 ) -> None:
     async with ServingCluster("a").running() as cluster:
         node, began = (
-            node_with(cluster, sglang=error(f"cannot load layers 1–6 of {'/long' * 40}: no nvcc")),
+            node_with(cluster, sglang=error("no nvcc")),
             trio.current_time(),
         )
         await cluster.ready(cluster.publish("a"))

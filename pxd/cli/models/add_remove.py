@@ -93,7 +93,7 @@ def call_with_progress(
         coming = (_until_here(status, e.name) for e in status.added if e.state == "fetching")
         return (
             "; ".join(download_lines(status, node=status.self_id))
-            or clean(status.inspecting)
+            or clean(status.describing)
             or next(coming, "waiting for the daemon")
         )
 

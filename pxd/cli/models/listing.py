@@ -101,7 +101,7 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
         "\n".join(copy_words(names, copy) for copy in each.stored.copies) or "-" for each in models
     ]
     columns = [
-        Column("state", [each.state for each in models]),
+        Column("state", [each.label for each in models]),
         Column("size", [disk_size(each.size) if each.size else "-" for each in models], right=True),
         Column("stored on", copies, min_width=20),
     ]
@@ -162,7 +162,7 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         return listed(dict.fromkeys(names.get(node, "?") for node in nodes), 3) or "-"
 
     columns = [
-        Column("state", [each.state for each in models]),
+        Column("state", [each.label for each in models]),
         Column("size", [disk_size(each.size) if each.size else "-" for each in models], right=True),
         Column(
             "context",

@@ -81,7 +81,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     if spec.working_bytes:
         mx.set_cache_limit(spec.working_bytes // 4)
     group = ShardGroup(spec.shard) if spec.shard else None
-    with explained(spec):
+    with explained():
         stage, dtype = load_stage(
             Path(spec.path),
             checkpoint,

@@ -56,7 +56,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
     share = -(-stage_bytes(checkpoint, spec.start, spec.end) // size)
-    with explained(spec), tempfile.TemporaryDirectory(dir=own_directory()) as view:
+    with explained(), tempfile.TemporaryDirectory(dir=own_directory()) as view:
         encoder, encoding_bytes = None, 0
         if vision is not None and spec.start == 0 and rank == 0:
             # Before SGLang's pools, which then leave room for it.

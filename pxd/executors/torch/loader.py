@@ -69,7 +69,7 @@ def load_runner(
     checkpoint = read_checkpoint(spec)
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
-    with explained(spec):
+    with explained():
         directory, encoder = Path(spec.path), None
         vision = vision_to_run(directory, spec.variant)
         if vision is not None and spec.start == 0 and not (spec.shard and spec.shard.rank):

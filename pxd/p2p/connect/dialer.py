@@ -175,7 +175,7 @@ class Dialer:
     def _note(self, where: str, peer: str, failure: DialFailed) -> None:
         if failure.reason in REFUSED:
             message = f"refused by {where} (peer {peer}): {failure}"
-            self._host.refusals.warn(where, peer, failure.reason, message)
+            self._host.refusals.warn(where, peer, failure.reason, message, by_peer=True)
         else:
             self._host.refusals.note(where, peer, str(failure))
 

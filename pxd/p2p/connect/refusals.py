@@ -42,6 +42,8 @@ class Refusal(msgspec.Struct, frozen=True):
     """Seconds since the epoch."""
     message: str = ""
     """The sentence that was logged, if any."""
+    by_peer: bool = False
+    """Whether the other node refused this one."""
 
 
 class Refusals:
@@ -56,19 +58,24 @@ class Refusals:
         """Oldest first."""
         return tuple(self._latest.values())
 
-    def note(self, address: str, peer: str, reason: str, message: str = "") -> None:
-        self._latest[address, peer] = Refusal(address, peer, reason, self._clock(), message)
+    def note(
+        self, address: str, peer: str, reason: str, message: str = "", *, by_peer: bool = False
+    ) -> None:
+        refusal = Refusal(address, peer, reason, self._clock(), message, by_peer)
+        self._latest[address, peer] = refusal
 
     def forget(self, peer: str) -> None:
         """Drop all entries about a peer that is connected now."""
         for key in [key for key in self._latest if key[1] == peer]:
             del self._latest[key]
 
-    def warn(self, address: str, peer: str, reason: str, message: str) -> None:
+    def warn(
+        self, address: str, peer: str, reason: str, message: str, *, by_peer: bool = False
+    ) -> None:
         """Note the refusal, and log `message` with a remedy, at most once per `QUIET_SECONDS`."""
         if reason in REMEDIES:
             message = f"{message}; {REMEDIES[reason]}"
-        self.note(address, peer, reason, message)
+        self.note(address, peer, reason, message, by_peer=by_peer)
         key = (address, reason)
         now = self._clock()
         if now - self._warned.get(key, float("-inf")) < QUIET_SECONDS:

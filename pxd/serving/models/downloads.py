@@ -20,6 +20,7 @@ from pxd.serving.models.name_resolution import known_sources, named
 from pxd.serving.models.peers.fetch_chunks import Progress
 from pxd.serving.models.quantized_copies import Quantize, Quantizer, QuantRecipe
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.specs import ModelSpecs
 from pxd.views.status_types import AddedView
 
 log = logging.getLogger("pxd.serving.downloads")
@@ -42,6 +43,7 @@ class Downloads:
         self,
         cluster: Cluster,
         models: ModelSource,
+        specs: ModelSpecs,
         library: ModelLibrary,
         inventory: Inventory,
         quantize: Quantize | None,
@@ -51,7 +53,7 @@ class Downloads:
         self._pulling: dict[str, Revision] = {}
         """A name keeps its old revision until all of the new one is here."""
         self._cluster = cluster
-        self._models = models
+        self._models, self._specs = models, specs
         self._library = library
         self._inventory = inventory
         self._quantizer = Quantizer(models, library, quantize)
@@ -93,7 +95,7 @@ class Downloads:
             async with named(self._cluster, source, wanted) as name:
                 recipe = QuantRecipe(name, bits) if bits is not None else None
                 revision = await self._models.choose(name, update=recipe is None)
-                await self._models.check(name, revision)
+                await self._specs.check(name, revision)
                 current = self._cluster.model_settings.revision_of(name)
                 if current.commit and revision.commit and revision != current:
                     notes.append(

@@ -19,6 +19,8 @@ from pxd.serving.models.inventory import Inventory
 from pxd.serving.models.peers.fetch_model import PeerFetcher
 from pxd.serving.models.peers.serve_files import FileServer
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.specs import ModelSpecs
+from pxd.serving.models.tokenizers import Tokenizers
 from pxd.settings import DEMO_MODEL
 from pxd.views.causes import explain
 from pxd.wire import ModelOptions, ModelVariant
@@ -53,11 +55,16 @@ class ModelManager:
         self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
         self._server = FileServer(network, cluster, library)
         self.receiver = self._fetcher.receiver
-        self.models = ModelSource(cluster, library, self._fetcher, converter, describe, nursery)
+        self.models = ModelSource(cluster, library, self._fetcher, converter, self._check)
+        self.specs = ModelSpecs(cluster, self.models, describe)
+        self.tokenizers = Tokenizers(cluster, self.models, library, nursery)
         quantize = converter.quantize if quantizes else None
         self.downloads = Downloads(
-            cluster, self.models, library, self._inventory, quantize, set_revision
+            cluster, self.models, self.specs, library, self._inventory, quantize, set_revision
         )
+
+    async def _check(self, name: str, revision: Revision) -> None:
+        await self.specs.check(name, revision)
 
     @property
     def sharing(self) -> bool:
@@ -72,14 +79,14 @@ class ModelManager:
             task_status.started()
             nursery.start_soon(self._inventory.run)
             nursery.start_soon(self.downloads.run)
-            nursery.start_soon(self.models.run)
+            nursery.start_soon(self.tokenizers.run)
             nursery.start_soon(publish_downloads, self._cluster)
 
     async def check_options(
         self, name: str, options: ModelOptions, revision: Revision | None = None
     ) -> None:
-        """Raises what `ModelSource.check` raises, also if a model cannot have `options`."""
-        model = await self.models.check(name, revision)
+        """Raises what `ModelSpecs.check` raises, also if a model cannot have `options`."""
+        model = await self.specs.check(name, revision)
         if options.context > (longest := model.description.context if model else 0):
             if model and model.cost.encoder:
                 raise ModelError(
@@ -87,20 +94,20 @@ class ModelManager:
                 )
             yarn_for(await self.models.config(name, revision), options.context)
         try:
-            spec = model and await self.models.spec(name, options, revision)
+            spec = model and await self.specs.spec(name, options, revision)
             if spec and spec.why_no_images and options.vision == "on":
                 refusal = ExecutorError if spec.has_vision_encoder else ModelError
                 raise refusal(f"--vision is not possible: {explain(spec.why_no_images, name, {})}")
         except ExecutorError:
-            if not self.models.has_other_executors:
+            if not self.specs.has_other_executors:
                 raise
 
     async def choose(self, name: str, options: ModelOptions) -> None:
         """Check that a model can be served with `options` and the files that the user has now, and
-        have the name mean these. Raises `ModelError`, and what `ModelSource.check` raises."""
+        have the name mean these. Raises `ModelError`, and what `ModelSpecs.check` raises."""
         revision = await self.models.choose(name)
         await self.check_options(name, options, revision)
-        await self.models.check_code(name, revision)
+        await self.tokenizers.check_code(name, revision)
         await self._use(name, revision)
 
     async def choose_at_start(self, name: str) -> None:

@@ -181,7 +181,7 @@ class ServedModels:
             await self._model_manager.choose(name, ModelOptions())
             if name == model:
                 raise ModelError("it cannot be its own draft")
-            if not await self._model_manager.models.shares_vocabulary(model, name):
+            if not await self._model_manager.specs.shares_vocabulary(model, name):
                 raise ModelError(f"{name} cannot be its draft, since it has another vocabulary")
             return name
 

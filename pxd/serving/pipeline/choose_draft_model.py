@@ -18,7 +18,7 @@ from pxd.models.errors import ModelError
 from pxd.planning.context import for_tokens
 from pxd.planning.result import Basis
 from pxd.serving.cluster import Cluster
-from pxd.serving.models.source import ModelSource
+from pxd.serving.models.specs import ModelSpecs
 from pxd.serving.pipeline.draft_runner import can_draft
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.wire import ModelVariant
@@ -43,7 +43,7 @@ class DraftModelChooser:
     """Chooses a draft model for each target model. Their stages run like all others of this
     node."""
 
-    def __init__(self, cluster: Cluster, models: ModelSource, stages: StageHost) -> None:
+    def __init__(self, cluster: Cluster, models: ModelSpecs, stages: StageHost) -> None:
         self._cluster = cluster
         self._models = models
         self._stages = stages

@@ -67,7 +67,7 @@ class ImageRunner:
         self, job: ImageJob, name: str, ingress: str, request: str, tenant: str
     ) -> ImageInputs:
         span = job.request.images[job.index]
-        chat = await self._stages.models.tokenizer(self._model)
+        chat = await self._stages.tokenizers.tokenizer(self._model)
         file = await fetch_image(self._stages.network, ingress, request, span.digest)
         try:
             inputs = await chat.preprocess_image(file, tenant=tenant)

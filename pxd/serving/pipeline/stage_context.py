@@ -17,6 +17,7 @@ from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings
 from pxd.units import layer_range
@@ -92,12 +93,13 @@ class StageContext(ABC):
         network: Network,
         cluster: Cluster,
         models: ModelSource,
+        tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,
     ) -> None:
         self.network = network
         self.cluster = cluster
-        self.models = models
+        self.models, self.tokenizers = models, tokenizers
         self.open_executor = open_executor
         self.settings = settings
         self.requires_self_test = False

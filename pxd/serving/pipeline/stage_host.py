@@ -11,6 +11,7 @@ from pxd.executors.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import Stage
@@ -38,10 +39,11 @@ class StageHost(StageContext):
         network: Network,
         cluster: Cluster,
         models: ModelSource,
+        tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,
     ) -> None:
-        super().__init__(network, cluster, models, open_executor, settings)
+        super().__init__(network, cluster, models, tokenizers, open_executor, settings)
         self.drafts: Callable[[Plan], Iterable[tuple[ModelPlan, PipelinePlan]]] = lambda _: ()
         """The draft models that this node runs beside its stages of a plan, where memory is
         left."""

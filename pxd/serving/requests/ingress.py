@@ -22,8 +22,8 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import Metrics
-from pxd.serving.models.source import ModelSource
 from pxd.serving.models.stored import stored_models
+from pxd.serving.models.tokenizers import Tokenizers
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.embedding import check_embedding, check_task, encode_embedded, task_asked
@@ -77,12 +77,12 @@ class ChatIngress:
         self,
         network: Network,
         cluster: Cluster,
-        models: ModelSource,
+        tokenizers: Tokenizers,
         nursery: trio.Nursery,
         metrics: Metrics,
         settings: Settings,
     ) -> None:
-        self.models = models
+        self.tokenizers = tokenizers
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
         self.loader = ModelLoader(cluster, settings)
@@ -104,7 +104,7 @@ class ChatIngress:
 
     async def _prepare(self, name: str) -> None:
         try:
-            await self.models.tokenizer(name)
+            await self.tokenizers.tokenizer(name)
         except ModelError as error:
             log.warning("this node cannot take requests for %s: %s", name, error)
 
@@ -294,7 +294,7 @@ class ChatIngress:
 
     async def _tokenizer(self, model: ModelPlan) -> TokenizerProcess:
         try:
-            return await self.models.tokenizer(model.name)
+            return await self.tokenizers.tokenizer(model.name)
         except ModelError as error:
             raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
 

@@ -18,11 +18,7 @@ def turned_away(refusals: Iterable[Refusal], now: float) -> str:
 
     `now` is in seconds since the epoch.
     """
-    recent = [
-        each.message
-        for each in refusals
-        if each.message.startswith("refused by") and now - each.at < TURNED_AWAY_S
-    ]
+    recent = [each.message for each in refusals if each.by_peer and now - each.at < TURNED_AWAY_S]
     return recent[-1] if recent else ""
 
 

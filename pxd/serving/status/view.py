@@ -42,7 +42,7 @@ from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
 from pxd.units import GIB
-from pxd.views.causes import explain, unsupported
+from pxd.views.causes import explain, missing_memory, unsupported
 from pxd.views.groups import explain_no_group
 from pxd.views.status_types import (
     DeviceView,
@@ -220,6 +220,7 @@ def model_views(
                 state=state,
                 reason=explain(status.cause, model.name, members),
                 cause=status.cause.code if status.cause else None,
+                shortage=missing_memory(status.cause, members),
                 layers=model.layers,
                 context=limits.advertised,
                 max_context=model.max_context,

@@ -90,6 +90,7 @@ class Node:
         self.added = Downloads(
             self.view,
             self.models,  # type: ignore[arg-type]
+            self.models,  # type: ignore[arg-type]
             self.library,
             self.inventory,
             quantize,
@@ -256,7 +257,7 @@ async def test_after_a_restart_a_copy_is_still_made(
     await trio.sleep(3)
     assert node.states() == {COPY: "here"}
     assert len(node.left()) == 1
-    parts = node.view, node.models, node.library, node.inventory
+    parts = node.view, node.models, node.models, node.library, node.inventory
     again = Downloads(*parts, None, partial(set_revision, node.view))  # type: ignore[arg-type]
     await nursery.start(again.run)
     await trio.testing.wait_all_tasks_blocked()

@@ -24,6 +24,8 @@ from pxd.models.library import ModelLibrary
 from pxd.models.manifest import METADATA
 from pxd.serving.models.converter import Converter
 from pxd.serving.models.source import ModelSource
+from pxd.serving.models.specs import ModelSpecs
+from pxd.serving.models.tokenizers import Tokenizers
 from tests.control.leader import description
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
@@ -119,9 +121,12 @@ class Source:
         )
         seen.plan = Plan(Epoch(1, "a", 1), (planned,))
         self.cluster = seen
-        self.models = ModelSource(
-            seen, self.library, fetcher, Converter(seen), self.describe, nursery
-        )  # type: ignore[arg-type]
+        self.models = ModelSource(seen, self.library, fetcher, Converter(seen), self.check)  # type: ignore[arg-type]
+        self.specs = ModelSpecs(seen, self.models, self.describe)
+        self.tokenizers = Tokenizers(seen, self.models, self.library, nursery)
+
+    async def check(self, name: str, revision: Revision) -> None:
+        await self.specs.check(name, revision)
 
     async def describe(self, path: Path, variant: object) -> ModelDescription:
         self.described.append(path)
@@ -143,7 +148,7 @@ async def test_a_snapshot_without_a_template_is_completed_once(
     hub.cached = write_random(tmp_path / "tiny/snapshots/c0ffee")
     source = Source(nursery, tmp_path, FakeFetcher(None))
     for _ in range(2):
-        await source.models.describe(HUB)
+        await source.specs.describe(HUB)
     assert asked == [(HUB, METADATA, "c0ffee")]
 
 
@@ -153,8 +158,8 @@ async def test_what_is_here_needs_nobody(
     fetcher = FakeFetcher(there)
     hub.cached = there
     source = Source(nursery, tmp_path, fetcher)
-    await source.models.describe(HUB)
-    await source.models.describe(HUB)
+    await source.specs.describe(HUB)
+    await source.specs.describe(HUB)
     assert source.described == [there]
     assert await source.directory(0, 4) == there
     assert (fetcher.asked, hub.asked) == ([], [])
@@ -165,7 +170,7 @@ async def test_other_nodes_are_asked_before_the_hub(
 ) -> None:
     fetcher = FakeFetcher(there)
     source = Source(nursery, tmp_path, fetcher, Revision("f", "c0ffee"))
-    await source.models.describe(HUB)
+    await source.specs.describe(HUB)
     assert await source.directory(1, 3, "f") == there
     assert fetcher.asked == [(HUB, "f"), (HUB, "f", 1, 3)]
     assert hub.asked == []
@@ -177,7 +182,7 @@ async def test_the_hub_is_not_asked_for_a_model_on_demand(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.plan = Plan(Epoch(1, "a", 2), (ModelPlan(name=HUB, on_demand=True),))
     with pytest.raises(ModelError, match="a request downloads nothing"):
-        await source.models.describe(HUB)
+        await source.specs.describe(HUB)
     with pytest.raises(ModelError, match="a request downloads nothing"):
         await source.models.verified(HUB, "f", 1, 3, lambda done, words="": None, hub=False)
     assert hub.asked == []
@@ -189,7 +194,7 @@ async def test_the_hub_is_asked_for_the_revision_of_the_plan(
     nursery: trio.Nursery, tmp_path: Path, hub: Hub, there: Path
 ) -> None:
     source = Source(nursery, tmp_path, FakeFetcher(None), Revision("f", "c0ffee"))
-    await source.models.describe(HUB)
+    await source.specs.describe(HUB)
     assert await source.directory(1, 3, "f") == there
     fetcher = FakeFetcher(there)
     fetcher.refuses = ModelError("nobody can")
@@ -218,7 +223,7 @@ async def test_what_came_before_is_taken_again(
     source = Source(nursery, tmp_path, fetcher)
     checkpoint = describe_checkpoint(there)
     part = keep_part(HUB, there, tmp_path / "cache", checkpoint.tensors_for(1, 3))
-    await source.models.describe(HUB)
+    await source.specs.describe(HUB)
     assert source.described == [part]
     assert await source.directory(1, 3, checkpoint.fingerprint) == part
     assert await source.directory(1, 3) == part
@@ -232,7 +237,7 @@ async def test_a_model_that_nobody_has(nursery: trio.Nursery, tmp_path: Path) ->
     fetcher = FakeFetcher(None)
     source = Source(nursery, tmp_path, fetcher)
     with pytest.raises(ModelError, match=r"there is no model '/gone'.*; no other node offers it"):
-        await source.models.describe("/gone")
+        await source.specs.describe("/gone")
     fetcher.directory, fetcher.refuses = tmp_path, ModelError("anna sent damaged bytes")
     with pytest.raises(ModelError, match=r"^anna sent damaged bytes$"):
         await source.models.directory("/gone", "", 0, 1, lambda done, words="": None)
@@ -247,7 +252,7 @@ async def test_with_a_full_disk_the_hub_is_not_asked(
     with pytest.raises(ModelError, match=r"^no space left$"):
         await source.directory(0, 1)
     with pytest.raises(ModelError, match=r"^no space left$"):
-        await source.models.describe(HUB)
+        await source.specs.describe(HUB)
     assert hub.asked == []
 
 
@@ -281,28 +286,28 @@ async def test_a_model_without_a_tokenizer_is_refused_until_it_has_one(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     path = write_model(tmp_path / "model")
     with pytest.raises(ModelError, match="has no tokenizer"):
-        await source.models.describe(str(path))
+        await source.specs.describe(str(path))
     save_tokenizer(path)
     for _ in range(2):
-        assert (await source.models.describe(str(path))).cost.layers == 6
+        assert (await source.specs.describe(str(path))).cost.layers == 6
     assert source.described == [path]
 
 
 async def test_a_tokenizer_that_is_code_needs_leave(nursery: trio.Nursery, tmp_path: Path) -> None:
     path = save_code_tokenizer(write_model(tmp_path / "model"))
     stranger = Source(nursery, tmp_path, FakeFetcher(None), trusted=("acme/other",))
-    await stranger.models.describe(str(path))
+    await stranger.specs.describe(str(path))
     with pytest.raises(CodeRefused, match=f"pxd models use {path} --trust-remote-code"):
-        await stranger.models.check_code(str(path))
+        await stranger.tokenizers.check_code(str(path))
     gone = str(tmp_path / "gone")
     misled = Source(nursery, tmp_path, FakeFetcher(None), trusted=(gone,))
     misled.cluster.local_sources[str(path)] = gone
     with pytest.raises(CodeRefused):
-        await misled.models.tokenizer(str(path))
+        await misled.tokenizers.tokenizer(str(path))
     assert not (path / "ran").exists()
     friend = Source(nursery, tmp_path, FakeFetcher(None), trusted=(str(path),))
-    await friend.models.describe(str(path))
-    await friend.models.check_code(str(path))
+    await friend.specs.describe(str(path))
+    await friend.tokenizers.check_code(str(path))
     assert (path / "ran").exists()
 
 
@@ -312,7 +317,7 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
     fetched = save_code_tokenizer(write_model(tmp_path / "fetched"))
     hub.directory = save_code_tokenizer(write_model(tmp_path / "makers"))
     source = Source(nursery, tmp_path, FakeFetcher(fetched), trusted=(HUB,))
-    await source.models.tokenizer(HUB)
+    await source.tokenizers.tokenizer(HUB)
     assert hub.asked == [(HUB, "", "code")]
     assert (hub.directory / "ran").exists()
     # What the cluster serves is a directory of another node, though it has the name.
@@ -320,7 +325,7 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
         nursery, tmp_path, FakeFetcher(fetched), Revision("f", files_digest="m"), (HUB,)
     )
     with pytest.raises(CodeRefused):
-        await source.models.tokenizer(HUB)
+        await source.tokenizers.tokenizer(HUB)
     assert not (fetched / "ran").exists()
 
 
@@ -384,9 +389,9 @@ async def test_what_was_put_in_the_place_of_a_model_is_described_anew(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     path = write_model(tmp_path / "model")
     save_tokenizer(path)
-    await source.models.describe(str(path))
+    await source.specs.describe(str(path))
     write_model(path, model_shapes(layers=5), {"num_hidden_layers": 5})
-    await source.models.describe(str(path))
+    await source.specs.describe(str(path))
     assert source.described == [path] * 2
 
 
@@ -406,7 +411,7 @@ async def test_the_directory_of_another_node_counts_more_than_what_came_from_it(
     old = keep_old(tmp_path, name)
     fetcher = FakeFetcher(there)
     source = Source(nursery, tmp_path, fetcher)
-    await source.models.describe(name)
+    await source.specs.describe(name)
     fetcher.own = {"anna": HeldModel(name, digest_files(there), True)}
     assert await source.models.choose(name) == source.library.identify(name, there)
     assert (source.described, fetcher.asked) == ([old], [(name, "", digest_files(there))])
@@ -423,8 +428,8 @@ async def test_a_name_means_the_files_that_were_chosen_last(
     )
     write_random(tmp_path / "model", seed=1)
     with pytest.raises(ModelError, match="pxd pull"):
-        await source.models.describe(name)
-    assert await source.models.describe(name, await source.models.choose(name))
+        await source.specs.describe(name)
+    assert await source.specs.describe(name, await source.models.choose(name))
 
 
 async def test_a_directory_with_other_weights_than_are_served_is_refused(
@@ -450,10 +455,10 @@ async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.local_sources["sql"] = with_adapter("demo", str(tmp_path / "sql"))
     with pytest.raises(ExecutorError, match="not with this executor"):
-        await source.models.check("sql")
+        await source.specs.check("sql")
     other = Member(NodeRecord(id="b", name="b", seniority=2, software="other"), "alive", 0, 0)
     monkeypatch.setitem(source.cluster.members, "b", other)  # type: ignore[arg-type]
-    await source.models.check("sql")
+    await source.specs.check("sql")
     assert source.library.store.find("sql") is not None
 
 
@@ -467,14 +472,14 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     source.cluster.local_sources["sql"] = with_adapter("demo", str(adapter))
     made = await source.models.choose("sql")
-    await source.models.describe("sql")
+    await source.specs.describe("sql")
     [_, copy] = source.described
     assert made.fingerprint == describe_checkpoint(copy).fingerprint
     write_peft(adapter, names, lora_alpha=1)
     # A user who asks gets an error; a node that only restarts goes on with what it has.
     with pytest.raises(ModelError, match="pxd models remove sql"):
         await source.models.choose("sql")
-    assert (await source.models.describe("sql")).revision == made
+    assert (await source.specs.describe("sql")).revision == made
     shutil.rmtree(adapter)
     assert await source.models.choose("sql") == made
     source.cluster.local_sources["own"] = with_adapter("own", str(adapter))

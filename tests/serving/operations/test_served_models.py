@@ -110,6 +110,8 @@ class Models:
     def models(self) -> "Models":
         return self
 
+    specs = models
+
     async def located(self, asked: str, **_: object) -> str:
         await trio.lowlevel.checkpoint()
         return FILE if asked == "tiny:8b" else asked

@@ -13,7 +13,7 @@ from pxd.cluster.records import Device, HeldModel, ModelChoice
 from pxd.executors.protocol import ModelDescription
 from pxd.models.errors import ModelError
 from pxd.planning.model import ModelCost
-from pxd.serving.models.source import DescribedModel
+from pxd.serving.models.specs import DescribedModel
 from pxd.serving.pipeline.choose_draft_model import DraftModelChooser
 from tests.serving.views import Described, view
 

@@ -210,7 +210,7 @@ async def serving(
     node.executor_type = partial(executor, script)
     daemon = FakeDaemon()
     async with cluster.running(), trio.open_nursery() as nursery:
-        node.ingress.models = DemoModels()  # type: ignore[assignment]
+        node.ingress.tokenizers = DemoModels()  # type: ignore[assignment]
         daemon.ingress, daemon.metrics = node.ingress, node.plane.metrics  # type: ignore[assignment]
         await cluster.ready(cluster.publish("a"))
         url = await nursery.start(

@@ -106,7 +106,7 @@ async def test_it_runs_in_chunks_while_others_go_on(
     node = cluster.nodes["a"]
     node.executor_type = partial(EngineExecutor, model, seen)
     async with cluster.running(), http_client(node) as http, trio.open_nursery() as nursery:
-        node.ingress.models = LongModels(model)  # type: ignore[assignment]
+        node.ingress.tokenizers = LongModels(model)  # type: ignore[assignment]
         await cluster.ready(cluster.publish("a"))
         mx.reset_peak_memory()
         before = mx.get_active_memory()
@@ -143,7 +143,7 @@ async def test_beyond_the_context_it_is_refused(
     node = cluster.nodes["a"]
     node.executor_type = partial(EngineExecutor, model, seen)
     async with cluster.running(), http_client(node) as http:
-        node.ingress.models = LongModels(model)  # type: ignore[assignment]
+        node.ingress.tokenizers = LongModels(model)  # type: ignore[assignment]
         await cluster.ready(cluster.publish("a"))
         for stream in (False, True):
             response = await http.post(
@@ -164,7 +164,7 @@ async def test_beyond_the_cache_it_is_refused(
     cluster = ServingCluster("a")
     node = cluster.nodes["a"]
     async with cluster.running(), http_client(node) as http:
-        node.ingress.models = LongModels(model)  # type: ignore[assignment]
+        node.ingress.tokenizers = LongModels(model)  # type: ignore[assignment]
         await cluster.ready(cluster.publish("a"))
         response = await http.post("/v1/chat/completions", json=body(PROMPT, 4))
     assert response.status_code == 400

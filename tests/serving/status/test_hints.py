@@ -34,7 +34,9 @@ def test_a_node_that_is_alone_says_why() -> None:
     assert hinted(foreign, connected=True) == []
     assert "no route" in hinted(DiscoveryStatus("no route", (), ()))[0]
     dial = Refusal("10.0.0.2:8471", "y", "connection refused", 990.0)
-    shut = Refusal("10.0.0.3:8471", "z", "wrong-key", 995.0, "refused by 10.0.0.3: get a ticket")
+    shut = Refusal(
+        "10.0.0.3:8471", "z", "wrong-key", 995.0, "refused by 10.0.0.3: get a ticket", True
+    )
     old = Refusal("10.0.0.4:8471", "z", "wrong-key", 100.0, "long ago")
     assert hinted(NOTHING, old, dial, shut)[:2] == [
         "refused by 10.0.0.3: get a ticket",

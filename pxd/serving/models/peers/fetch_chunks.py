@@ -46,8 +46,8 @@ STALL_TIMEOUT_S = 20.0
 
 
 class Progress(Protocol):
-    def __call__(self, done: float, words: str = "") -> None:
-        """`done` is from 0 to 1; `words` name the current step."""
+    def __call__(self, done: float, step: str = "", /) -> None:
+        """`done` is from 0 to 1; `step` says what is being done."""
 
 
 class ChunkTransfer:
