@@ -322,7 +322,9 @@ def test_hidden_states_that_are_not_finite_are_named_where_they_arise(
             load(kind, path, 2, 4)
         return
     pipeline = Pipeline.load(path, LAYERS, cuts=[2, 4], kinds=[kind])
-    for rows in ([(1, 0, PROMPT, 0)], [(2, 0, [9], 1)], [(3, 0, [4, 5], 2)]):
+    # MLX validates speculation with the weights, so these leave it without draft tokens.
+    samples = 1 if kind == "mlx" else 2
+    for rows in ([(1, 0, PROMPT, 0)], [(2, 0, [9], 1)], [(3, 0, [4, 5], samples)]):
         with pytest.raises(StepRejected) as caught:
             pipeline.step(rows)
         assert caught.value.code == "not-finite"
