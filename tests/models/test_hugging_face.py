@@ -1,10 +1,6 @@
-"""Names to directories, the hub's part against a small server that speaks like it.
-
-The hub client reads its settings when it is imported, so each fetch runs in a process of its own.
-"""
+"""Names to directories, the hub's part against a small server that speaks like it."""
 
 import errno
-import json
 import os
 import re
 import shutil
@@ -13,8 +9,10 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from huggingface_hub import constants
 
 from pxd.models import hugging_face
 from pxd.models.describe import INDEX_NAME, describe_checkpoint
@@ -49,51 +47,64 @@ def hub(tmp_path: Path) -> Iterator[Hub]:
     (tmp_path / "pickled" / "config.json").write_text("{}")
     (tmp_path / "pickled" / "pytorch_model.bin").write_bytes(b"\x80\x04.")
     with Hub(repositories) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=[0.01])
         thread.start()
         yield server
         server.shutdown()
         thread.join()
 
 
+def fetch(
+    hub: Hub,
+    home: Path,
+    *arguments: Any,
+    offline: bool = False,
+    endpoint: str = "",
+    gguf: bool = False,
+    **options: Any,
+) -> tuple[str, list[float]]:
+    """Call it with `home` as the hub client's home; returns (directory or error, progress)."""
+    endpoint = endpoint or hub.endpoint
+    template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, endpoint)
+    function = hugging_face.fetch_layers if arguments[1:] else hugging_face.fetch_metadata
+    progress: list[float] = []
+    # The client has read its variables when it was imported.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(constants, "ENDPOINT", endpoint)
+        patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        patch.setattr(constants, "HF_HUB_CACHE", str(home / "hub"))
+        patch.setattr(constants, "HF_HUB_OFFLINE", offline)
+        try:
+            function = hugging_face.fetch_gguf if gguf else function
+            return str(function(*arguments, progress.append, **options)), progress
+        except ModelError as error:
+            return f"ModelError: {error}", progress
+
+
 FETCH = """
-import json, os, sys
+import shutil, sys
 from pxd.models import hugging_face
 from pxd.models.errors import ModelError
-if "FREE" in os.environ:
-    import shutil
-    usage = shutil.disk_usage("/")._replace(free=int(os.environ["FREE"]))
-    shutil.disk_usage = lambda _: usage
-seen = []
-name, *layers = json.loads(sys.argv[1])
+usage = shutil.disk_usage("/")._replace(free=int(sys.argv[2]))
+shutil.disk_usage = lambda _: usage
 try:
-    fetch = hugging_face.fetch_layers if layers else hugging_face.fetch_metadata
-    fetch = hugging_face.fetch_gguf if "GGUF" in os.environ else fetch
-    pinned = {"revision": os.environ["REVISION"]} if "REVISION" in os.environ else {}
-    pinned |= {"code": True} if "CODE" in os.environ else {}
-    print(json.dumps([str(fetch(name, *layers, seen.append, **pinned)), seen]))
+    print(hugging_face.fetch_metadata(sys.argv[1]))
 except ModelError as error:
-    print(json.dumps([f"ModelError: {error}", seen]))
+    print(f"ModelError: {error}")
 """
 
 
-def fetch(
-    hub: Hub, home: Path, *arguments: object, revision: str = "", **environment: str
-) -> tuple[str, list[float]]:
-    """Call it with `home` as the hub client's cache; returns (directory, progress)."""
-    if revision:
-        environment["REVISION"] = revision
-    result = subprocess.run(
-        [sys.executable, "-c", FETCH, json.dumps(arguments)],
+def fetch_in_a_process(hub: Hub, home: Path, name: str, free_bytes: int = 1 << 40) -> str:
+    """Returns the directory or the error."""
+    return subprocess.run(
+        [sys.executable, "-c", FETCH, name, str(free_bytes)],
         cwd=ROOT,
-        env={**os.environ, "HF_ENDPOINT": hub.endpoint, "HF_HOME": str(home), **environment},
+        env={**os.environ, "HF_ENDPOINT": hub.endpoint, "HF_HOME": str(home)},
         capture_output=True,
         text=True,
         timeout=120,
         check=True,
-    )
-    place, progress = json.loads(result.stdout)
-    return place, progress
+    ).stdout.strip()
 
 
 def test_a_stage_fetches_metadata_and_its_own_shards_only(
@@ -132,15 +143,15 @@ def test_a_broken_download_goes_on_in_the_next_process(
         file.write(os.urandom(3 * BUFFER_BYTES))
     data = (source / "model.safetensors").read_bytes()
     hub.breaks_at = 2 * BUFFER_BYTES
-    assert fetch(hub, home, "acme/large")[0].startswith("ModelError")
+    assert fetch_in_a_process(hub, home, "acme/large").startswith("ModelError")
     [partial] = home.rglob("*.incomplete")
     if damaged:
         partial.write_bytes(bytes(hub.breaks_at))
     hub.breaks_at, rest = None, len(data) - hub.breaks_at
     if not damaged:
-        refusal, _ = fetch(hub, home, "acme/large", FREE=str(rest - 1))
+        refusal = fetch_in_a_process(hub, home, "acme/large", free_bytes=rest - 1)
         assert "no space left for acme/large: it needs" in refusal
-    place, _ = fetch(hub, home, "acme/large", FREE=str(rest))
+    place = fetch_in_a_process(hub, home, "acme/large", free_bytes=rest)
     assert (Path(place) / "model.safetensors").read_bytes() == data
     assert hub.sent == len(data) * (1 + damaged)
     assert not list(home.rglob("*.incomplete"))
@@ -158,9 +169,9 @@ def test_what_is_cached_needs_no_hub(hub: Hub, tmp_path: Path) -> None:
     home = tmp_path / "home"
     place, _ = fetch(hub, home, "acme/sharded", 1, 2)
     hub.fetched.clear()
-    assert fetch(hub, home, "acme/sharded", 1, 2, HF_HUB_OFFLINE="1")[0] == place
+    assert fetch(hub, home, "acme/sharded", 1, 2, offline=True)[0] == place
     assert hub.fetched == []
-    lacking, _ = fetch(hub, home, "acme/sharded", 0, 1, HF_HUB_OFFLINE="1")
+    lacking, _ = fetch(hub, home, "acme/sharded", 0, 1, offline=True)
     assert re.match("ModelError: .*HF_HUB_OFFLINE", lacking)
 
 
@@ -172,12 +183,12 @@ def test_a_revision_can_be_pinned(hub: Hub, tmp_path: Path) -> None:
 
 def test_code_comes_from_the_main_branch_only(hub: Hub, tmp_path: Path) -> None:
     home = tmp_path / "home"
-    proposed, _ = fetch(hub, home, "acme/single", revision="bad" * 13 + "b", CODE="1")
+    proposed, _ = fetch(hub, home, "acme/single", revision="bad" * 13 + "b", code=True)
     assert re.match("ModelError: .* is not on its main branch", proposed)
     assert hub.fetched == []
-    place, _ = fetch(hub, home, "acme/single", revision=COMMIT, CODE="1")
+    place, _ = fetch(hub, home, "acme/single", revision=COMMIT, code=True)
     assert (Path(place) / "modeling_evil.py").exists()
-    offline, _ = fetch(hub, home, "acme/single", revision=COMMIT, CODE="1", HF_HUB_OFFLINE="1")
+    offline, _ = fetch(hub, home, "acme/single", revision=COMMIT, code=True, offline=True)
     assert offline == place
 
 
@@ -201,7 +212,7 @@ def test_weights_in_one_file_come_with_the_metadata(hub: Hub, tmp_path: Path) ->
 def test_a_gguf_file_is_chosen_by_its_quantisation(
     hub: Hub, tmp_path: Path, asked: str, files: list[str]
 ) -> None:
-    place, progress = fetch(hub, tmp_path / "hf", asked, GGUF="1")
+    place, progress = fetch(hub, tmp_path / "hf", asked, gguf=True)
     assert hub.fetched == files
     assert place == "None" or (Path(place).name == files[0] and progress[-1] == 1)
 
@@ -242,9 +253,7 @@ def test_what_the_hub_refuses_is_explained(
 
 
 def test_an_unreachable_hub_is_explained(hub: Hub, tmp_path: Path) -> None:
-    answer, _ = fetch(
-        hub, tmp_path / "home", "acme/sharded", HF_ENDPOINT="http://127.0.0.1:9", NO_PROXY="*"
-    )
+    answer, _ = fetch(hub, tmp_path / "home", "acme/sharded", endpoint="http://127.0.0.1:9")
     assert re.search("ModelError: .*cannot be reached", answer)
 
 
