@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 import pxd
-from pxd import identity, log_output, startup
+from pxd import identity, startup
 from pxd.api.app import create_app
 from pxd.api.server import serve as serve_http
 from pxd.api.sharing import Sharing
@@ -24,7 +24,6 @@ from pxd.executors.devices import store_speeds
 from pxd.executors.executor_choice import software
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.unusable_gpu import UNUSED_GPU
-from pxd.notify import announced, notify
 from pxd.p2p.address.address_book import has_met_others
 from pxd.p2p.address.announced import parse_announced
 from pxd.p2p.address.link_ends import parse_trusted_links
@@ -34,6 +33,8 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.tcp import endpoint
 from pxd.page.routes import page_routes
+from pxd.process import log_output
+from pxd.process.notify import announced, notify
 from pxd.serving.cluster import Cluster, StateFile
 from pxd.serving.context import ContextWatcher
 from pxd.serving.data_plane import DataPlane

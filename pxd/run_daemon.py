@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 
 import pxd
-from pxd import identity, log_output
+from pxd import identity
 from pxd.cluster.records import Device
 from pxd.executors.devices import device_environment, measure_devices, stored_devices
 from pxd.executors.executor_choice import with_preferred
@@ -16,10 +16,10 @@ from pxd.executors.protocol import ExecutorError
 from pxd.executors.ready_executors import ReadyExecutors
 from pxd.executors.unusable_gpu import UNUSED_GPU
 from pxd.executors.worker_process import WorkerExecutor, open_executor
-from pxd.lean_imports import import_quickly
-from pxd.process import memory, scratch
+from pxd.process import log_output, memory, scratch
+from pxd.process.lean_imports import import_quickly
+from pxd.process.signals import stop_on_signal
 from pxd.settings import Settings, StartupError
-from pxd.signals import stop_on_signal
 
 if TYPE_CHECKING:
     from pxd.node import Node

@@ -136,7 +136,7 @@ Shares = Annotated[
 """How many of a model's `Sharding.units` each rank of a group holds."""
 
 CollectiveKind = Literal["tls", "ring", "jaccl", "nccl"]
-"""What adds up the results of a group's ranks: pxd's own links, or on trusted links one of MLX's
+"""What runs a TP group's all-reduces: pxd's own links, or on trusted links one of MLX's
 distributed backends or NCCL."""
 COLLECTIVE_NAMES = {"tls": "TLS", "ring": "MLX's ring", "jaccl": "JACCL (RDMA)", "nccl": "NCCL"}
 

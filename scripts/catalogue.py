@@ -28,7 +28,7 @@ from safetensors.numpy import load_file, save_file
 
 from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.backends import Backend
-from pxd.executors.checkpoints import open_checkpoint
+from pxd.executors.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalogue
 from pxd.models.chunks import SIDE_DIRECTORY
@@ -178,7 +178,7 @@ def _describe_for_sglang(path: Path) -> None:
     from pxd.executors.sglang.architectures import read_config
     from pxd.executors.sglang.describe import describe_accepted
 
-    checkpoint = open_checkpoint(path, DEFAULT_VARIANT)
+    checkpoint = open_files(path, DEFAULT_VARIANT)
     read_config(path, checkpoint, DEFAULT_VARIANT)
     describe_accepted(path, checkpoint)
 

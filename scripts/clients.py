@@ -14,7 +14,7 @@ import msgspec
 import typer
 from platformdirs import user_cache_path
 
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.views.agents import AGENTS
 from scripts.benchmarks.bench import say
@@ -77,7 +77,7 @@ def main(
 def _run(names: Sequence[str], root: Path, tools: Path) -> list[Row]:
     model = _with_long_context(root / "scripted")
     say(f"==> {NODES} nodes")
-    layers = describe_checkpoint(model).layers
+    layers = describe_files(model).layers
     with cluster(root / "nodes", model, layers, NODES, launcher=SCRIPTED) as served:
         # The last one does not hold the first layers.
         url = served.nodes[-1].url()

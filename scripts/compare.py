@@ -11,7 +11,7 @@ from typing import Annotated
 import httpx
 import typer
 
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from scripts.benchmarks.bench import say
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.float32 import copy_in_float32
@@ -85,7 +85,7 @@ def _compare(root: Path, model: Path, tokens: int, executors: list[str], counts:
     copy = copy_in_float32(model.resolve(), root / "model")
     say("==> transformers")
     right = transformers_completions(copy, asked, tokens)
-    layers = describe_checkpoint(copy).layers
+    layers = describe_files(copy).layers
     same: dict[str, list[bool]] = {}
     for executor, count in product(executors, counts):
         where = f"{executor} on {count}"

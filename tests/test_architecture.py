@@ -13,10 +13,10 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
     "__init__ version",
-    "wire settings identity hardware openfiles lean_imports patches notify signals units",
+    "wire settings identity hardware patches units",
     "cluster planning engine",
     "control",
-    "process weights models chat p2p log_file log_output",
+    "process weights models chat p2p",
     "views",
     "executors",
     "serving",

@@ -21,7 +21,7 @@ from pxd.api.http_connection import MAX_CONNECTIONS, ConnectionUsage
 from pxd.api.sign_in import SignIn
 from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.token_bucket import TokenBucket
-from pxd.openfiles import connections_allowed
+from pxd.process.open_files import connections_allowed
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 

@@ -21,7 +21,7 @@ from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
-from pxd.log_file import LogQuery
+from pxd.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
 from pxd.serving.operations.model_settings import checked_settings
 from pxd.views.operation_types import Bits, DrainSeconds, ModelChoiceResult

@@ -16,8 +16,8 @@ from hypercorn.trio.worker_context import WorkerContext
 from starlette.types import ASGIApp
 
 from pxd.api.http_connection import MAX_CONNECTIONS, HttpConnection
-from pxd.openfiles import connections_allowed
 from pxd.p2p.transport.tcp import COMMON, limit_segments
+from pxd.process.open_files import connections_allowed
 
 log = logging.getLogger("pxd.api")
 

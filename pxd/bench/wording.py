@@ -13,13 +13,13 @@ LEGEND = (
 )
 
 
-def pattern_words(streams: int | None, per_s: float | None) -> str:
+def format_pattern(streams: int | None, per_s: float | None) -> str:
     return f"{per_s:g} requests/s" if per_s else plural(streams or 1, "stream")
 
 
 def title(result: LoadResult) -> str:
     """What was measured, with the mean lengths that really occurred."""
-    parts = [pattern_words(result.streams, result.rate)]
+    parts = [format_pattern(result.streams, result.rate)]
     if result.mean_prompt_tokens is not None:
         parts.append(f"prompts of {result.mean_prompt_tokens:,.0f} tokens")
     if result.mean_output_tokens is not None:

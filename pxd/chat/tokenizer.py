@@ -147,7 +147,7 @@ class ChatTokenizer:
         added, size = tokenizer.added_tokens_decoder.items(), config.vocabulary or MAX_TOKENS
         usable = {each.content for token, each in added if token < size}
         infill = infill_template(usable, config.infill_template)
-        seeing = read_templates(path, for_images=True) if "vision_config" in config.raw else {}
+        for_images = read_templates(path, for_images=True) if "vision_config" in config.raw else {}
         ours = cls(
             tokenizer,
             tuple(eos),
@@ -155,7 +155,7 @@ class ChatTokenizer:
             render=render,
             modelfile=config.modelfile,
             infill=infill,
-            image_template="" if seeing == templates else seeing.get(DEFAULT, ""),
+            image_template="" if for_images == templates else for_images.get(DEFAULT, ""),
         )
         if not ours.vocabulary.has_chat_template and not embedding.encoder:
             log.warning(
@@ -377,10 +377,10 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
             return load(config=PreTrainedConfig.from_pretrained(str(path), local_files_only=True))
     except Exception as error:
         # Tokenizers from any maker run here, and a bad one must not end the daemon.
-        words = " ".join(str(error).split())
+        text = " ".join(str(error).split())
         raise ModelError(
             f"the tokenizer in {path} cannot be loaded; fetch it again or copy the original "
-            f"model's tokenizer there: {words}"
+            f"model's tokenizer there: {text}"
         ) from error
 
 

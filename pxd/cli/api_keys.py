@@ -139,8 +139,8 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
 @key.command("revoke", help=REVOKE_HELP, short_help="Revoke a key.")
 def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
-    words = f"The key {clean(revoked.name)} no longer works. {confirmed_by(revoked.confirmations)}"
-    say(revoked, words, as_json=as_json)
+    text = f"The key {clean(revoked.name)} no longer works. {confirmed_by(revoked.confirmations)}"
+    say(revoked, text, as_json=as_json)
 
 
 def _models(key: ApiKeyView) -> str:

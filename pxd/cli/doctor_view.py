@@ -65,8 +65,8 @@ def _remedy(remedy: str, *, loud: bool) -> Table:
     grid = Table.grid()
     grid.add_column(no_wrap=True)
     grid.add_column()
-    words = Text(clean(what), "" if loud else GREY)
-    grid.add_row(Text("→ ", "bold" if loud else GREY), words)
+    text = Text(clean(what), "" if loud else GREY)
+    grid.add_row(Text("→ ", "bold" if loud else GREY), text)
     for command in commands:
         grid.add_row("", Text(f"  {clean(command)}", BLUE))
     return grid
@@ -75,6 +75,6 @@ def _remedy(remedy: str, *, loud: bool) -> Table:
 def _summary(report: DoctorReport) -> Text:
     counts = Counter(finding.level for finding in report.findings)
     worst = next((level for level in ("problem", "warning") if counts[level]), "ok")
-    words = [plural(counts[level], level) for level in ("problem", "warning") if counts[level]]
-    text = Text(", ".join(words) or "no problems found", f"bold {_COLOURS[worst]}")
+    parts = [plural(counts[level], level) for level in ("problem", "warning") if counts[level]]
+    text = Text(", ".join(parts) or "no problems found", f"bold {_COLOURS[worst]}")
     return text.append(f"  {report.seconds:.1f} s", GREY)

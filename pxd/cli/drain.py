@@ -116,7 +116,9 @@ def _left(status: ClusterStatus, peer: str) -> str:
             filter(None, (f"waiting for it to give up {held}", progress.loading(status)))
         )
     # The node may be about to load what is planned for it.
-    chains = [chain for model in status.models for chain in (*model.pipelines, *model.retiring)]
-    planned = {node for chain in chains for stage in chain for node in stage.nodes}
+    placements = [
+        placement for model in status.models for placement in (*model.pipelines, *model.retiring)
+    ]
+    planned = {node for placement in placements for stage in placement for node in stage.nodes}
     planned |= {spare.node for model in status.models for spare in model.spares}
     return "waiting for a plan without it" if peer in planned else ""

@@ -79,8 +79,8 @@ def uninstall(
         fail(f"a node still runs (process {pid}): `pxd stop --data-dir {path}` ends it")
     for path in data:
         size = freeable_bytes(files_below(path.resolve()))
-        words = f"Delete the keys and models in {path}, too ({gib(size)})?"
-        if typer.confirm(words) if delete is None else delete:
+        text = f"Delete the keys and models in {path}, too ({gib(size)})?"
+        if typer.confirm(text) if delete is None else delete:
             shutil.rmtree(path.resolve())
             path.unlink(missing_ok=True)  # systemd had a link here.
     _delete_downloads(delete=delete)

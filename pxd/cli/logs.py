@@ -17,7 +17,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, with_examples
 from pxd.cli.service_managers import service_manager
 from pxd.cli.start import read_config
-from pxd.log_file import CHUNK_BYTES, MAX_BYTES, MAX_LINES, LogChunk, LogQuery, read_log
+from pxd.process.log_file import CHUNK_BYTES, MAX_BYTES, MAX_LINES, LogChunk, LogQuery, read_log
 from pxd.settings import DataFiles, data_dir_option, default_name
 from pxd.views.formats import clean
 
@@ -133,5 +133,5 @@ def _shortened(line: str) -> str:
     return f"{calendar.month_abbr[int(month)]} {when} {mark}{message}"
 
 
-def _note(words: str) -> None:
-    print(f"pxd: {clean(words)}", file=sys.stderr)
+def _note(text: str) -> None:
+    print(f"pxd: {clean(text)}", file=sys.stderr)

@@ -79,17 +79,17 @@ def print_json(content: object) -> None:
     print(msgspec.json.format(msgspec.json.encode(content), indent=2).decode())
 
 
-def say(result: object, words: str, *, as_json: bool) -> None:
-    """Print `result` as JSON, or `words` for people."""
+def say(result: object, text: str, *, as_json: bool) -> None:
+    """Print `result` as JSON, or `text` for people."""
     if as_json:
         print_json(result)
     else:
-        print_wrapped(words)
+        print_wrapped(text)
 
 
-def print_wrapped(words: str) -> None:
+def print_wrapped(text: str) -> None:
     """Print sentences on stdout."""
-    print(_wrapped(words, sys.stdout))
+    print(_wrapped(text, sys.stdout))
 
 
 def _wrapped(text: str, output: TextIO) -> str:

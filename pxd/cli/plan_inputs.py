@@ -30,12 +30,12 @@ def query_from_file(path: Path, model: str | None) -> PlanQuery:
         cluster = parse_cluster(_read(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
-    cost, seeing = _model(model, all_mlx=cluster.all_mlx)
+    cost, with_vision = _model(model, all_mlx=cluster.all_mlx)
     inputs = PlanInputs(
         model=cost, offers=cluster.offers, settings=settings_for(cost), links=cluster.links
     )
     query = PlanQuery(model, inputs, {}, cluster.machines, cluster.order, gpus=cluster.gpus)
-    return _with_other(query, seeing)
+    return _with_other(query, with_vision)
 
 
 def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
@@ -62,17 +62,19 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     offers = tuple(msgspec.structs.replace(offer, measured=None) for offer in live.inputs.offers)
     sources = {each.name: each.source or each.name for each in client.status().stored}
     known = None if os.path.exists(model) else called(model, sources)
-    cost, seeing = _model(sources[known] if known else model, all_mlx=False)
+    cost, with_vision = _model(sources[known] if known else model, all_mlx=False)
     inputs = msgspec.structs.replace(
         live.inputs, model=cost, offers=offers, settings=settings_for(cost)
     )
-    return _with_other(PlanQuery(model, inputs, names, labels=live.labels, measured={}), seeing)
+    return _with_other(
+        PlanQuery(model, inputs, names, labels=live.labels, measured={}), with_vision
+    )
 
 
-def _with_other(query: PlanQuery, seeing: ModelCost | str) -> PlanQuery:
-    if isinstance(seeing, str):
-        return msgspec.structs.replace(query, why_no_images=seeing)
-    return msgspec.structs.replace(query, other_cost=seeing)
+def _with_other(query: PlanQuery, with_vision: ModelCost | str) -> PlanQuery:
+    if isinstance(with_vision, str):
+        return msgspec.structs.replace(query, why_no_images=with_vision)
+    return msgspec.structs.replace(query, other_cost=with_vision)
 
 
 def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
@@ -83,20 +85,22 @@ def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
         if wanted:
             raise UsageError(f"--vision is not possible: {query.why_no_images or NO_ENCODER}")
         return query
-    text, seeing = (other, own) if own.vision else (own, other)
+    text, with_vision = (other, own) if own.vision else (own, other)
     if wanted is None and query.vision != "auto":
         wanted = query.vision == "on"
     inputs = replace(query.inputs, model=text)
-    fits = [holds_model(with_fallbacks(replace(inputs, model=cost))) for cost in (seeing, text)]
+    fits = [
+        holds_model(with_fallbacks(replace(inputs, model=cost))) for cost in (with_vision, text)
+    ]
     if wanted or (wanted is None and fits != [False, True]):
         return replace(
-            query, inputs=replace(inputs, model=seeing), other_cost=text, why_no_images=""
+            query, inputs=replace(inputs, model=with_vision), other_cost=text, why_no_images=""
         )
-    saved = f"that saves {gib(seeing.vision_bytes)}"
+    saved = f"that saves {gib(with_vision.vision_bytes)}"
     why = f"its vision encoder is switched off, and {saved}"
     if wanted is None:
         why = f"its vision encoder is left out to make room, and {saved}; --vision keeps it"
-    return replace(query, inputs=inputs, other_cost=seeing, why_no_images=why)
+    return replace(query, inputs=inputs, other_cost=with_vision, why_no_images=why)
 
 
 def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
@@ -164,12 +168,14 @@ def _model(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     """Its cost as a text model, and what `read_cost_with_vision` says."""
     path = Path(name)
     try:
-        cost, seeing = _file_cost(path, all_mlx) if path.suffix == ".json" else _catalog_cost(name)
+        cost, with_vision = (
+            _file_cost(path, all_mlx) if path.suffix == ".json" else _catalog_cost(name)
+        )
     except (ValueError, ModelError) as error:
         raise UsageError(f"{name}: {error}") from error
     if not cost.layers:
         raise UsageError(f"{name}: the model has no layers")
-    return cost, seeing
+    return cost, with_vision
 
 
 def _catalog_cost(name: str) -> tuple[ModelCost, ModelCost | str]:

@@ -56,18 +56,18 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
         return
     if sys.stderr.isatty():
         with Console(stderr=True, highlight=False).status("", spinner_style=BLUE) as spinner:
-            yield lambda words: spinner.update(Text(words, GREY))
+            yield lambda text: spinner.update(Text(text, GREY))
         return
     last, printed = "", -math.inf
 
-    def show(words: str) -> None:
+    def show(text: str) -> None:
         nonlocal last, printed
-        is_new = _NUMBERS.sub("", words) != _NUMBERS.sub("", last)
-        if is_new or (words != last and time.monotonic() - printed >= NUMBERS_EVERY_S):
+        is_new = _NUMBERS.sub("", text) != _NUMBERS.sub("", last)
+        if is_new or (text != last and time.monotonic() - printed >= NUMBERS_EVERY_S):
             # If both go to one file, earlier output must come first.
             sys.stdout.flush()
-            print(f"  {words}", file=sys.stderr, flush=True)
-            last, printed = words, time.monotonic()
+            print(f"  {text}", file=sys.stderr, flush=True)
+            last, printed = text, time.monotonic()
 
     yield show
 
@@ -91,15 +91,15 @@ def wait(client: Client, left: Left, *, quiet: bool) -> ClusterStatus:
         while True:
             try:
                 status = client.status()
-                words, blocked_since = left(status), None
+                text, blocked_since = left(status), None
             except CannotProceed as error:
                 blocked_since = blocked_since or time.monotonic()
                 if time.monotonic() - blocked_since > GIVE_UP_AFTER_S:
                     fail(str(error))
-                words = "planning"
-            if not words:
+                text = "planning"
+            if not text:
                 return status
-            show(words)
+            show(text)
             time.sleep(EVERY_S)
 
 
@@ -130,9 +130,9 @@ def wait_for_peers(client: Client) -> None:
 
 @contextlib.contextmanager
 def while_waiting(
-    client: Client, words: Callable[[ClusterStatus], str], *, quiet: bool
+    client: Client, text: Callable[[ClusterStatus], str], *, quiet: bool
 ) -> Iterator[None]:
-    """While the body waits for the daemon, show `words` of its status, unless `quiet`."""
+    """While the body waits for the daemon, show `text` of its status, unless `quiet`."""
     began, done = time.monotonic(), threading.Event()
 
     def watch() -> None:
@@ -143,7 +143,7 @@ def while_waiting(
                 # Off a terminal every change prints a line, so leave the time out.
                 passed = f" ({time.monotonic() - began:.0f} s)" if sys.stderr.isatty() else ""
                 with contextlib.suppress(CommandError):
-                    show(words(client.status()) + passed)
+                    show(text(client.status()) + passed)
 
     watching = threading.Thread(target=watch)
     watching.start()
@@ -181,9 +181,9 @@ def loading(status: ClusterStatus, download_rate: DownloadRate | None = None) ->
     for node in status.nodes:
         for stage in node.stages:
             if stage.state == "loading":
-                words = _loads(node, stage, status, download_rate)
-                by_model.setdefault(clean(stage.model), []).append(words)
-    return "; ".join(f"{model}: {', '.join(words)}" for model, words in by_model.items())
+                parts = _loads(node, stage, status, download_rate)
+                by_model.setdefault(clean(stage.model), []).append(parts)
+    return "; ".join(f"{model}: {', '.join(parts)}" for model, parts in by_model.items())
 
 
 def _loads(

@@ -78,13 +78,13 @@ def _begin(client: Client, name: str | None, *, now: bool) -> Restarting:
 
 def _back(client: Client, begun: Restarting, show: progress.Show) -> NodeView | None:
     """The node once its new process is up; until then, show what it does."""
-    words = f"waiting for {clean(begun.node.name)} to start"
+    text = f"waiting for {clean(begun.node.name)} to start"
     with suppress(CommandError):  # This machine's node does not answer while it starts.
         status = client.status()
         for node in status.nodes:
             if node.id == begun.node.id and node.state == "alive":
                 if node.started != begun.started:
                     return node
-                words = waiting_for(status) or f"{clean(node.name)} is leaving the cluster"
-    show(words)
+                text = waiting_for(status) or f"{clean(node.name)} is leaving the cluster"
+    show(text)
     return None

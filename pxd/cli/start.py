@@ -13,13 +13,12 @@ from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 import typer
 
-from pxd import log_output, openfiles
 from pxd.cli import welcome
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.installation import command_path
 from pxd.cli.options import UsageError, fail, with_examples
-from pxd.process import self_restart
+from pxd.process import log_output, open_files, self_restart
 from pxd.settings import (
     DEFAULT_HTTP,
     DEFAULT_LISTEN,
@@ -137,9 +136,9 @@ def parse_config_value(name: str, value: object, *, typed: bool = True) -> tuple
         found = None
     if found is None:
         choices = get_args(kind) if get_origin(kind) is Literal else ()
-        words = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
+        text = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
         expected = " or ".join(choices) or next(
-            words[each] for each in (kind, *get_args(kind)) if each in words
+            text[each] for each in (kind, *get_args(kind)) if each in text
         )
         raise UsageError(f"{name}: {value!r} is not {expected}")
     return field, found
@@ -358,7 +357,7 @@ def _run(settings: Settings) -> None:
     # Executors inherit the environment, and do not need the ticket.
     os.environ.pop(_JOIN, None)
     keep_caches_below(settings.data_dir)
-    openfiles.raise_limit()
+    open_files.raise_limit()
     log_output.set_up(settings.log_format, settings.log_level)
     try:
         import trio

@@ -48,8 +48,8 @@ def stop(
             if time.monotonic() > deadline:
                 fail(f"the daemon is still leaving after {seconds:g} s; `pxd logs` says why")
             with suppress(CommandError):  # Once it has left, it no longer answers.
-                if words := waiting_for(client.status()):
-                    show(words)
+                if text := waiting_for(client.status()):
+                    show(text)
             time.sleep(POLL_S)
     print(f"The node at {found.url} is stopped; `pxd start` brings it back.")
 

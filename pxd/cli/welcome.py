@@ -31,8 +31,8 @@ def welcome(settings: Settings, started: Started, end: str) -> None:
         "",
     ]
     if started.warning:
-        words = clean(started.warning)
-        lines += [textwrap.fill(words, 79, initial_indent="! ", subsequent_indent="  "), ""]
+        text = clean(started.warning)
+        lines += [textwrap.fill(text, 79, initial_indent="! ", subsequent_indent="  "), ""]
     print("\n".join(lines), flush=True)
     if sys.stdout.isatty():
         print(end, flush=True)

@@ -32,8 +32,10 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
     if model.all_pipelines or _gets_pipeline(model, members):
         return False
     forced = {node for node, each in members.items() if each.live and each.record.drain_forced}
-    chains = model.basis.previous if model.basis else ()
-    before = {node_and_device(offer)[0] for chain in chains for offer in devices_of(chain)}
+    placements = model.basis.previous if model.basis else ()
+    before = {
+        node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
+    }
     return bool(forced & before if before else forced)
 
 

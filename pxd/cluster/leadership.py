@@ -2,7 +2,7 @@
 
 Every node computes the same leader from the same view. Candidates are live members that have
 settled and are not about to leave. The greatest priority wins, then any node over a mere endpoint,
-which cannot examine models, then the leader of the latest term, then the smallest seniority (the
+which cannot describe models, then the leader of the latest term, then the smallest seniority (the
 position in join order), then the smallest id. A former leader that comes back does not take over
 again, so leadership does not flap.
 

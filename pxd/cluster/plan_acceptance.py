@@ -107,7 +107,7 @@ def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
             return "a group skips layers, or leaves experts to its host"
     if pipeline.id != pipeline_id(model.name, model.variant_id, stages):
         return f"{pipeline.id} is not the id of that pipeline"
-    if not covers(pipeline.chain, model.layers):
+    if not covers(pipeline.placement, model.layers):
         ranges = ", ".join(f"[{stage.start}, {stage.end})" for stage in stages[:8])
         return f"a pipeline of {ranges} does not cover {model.layers} layers"
     return ""

@@ -1,6 +1,6 @@
 """Adds up the memory that the stages of plans need, so that several models can share nodes.
 
-A stage *claims* KV for the context that it was planned for. What it gets beyond that, it gives
+A stage *reserves* KV for the context that it was planned for. What it gets beyond that, it gives
 back when another stage needs it.
 """
 
@@ -18,7 +18,7 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.model import ModelCost, NodeOffer, offer_id
 from pxd.wire import MAX_CONTEXT
 
-Claims = Counter[str]
+Reservations = Counter[str]
 """Bytes per device, by `StagePlan.offer`."""
 
 
@@ -45,10 +45,10 @@ def rank_sizes(
     ]
 
 
-def as_claimed(model: ModelPlan, stage: StagePlan) -> StagePlan:
-    """A stage with only the KV that it claims."""
+def as_reserved(model: ModelPlan, stage: StagePlan) -> StagePlan:
+    """A stage with only the KV that it reserves."""
     ranks = rank_sizes(model, sizes_of(model), stage)
-    return stage.with_kv([claimed_kv(sizes, rank) for rank, sizes in ranks])
+    return stage.with_kv([reserved_kv(sizes, rank) for rank, sizes in ranks])
 
 
 def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
@@ -93,51 +93,53 @@ def _tokens(cost: ModelCost | None, stage: StagePlan) -> int:
 
 def overcommitted(plan: Plan, record: NodeRecord) -> bool:
     """Whether the stages on any device of a node take more memory than it offers."""
-    claims = all_claims(plan.models, whole_cache=True)
-    return any(claims[offer] > usable for offer, usable in usable_bytes([record]).items())
+    reservations = all_reservations(plan.models, whole_cache=True)
+    return any(reservations[offer] > usable for offer, usable in usable_bytes([record]).items())
 
 
-def claimed_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
+def reserved_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
     """The bytes of its KV cache that a stage or rank does not give back."""
     if sizes is None or not _is_within(sizes, stage):
         return stage.kv_bytes
     return min(stage.kv_bytes, sizes.min_kv(stage.start, stage.end))
 
 
-def claims_of(
+def reservations_of(
     model: ModelPlan, pipelines: Iterable[PipelinePlan], *, whole_cache: bool = False
-) -> Claims:
-    """The memory that these pipelines of the model claim or, with `whole_cache`, may fill. Only KV
-    counts if the model's sizes are unknown."""
-    claims, whole = Claims(), sizes_of(model)
+) -> Reservations:
+    """The memory that these pipelines of the model reserve or, with `whole_cache`, may fill. Only
+    KV counts if the model's sizes are unknown."""
+    reservations, whole = Reservations(), sizes_of(model)
     offers = {offer.id: offer for offer in model.basis.inputs.offers} if model.basis else {}
     stages = (stage for pipeline in pipelines for stage in pipeline.stages)
     for stage, sizes in (rank for each in stages for rank in rank_sizes(model, whole, each)):
-        claims[stage.offer] += stage.kv_bytes if whole_cache else claimed_kv(sizes, stage)
+        reservations[stage.offer] += stage.kv_bytes if whole_cache else reserved_kv(sizes, stage)
         if model.basis is None or sizes is None or not _is_within(sizes, stage):
             continue
         offer = offers.get(stage.offer) or NodeOffer(stage.offer, 0)
         weights = sizes.resident(stage.start, stage.end, offer.expansion, stage.host_layers)
-        claims[stage.offer] += weights + offer.overhead
-        claims[stage.offer] += model.basis.inputs.settings.working_bytes
+        reservations[stage.offer] += weights + offer.overhead
+        reservations[stage.offer] += model.basis.inputs.settings.working_bytes
         if stage.host_layers and (host := offers.get(offer.host or "")):
             experts = sizes.experts(stage.start, stage.host_layers)
-            claims[host.id] += math.ceil(experts * host.expansion) + host.overhead
-    return claims
+            reservations[host.id] += math.ceil(experts * host.expansion) + host.overhead
+    return reservations
 
 
-def all_claims(models: Iterable[ModelPlan], *, whole_cache: bool = False) -> Claims:
+def all_reservations(models: Iterable[ModelPlan], *, whole_cache: bool = False) -> Reservations:
     """The same for all stages of these models."""
     found = (
-        claims_of(model, (*model.all_pipelines, *spare_stages(model)), whole_cache=whole_cache)
+        reservations_of(
+            model, (*model.all_pipelines, *spare_stages(model)), whole_cache=whole_cache
+        )
         for model in models
     )
-    return sum(found, Claims())
+    return sum(found, Reservations())
 
 
-def usable_bytes(records: Iterable[NodeRecord]) -> Claims:
+def usable_bytes(records: Iterable[NodeRecord]) -> Reservations:
     """How many bytes all stages on each device of these nodes may take together."""
-    return Claims(
+    return Reservations(
         {
             offer_id(record.id, index): max(0, device.offer - record.reserved_on(index))
             for record in records
@@ -146,9 +148,9 @@ def usable_bytes(records: Iterable[NodeRecord]) -> Claims:
     )
 
 
-def draft_claims(records: Iterable[NodeRecord]) -> Claims:
+def draft_reservations(records: Iterable[NodeRecord]) -> Reservations:
     """The memory that these nodes want for draft models."""
-    return Claims(
+    return Reservations(
         {offer_id(each.id, device): size for each in records for device, size in each.draft_bytes}
     )
 

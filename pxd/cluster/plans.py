@@ -10,7 +10,7 @@ from pxd.cluster.causes import Cause, Support
 from pxd.cluster.model_spec import ModelSpec
 from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, NoGroup, Ratio
 from pxd.planning.groups import group_id
-from pxd.planning.model import Chain, EncoderTask, ModelCost, node_and_device, offer_id
+from pxd.planning.model import EncoderTask, ModelCost, Placement, node_and_device, offer_id
 from pxd.planning.result import Basis
 from pxd.wire import (
     DEFAULT_VARIANT,
@@ -119,7 +119,7 @@ class StagePlan(msgspec.Struct, frozen=True):
 
 
 class PipelinePlan(msgspec.Struct, frozen=True):
-    """A chain of stages that together hold all layers of a model."""
+    """Stages that together hold all layers of a model."""
 
     id: Identifier
     """A digest of the model and the stages; see `pipeline_id`."""
@@ -146,9 +146,9 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return [(node, device) in ranks for ranks in on].index(True)
 
     @property
-    def chain(self) -> Chain:
+    def placement(self) -> Placement:
         """The stages in the planner's terms."""
-        return chain_of(self.stages)
+        return placement_of(self.stages)
 
 
 class GroupingPlan(msgspec.Struct, frozen=True):
@@ -253,17 +253,17 @@ class Plan(msgspec.Struct, frozen=True):
         return None
 
 
-def chain_of(stages: tuple[StagePlan, ...]) -> Chain:
+def placement_of(stages: tuple[StagePlan, ...]) -> Placement:
     return tuple((stage.holder, stage.start, stage.end) for stage in stages)
 
 
 def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> str:
     """Digest everything that makes two pipelines interchangeable.
 
-    A chain that a new plan keeps has the same id in both epochs, so its requests go on.
+    A placement that a new plan keeps has the same id in both epochs, so its requests go on.
     """
     collectives = [stage.collective for stage in stages if stage.other_ranks]
-    content = msgspec.msgpack.encode((model, variant_id, chain_of(stages), *collectives))
+    content = msgspec.msgpack.encode((model, variant_id, placement_of(stages), *collectives))
     return hashlib.sha256(content).hexdigest()[:16]
 
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from pxd.cluster.causes import MAX_NAMED, Cause
-from pxd.cluster.plan_memory import Claims, all_claims, planned_context
+from pxd.cluster.plan_memory import Reservations, all_reservations, planned_context
 from pxd.cluster.plans import ModelPlan
 from pxd.control.several_models import (
     PlanRequest,
@@ -49,7 +49,7 @@ class Capacity:
             if name in needs
         ]
         floors = ((each.model.name, each.basis.inputs.settings) for each in requests)
-        key = tuple(floors), bool(taken := all_claims(others))
+        key = tuple(floors), bool(taken := all_reservations(others))
         if key not in self._plans:
             self._plans[key] = {plan.name: plan for plan in plan_beside(requests, taken)}
         return self._plans[key]
@@ -65,13 +65,13 @@ class Capacity:
         if name not in self._contexts:
             pinned = (each for key, each in self._requests.items() if key in self._pinned)
             others = [each for each in pinned if each.model.name != name]
-            taken = all_claims(plan_shortest(others))
+            taken = all_reservations(plan_shortest(others))
             self._contexts[name] = longest_context(self._requests[name], taken)
         return self._contexts[name]
 
     def refusal(self, name: str) -> Cause:
         """Why a model does not fit even if all others on demand are unloaded."""
-        [alone] = plan_beside([self._requests[name]], Claims())
+        [alone] = plan_beside([self._requests[name]], Reservations())
         others = sorted(self._pinned.keys() - self._pinned_without_room)[:MAX_NAMED]
         return alone.cause or Cause("crowded", tuple(others))
 

@@ -1,8 +1,8 @@
-"""Gives the memory that no stage claims to the KV caches of the pipelines.
+"""Gives the memory that no stage reserves to the KV caches of the pipelines.
 
 All stages and ranks of a pipeline get the same number of tokens. Pipelines that share a node rise
 together until it is full (max-min fairness): first to their contexts, then beyond, for concurrent
-requests and the prefix cache. Spares and encoders keep what they claim.
+requests and the prefix cache. Spares and encoders keep what they reserve.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,7 +10,14 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from pxd.cluster.plan_memory import Claims, all_claims, as_claimed, claimed_kv, rank_sizes, sizes_of
+from pxd.cluster.plan_memory import (
+    Reservations,
+    all_reservations,
+    as_reserved,
+    rank_sizes,
+    reserved_kv,
+    sizes_of,
+)
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.engine.blocks import BLOCK_TOKENS, whole_blocks
 from pxd.engine.cache_sizes import MAX_RUNNING
@@ -21,30 +28,32 @@ from pxd.planning.model import covers
 
 @dataclass(eq=False)
 class _Cache:
-    """The KV cache of a pipeline; `tokens` is 0 while it has only what it claims."""
+    """The KV cache of a pipeline; `tokens` is 0 while it has only what it reserves."""
 
     stages: list[list[tuple[StagePlan, StageSizes | None]]]
     """The ranks of each."""
     context: int
     tokens: int = 0
 
-    def growth(self, tokens: int) -> Claims:
+    def growth(self, tokens: int) -> Reservations:
         """The bytes that it takes to hold so many tokens, beyond those that it has."""
-        more = Claims()
+        more = Reservations()
         for rank, sizes in (each for ranks in self.stages for each in ranks):
             more[rank.offer] += _kv_bytes(rank, sizes, tokens) - _kv_bytes(rank, sizes, self.tokens)
         return +more
 
 
 def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
-    return max(claimed_kv(sizes, rank), sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
+    return max(reserved_kv(sizes, rank), sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
 
 
-def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> list[ModelPlan]:
+def divide_kv(
+    models: Sequence[ModelPlan], usable: Reservations, drafts: Reservations
+) -> list[ModelPlan]:
     """Set `kv_bytes` of all stages. Nodes keep the bytes that their `drafts` need, if these fit
-    beside the claims."""
-    free = usable - all_claims(models)
-    free -= Claims({node: size for node, size in drafts.items() if size <= free[node]})
+    beside the reservations."""
+    free = usable - all_reservations(models)
+    free -= Reservations({node: size for node, size in drafts.items() if size <= free[node]})
     caches = {
         pipeline.id: _Cache(
             [rank_sizes(model, sizes, stage) for stage in pipeline.stages],
@@ -53,7 +62,7 @@ def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> li
         for model in models
         if (sizes := sizes_of(model)) is not None and not model.encoder
         for pipeline in model.all_pipelines
-        if covers(pipeline.chain, sizes.model.layers)
+        if covers(pipeline.placement, sizes.model.layers)
     }
     free = _fill(list(caches.values()), free, lambda cache: cache.context)
     _fill(list(caches.values()), free, lambda cache: MAX_RUNNING * cache.context)
@@ -72,17 +81,17 @@ def divide_kv(models: Sequence[ModelPlan], usable: Claims, drafts: Claims) -> li
             model,
             pipelines=tuple(map(filled, model.pipelines)),
             retiring=tuple(map(filled, model.retiring)),
-            spares=tuple(as_claimed(model, spare) for spare in model.spares),
+            spares=tuple(as_reserved(model, spare) for spare in model.spares),
         )
         for model in models
     ]
 
 
-def _fill(caches: list[_Cache], free: Claims, limit: Callable[[_Cache], int]) -> Claims:
+def _fill(caches: list[_Cache], free: Reservations, limit: Callable[[_Cache], int]) -> Reservations:
     """Raise the caches towards their limits, and return the bytes that stay free."""
 
-    def growth(level: int) -> Claims:
-        return sum((cache.growth(min(level, limit(cache))) for cache in caches), Claims())
+    def growth(level: int) -> Reservations:
+        return sum((cache.growth(min(level, limit(cache))) for cache in caches), Reservations())
 
     def fits(level: int) -> bool:
         return growth(level) <= free

@@ -59,7 +59,7 @@ def _waits(
     if basis.rebalance:
         return ""
     there = {offer.id for offer in basis.inputs.offers}
-    if any(not there >= devices_of(chain) for chain in basis.previous) or any(
+    if any(not there >= devices_of(placement) for placement in basis.previous) or any(
         pipeline_status(line, snapshot.members).is_starting for line in current.pipelines
     ):
         return "loading"

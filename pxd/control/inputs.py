@@ -7,13 +7,13 @@ import msgspec
 from pxd.cluster.causes import Support
 from pxd.cluster.executor_kinds import KINDS, executors_for, planned_executor
 from pxd.cluster.pipeline_status import Members, pipeline_status
-from pxd.cluster.plan_memory import Claims
+from pxd.cluster.plan_memory import Reservations
 from pxd.cluster.plans import ModelPlan, StagePlan, spare_stages
 from pxd.cluster.records import Device, NodeRecord, StageReport
 from pxd.planning.context import settings_for
 from pxd.planning.groups import devices_of
 from pxd.planning.links import Link
-from pxd.planning.model import Chain, MeasuredSpeed, ModelCost, NodeOffer, offer_id
+from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer, Placement, offer_id
 from pxd.planning.replan import disjoint
 from pxd.planning.result import PlanInputs, Spare
 from pxd.planning.working_memory import (
@@ -70,7 +70,7 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     At other times there are none: a plan that is loading is not given up for a worse one.
     """
     there = {offer.id for offer in inputs.offers}
-    broken = any(not there >= devices_of(chain) for chain in chains_before(current))
+    broken = any(not there >= devices_of(placement) for placement in placements_before(current))
     lines = current.all_pipelines
     lost = any(pipeline_status(pipeline, members).lost for pipeline in lines)
     recovering = lost or (current.basis is not None and bool(current.basis.loaded))
@@ -79,7 +79,7 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     ):
         return ()
     # Nodes drop the stages that are not in the plan, which their records may not show yet.
-    planned = {link for line in (*lines, *spare_stages(current)) for link in line.chain}
+    planned = {link for line in (*lines, *spare_stages(current)) for link in line.placement}
     ready = {
         (offer_id(node, report.device), report.start, report.end)
         for node in {offer.node for offer in inputs.offers}
@@ -89,18 +89,20 @@ def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -
     return tuple(Spare(*stage) for stage in sorted(planned & ready))
 
 
-def chains_before(current: ModelPlan) -> tuple[Chain, ...]:
+def placements_before(current: ModelPlan) -> tuple[Placement, ...]:
     """The pipelines that a new plan should keep as far as possible."""
     # Retiring pipelines count if the model is wanted again, or a drained node resumes.
     if current.all_pipelines:
-        return tuple(disjoint(line.chain for line in current.pipelines or current.retiring))
+        return tuple(disjoint(line.placement for line in current.pipelines or current.retiring))
     # A missing node without which nothing could be served may also come back.
     return current.basis.previous if current.basis is not None else ()
 
 
-def beside(inputs: PlanInputs, claims: Claims) -> PlanInputs:
-    """Return the same inputs, with `claims` of the nodes' memory taken by other models."""
-    offers = (msgspec.structs.replace(offer, taken=claims[offer.id]) for offer in inputs.offers)
+def beside(inputs: PlanInputs, reservations: Reservations) -> PlanInputs:
+    """Return the same inputs, with `reservations` of the nodes' memory taken by other models."""
+    offers = (
+        msgspec.structs.replace(offer, taken=reservations[offer.id]) for offer in inputs.offers
+    )
     return msgspec.structs.replace(inputs, offers=tuple(offers))
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
-from pxd.control.inputs import chains_before, offers_key, surviving_stages
+from pxd.control.inputs import offers_key, placements_before, surviving_stages
 from pxd.control.snapshot import FullReplan, Memory, Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.capacity import max_copies
@@ -45,7 +45,7 @@ def basis_for(
         return Basis(inputs=inputs, previous=previous, rebalance=True, max_pipelines=limit)
     basis = Basis(
         inputs=inputs,
-        previous=chains_before(current),
+        previous=placements_before(current),
         spares=tuple(Spare(stage.offer, stage.start, stage.end) for stage in current.spares),
         loaded=surviving_stages(inputs, current, snapshot.members),
         max_pipelines=limit,
@@ -93,7 +93,7 @@ def _with_full_replan(
     there = {offer.id for offer in inputs.offers}
     is_away = any(offer not in there for offer, *_ in last.key)
     may_return = is_away and not timers.has_lasted(("away", name), AWAY_S)
-    if any(not there >= devices_of(chain) for chain in basis.previous):
+    if any(not there >= devices_of(placement) for placement in basis.previous):
         return basis
     if not is_asked:
         # Stages that load would be dropped for others that are not loaded either.

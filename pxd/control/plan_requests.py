@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.causes import Cause
 from pxd.cluster.held_models import lacks_vision_encoder
-from pxd.cluster.plan_memory import Claims
+from pxd.cluster.plan_memory import Reservations
 from pxd.cluster.plans import ModelPlan
 from pxd.control.describe import Description
 from pxd.control.groups import grouping_goal
@@ -104,7 +104,7 @@ def _with_vision_that_fits(
     def missing(request: PlanRequest) -> int:
         name = request.model.name
         beside = (each for other, each in chosen.items() if other in pinned and other != name)
-        return sum(not plan.pipelines for plan in plan_beside([*beside, request], Claims()))
+        return sum(not plan.pipelines for plan in plan_beside([*beside, request], Reservations()))
 
     for name in sorted(variants, key=lambda name: name not in pinned):
         with_it, *without = variants[name]
@@ -113,7 +113,7 @@ def _with_vision_that_fits(
         request = chosen[name]
         is_decided = request.before and request.before.why_no_images == request.model.why_no_images
         may_gain = request is not with_it and (request.basis.rebalance or not is_decided)
-        if may_gain or not kept_pipelines(request, Claims()):
+        if may_gain or not kept_pipelines(request, Reservations()):
             lacking = missing(with_it)
             chosen[name] = without[0] if lacking and missing(without[0]) < lacking else with_it
     return chosen

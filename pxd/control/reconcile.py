@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from pxd.cluster.causes import MAX_NAMED, Cause
 from pxd.cluster.pipeline_status import resumes
 from pxd.cluster.plan_acceptance import model_flaw
-from pxd.cluster.plan_memory import Claims, draft_claims, usable_bytes
+from pxd.cluster.plan_memory import Reservations, draft_reservations, usable_bytes
 from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
 from pxd.control.capacity import Capacity
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
-from pxd.control.inputs import chains_before
+from pxd.control.inputs import placements_before
 from pxd.control.plan_requests import plan_requests
 from pxd.control.residency import Residents, choose_residents
 from pxd.control.rollout import end_unwanted, roll_out
@@ -104,7 +104,7 @@ def _without_spec(name: str, description: Description) -> ModelPlan:
 def _completed(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
     """Give the memory that is left to the KV caches, and add what only nodes need to know."""
     records = [member.record for member in snapshot.members.values()]
-    copies = Claims({record.id: record.copy_bytes for record in records})
+    copies = Reservations({record.id: record.copy_bytes for record in records})
     held = {each.name: each.source for record in records for each in record.models if each.source}
     sources = held | dict(snapshot.choice.sources)
     return [
@@ -113,13 +113,15 @@ def _completed(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPla
             source=sources.get(model.name, ""),
             resumes=resumes(model, snapshot.model(model.name), snapshot.members),
         )
-        for model in divide_kv(models, usable_bytes(records) - copies, draft_claims(records))
+        for model in divide_kv(models, usable_bytes(records) - copies, draft_reservations(records))
     ]
 
 
 def _remember(memory: Memory, models: Sequence[ModelPlan], candidates: Collection[str]) -> None:
-    placed = {m.name: chains_before(m) for m in models if m.on_demand and m.pipelines}
-    earlier = {name: chains for name, chains in memory.placements.items() if name not in placed}
+    placed = {m.name: placements_before(m) for m in models if m.on_demand and m.pipelines}
+    earlier = {
+        name: placements for name, placements in memory.placements.items() if name not in placed
+    }
     memory.placements = dict([*(earlier | placed).items()][-MAX_PLACEMENTS:])
     memory.full_replans = {n: each for n, each in memory.full_replans.items() if n in candidates}
 

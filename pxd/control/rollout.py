@@ -17,7 +17,7 @@ import msgspec
 from pxd.cluster.causes import MAX_NAMED, Cause
 from pxd.cluster.model_status import model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
-from pxd.cluster.plan_memory import Claims, as_claimed, claims_of, usable_bytes
+from pxd.cluster.plan_memory import Reservations, as_reserved, reservations_of, usable_bytes
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan
 from pxd.control.inputs import quarantined_for
 from pxd.control.snapshot import Snapshot
@@ -45,16 +45,18 @@ def roll_out(
     none of their pipelines remain."""
     members = snapshot.members
     models = [_with_loaded_variant(model, snapshot.model(model.name)) for model in models]
-    claims = sum((claims_of(model, model.pipelines) for model in models), Claims())
+    reservations = sum(
+        (reservations_of(model, model.pipelines) for model in models), Reservations()
+    )
     usable = usable_bytes(member.record for member in members.values())
     retiring: dict[str, list[PipelinePlan]] = {model.name: [] for model in models}
     for model in models:
         if (old := snapshot.model(model.name)) is None:
             continue
         for pipeline in _still_needed(model, old, snapshot, timers, owner_waits=owner_waits):
-            if _fits(own := claims_of(old, [pipeline]), claims, usable):
-                retiring[model.name].append(_as_claimed(old, pipeline))
-                claims += own
+            if _fits(own := reservations_of(old, [pipeline]), reservations, usable):
+                retiring[model.name].append(_as_reserved(old, pipeline))
+                reservations += own
     arranged = []
     for model in models:
         model = msgspec.structs.replace(model, retiring=tuple(retiring[model.name]))
@@ -63,7 +65,7 @@ def roll_out(
             for stage in _unused(model, snapshot.model(model.name), members)
             if not timers.has_lasted((model.name, stage.offer, stage.start, stage.end), DISUSE_S)
         ]
-        spares, claims = _spares(model, unused, claims, usable, members)
+        spares, reservations = _spares(model, unused, reservations, usable, members)
         if model.retiring or model.state not in ("outgoing", "stopped"):
             arranged.append(msgspec.structs.replace(model, spares=spares))
     return arranged
@@ -103,19 +105,24 @@ def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_wa
     return timers.has_lasted(stopped, grace) or (is_known and not snapshot.use(old.name).running)
 
 
-def _as_claimed(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
-    """A pipeline with only the KV that it claims now: the new plan may be for a longer context."""
-    stages = (as_claimed(model, stage) for stage in pipeline.stages)
+def _as_reserved(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
+    """A pipeline with only the KV that it reserves now: the new plan may be for a longer
+    context."""
+    stages = (as_reserved(model, stage) for stage in pipeline.stages)
     return msgspec.structs.replace(pipeline, stages=tuple(stages))
 
 
-def _fits(own: Claims, others: Claims, usable: Claims) -> bool:
+def _fits(own: Reservations, others: Reservations, usable: Reservations) -> bool:
     return all(own[node] + others[node] <= usable[node] for node in own)
 
 
 def _spares(
-    model: ModelPlan, unused: Sequence[StagePlan], claims: Claims, usable: Claims, members: Members
-) -> tuple[tuple[StagePlan, ...], Claims]:
+    model: ModelPlan,
+    unused: Sequence[StagePlan],
+    reservations: Reservations,
+    usable: Reservations,
+    members: Members,
+) -> tuple[tuple[StagePlan, ...], Reservations]:
     """Choose spares. Loaded stages in `unused` come first. Others are added if there is memory
     beside them and beside retiring pipelines."""
     kept: dict[tuple[str, int, int], StagePlan] = {}
@@ -125,13 +132,13 @@ def _spares(
         member, link = members.get(spare.node), (spare.offer, spare.start, spare.end)
         if member is None or link in kept:
             continue
-        own = claims_of(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
+        own = reservations_of(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
         count = layers[spare.offer] + spare.end - spare.start
         limit = member.record.max_layers
-        if _fits(own, claims, usable) and (limit is None or count <= limit):
+        if _fits(own, reservations, usable) and (limit is None or count <= limit):
             kept[link] = spare
-            claims, layers[spare.offer] = claims + own, count
-    return tuple(kept.values()), claims
+            reservations, layers[spare.offer] = reservations + own, count
+    return tuple(kept.values()), reservations
 
 
 def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
@@ -151,7 +158,7 @@ def _unused(model: ModelPlan, old: ModelPlan | None, members: Members) -> Iterat
     is of no use alone."""
     if old is None or old.variant_id != model.variant_id or model.state in ("outgoing", "stopped"):
         return
-    needed = {link for pipeline in model.all_pipelines for link in pipeline.chain}
+    needed = {link for pipeline in model.all_pipelines for link in pipeline.placement}
     stages = (stage for pipeline in old.all_pipelines for stage in pipeline.stages)
     for stage in (*stages, *old.spares):
         member = members.get(stage.node)
@@ -196,7 +203,7 @@ def _candidates(model: ModelPlan, old: ModelPlan, members: Members) -> Iterable[
     current = {pipeline.id for pipeline in model.pipelines}
     at_once = _needed_to_start(model, old)
     for pipeline in old.pipelines:
-        goes = pipeline.id not in current and not at_once & set(pipeline.chain)
+        goes = pipeline.id not in current and not at_once & set(pipeline.placement)
         if goes and pipeline_status(pipeline, members).is_loaded:
             yield pipeline
     for pipeline in old.retiring:
@@ -210,7 +217,10 @@ def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, in
     held = {(stage.holder, stage.start, stage.end) for stage in (*stages, *old.spares)}
     before = {pipeline.id for pipeline in old.pipelines}
     new = {
-        link for pipeline in model.pipelines if pipeline.id not in before for link in pipeline.chain
+        link
+        for pipeline in model.pipelines
+        if pipeline.id not in before
+        for link in pipeline.placement
     }
     return new if new <= held else set()
 

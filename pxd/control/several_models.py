@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from pxd.cluster.causes import MAX_NAMED, Cause
-from pxd.cluster.plan_memory import Claims, all_claims, with_min_kv
+from pxd.cluster.plan_memory import Reservations, all_reservations, with_min_kv
 from pxd.cluster.plans import (
     GroupingPlan,
     ModelPlan,
@@ -25,7 +25,7 @@ from pxd.control.inputs import beside
 from pxd.engine.blocks import whole_blocks
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import context_of_chain, longest, with_context
+from pxd.planning.context import context_of_placement, longest, with_context
 from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.grouping.choose import choose_groups
 from pxd.planning.grouping.goal import GroupingGoal
@@ -50,7 +50,7 @@ class PlanRequest(msgspec.Struct, frozen=True):
     """None unless it prefers latency, or a node has `--tp`."""
 
 
-def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan]:
+def plan_beside(requests: Sequence[PlanRequest], reserved: Reservations) -> list[ModelPlan]:
     """Make one plan for each request, without using the memory in `reserved`.
 
     The stages of all these models, together with `reserved`, never take more memory than a node
@@ -63,10 +63,12 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[Model
     # A model that lacks an absent node keeps its stages loaded, unless other models need the memory
     # for their first pipeline.
     loaded = [request.before for request, kept in zip(requests, secured, strict=True) if not kept]
-    waiting = all_claims(filter(None, loaded))
+    waiting = all_reservations(filter(None, loaded))
     made: list[ModelPlan] = []
     for index, request in enumerate(requests):
-        taken = reserved + all_claims(made) + all_claims(filter(None, secured[index + 1 :]))
+        taken = (
+            reserved + all_reservations(made) + all_reservations(filter(None, secured[index + 1 :]))
+        )
         plan = None
         if waiting and request.basis.previous and secured[index] is not None:
             plan = _planned(request, taken + waiting, secured[index])
@@ -83,10 +85,10 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Claims) -> list[Model
 def plan_shortest(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
     """One pipeline for each model that fits, with the shortest context that it may have."""
     shortest = [_aiming_at(request, 0) for request in requests]
-    return [*filter(None, _reserve(shortest, Claims(), first_only=True))]
+    return [*filter(None, _reserve(shortest, Reservations(), first_only=True))]
 
 
-def longest_context(request: PlanRequest, taken: Claims) -> int:
+def longest_context(request: PlanRequest, taken: Reservations) -> int:
     """The tokens that a model can have beside `taken`, in its present pipelines or in a new one; 0
     if it does not fit."""
     contexts, high = [0], request.basis.inputs.settings.max_kv_tokens
@@ -94,7 +96,7 @@ def longest_context(request: PlanRequest, taken: Claims) -> int:
         inputs = kept.basis.inputs
         # With experts on the host, a longer context would push more of them there.
         high = inputs.settings.min_kv_tokens if any(o.host_memory for o in inputs.offers) else high
-        contexts += [context_of_chain(inputs, line.chain, high) for line in kept.pipelines]
+        contexts += [context_of_placement(inputs, line.placement, high) for line in kept.pipelines]
     if not (kept and request.grouping):
         inputs = with_context(beside(request.basis.inputs, taken))
         contexts.append(inputs.settings.min_kv_tokens * holds_model(inputs))
@@ -112,7 +114,9 @@ def _fits_alone(request: PlanRequest) -> bool:
     return holds_model(with_fallbacks(request.basis.inputs))
 
 
-def _with_common_context(requests: Sequence[PlanRequest], reserved: Claims) -> list[PlanRequest]:
+def _with_common_context(
+    requests: Sequence[PlanRequest], reserved: Reservations
+) -> list[PlanRequest]:
     """Limit the contexts to the longest for which all models fit into the sum of all memory. Those
     that do not fit with any are left out of the sum."""
     offers = {o.id: o for each in requests for o in each.basis.inputs.offers if not o.fallback}
@@ -149,7 +153,7 @@ def _with_settings(request: PlanRequest, **changes: int) -> PlanRequest:
     return replace(request, basis=replace(basis, inputs=inputs))
 
 
-def _secured(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPlan | None]:
+def _secured(requests: Sequence[PlanRequest], reserved: Reservations) -> list[ModelPlan | None]:
     """Reserve memory for all existing pipelines, and for one pipeline of each model without any.
 
     If these do not get their contexts, reserve it for one pipeline per model. If some then get
@@ -169,18 +173,18 @@ def _secured(requests: Sequence[PlanRequest], reserved: Claims) -> list[ModelPla
 
 
 def _reserve(
-    requests: Sequence[PlanRequest], reserved: Claims, *, first_only: bool
+    requests: Sequence[PlanRequest], reserved: Reservations, *, first_only: bool
 ) -> list[ModelPlan | None]:
     found: list[ModelPlan | None] = [None] * len(requests)
     # All get the context that they must have, before any keeps more.
     for aims in ([_aiming_at(request, 0) for request in requests], requests):
         for index, request in enumerate(aims):
-            others = all_claims(filter(None, (*found[:index], *found[index + 1 :])))
+            others = all_reservations(filter(None, (*found[:index], *found[index + 1 :])))
             kept = kept_pipelines(request, reserved + others)
             found[index] = _with_first(kept) if kept and first_only else kept
     for index, request in enumerate(requests):
         if found[index] is None:
-            plan = _planned(request, reserved + all_claims(filter(None, found)))
+            plan = _planned(request, reserved + all_reservations(filter(None, found)))
             found[index] = _with_first(plan) if plan.pipelines else None
     return found
 
@@ -194,10 +198,10 @@ def _with_first(plan: ModelPlan) -> ModelPlan:
     return msgspec.structs.replace(plan, pipelines=plan.pipelines[:1], spares=())
 
 
-def kept_pipelines(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
+def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | None:
     """The model with its existing pipelines that can stay as they are; None without any."""
     lines = request.before.all_pipelines if request.before else ()
-    there = [line for line in lines if line.chain in request.basis.previous]
+    there = [line for line in lines if line.placement in request.basis.previous]
     if not there:
         return None
     inputs = beside(request.basis.inputs, reserved)
@@ -206,16 +210,21 @@ def kept_pipelines(request: PlanRequest, reserved: Claims) -> ModelPlan | None:
         msgspec.structs.replace(request.basis, inputs=inputs, rebalance=False), goal
     )
     problem = Problem(basis.inputs)
-    stay = tuple(line for line in there if is_served(problem, line.chain))
+    stay = tuple(line for line in there if is_served(problem, line.placement))
     plan = msgspec.structs.replace(request.model, basis=basis, pipelines=stay)
     return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if stay else None
 
 
-def _planned(request: PlanRequest, taken: Claims, secured: ModelPlan | None = None) -> ModelPlan:
-    """Plan a model beside the claims of others. `secured` holds the pipelines reserved for it."""
+def _planned(
+    request: PlanRequest, taken: Reservations, secured: ModelPlan | None = None
+) -> ModelPlan:
+    """Plan a model beside the reservations of others. `secured` holds the pipelines reserved for
+    it."""
     previous = request.basis.previous
     if secured is not None:
-        previous = tuple(dict.fromkeys((*(line.chain for line in secured.pipelines), *previous)))
+        previous = tuple(
+            dict.fromkeys((*(line.placement for line in secured.pipelines), *previous))
+        )
     inputs = beside(request.basis.inputs, taken)
     basis, grouping = _settled(
         msgspec.structs.replace(request.basis, inputs=inputs, previous=previous), request.grouping
@@ -242,7 +251,8 @@ def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPl
 
 
 def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None) -> ModelPlan:
-    """Convert the planner's pipelines to stages that nodes can follow, with the KV that they claim.
+    """Convert the planner's pipelines to stages that nodes can follow, with the KV that they
+    reserve.
 
     Moving experts from the host means loading a stage again, so they stay until a rebalance.
     """
@@ -272,7 +282,7 @@ def _with_pipelines(plan: ModelPlan, made: ClusterPlan, before: ModelPlan | None
 
     pipelines = []
     for allocation in made.pipelines:
-        stages = tuple(staged(*link) for link in allocation.chain)
+        stages = tuple(staged(*link) for link in allocation.placement)
         pipelines.append(PipelinePlan(pipeline_id(plan.name, plan.variant_id, stages), stages))
     spares = tuple(staged(s.node, s.start, s.end) for s in made.spares if s.start < s.end)
     return msgspec.structs.replace(plan, pipelines=tuple(pipelines), spares=spares)

@@ -13,7 +13,7 @@ from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
 from pxd.control.inputs import Key
-from pxd.planning.model import Chain
+from pxd.planning.model import Placement
 from pxd.wire import ModelOptions, Name
 
 
@@ -68,7 +68,7 @@ class Memory:
 
     since: dict[Hashable, float] = field(default_factory=dict)
     """See `Timers`."""
-    placements: dict[str, tuple[Chain, ...]] = field(default_factory=dict)
+    placements: dict[str, tuple[Placement, ...]] = field(default_factory=dict)
     """Where models on demand were last. Those nodes have the files for the next load."""
     full_replans: dict[str, FullReplan] = field(default_factory=dict)
 

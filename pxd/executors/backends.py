@@ -8,8 +8,8 @@ from pxd.cluster.records import Device
 from pxd.executors.kv_offload_storage import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import without_compiler
-from pxd.lean_imports import import_quickly
 from pxd.patches import with_torch
+from pxd.process.lean_imports import import_quickly
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
@@ -51,9 +51,9 @@ class Backend:
 
     def _for_encoder(self, path: Path) -> "Backend":
         """This backend, or PyTorch's for the encoders that MLX has no code for."""
-        from pxd.executors.checkpoints import open_checkpoint
+        from pxd.executors.model_files import open_files
 
-        kind, family = KINDS[self.kind], open_checkpoint(path).architecture
+        kind, family = KINDS[self.kind], open_files(path).architecture
         if family in kind.encoders:
             return self
         if not kind.encoders:
@@ -67,11 +67,11 @@ class Backend:
 
     def describe(self, path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
         """Describe a model. Raises `ExecutorError` if no part of it could ever be loaded."""
-        from pxd.executors.checkpoints import open_checkpoint
         from pxd.executors.encoder_files import describe_encoder, is_encoder
+        from pxd.executors.model_files import open_files
 
         if is_encoder(path):
-            description = describe_encoder(path, open_checkpoint(path), variant)
+            description = describe_encoder(path, open_files(path), variant)
             self._for_encoder(path)._load("encoder:check_encoder")(path)
             return description
         return cast(ModelDescription, self._load("describe:describe")(path, variant))

@@ -26,7 +26,7 @@ from pxd.models.convert.copy_jobs import (
     order_decoder,
 )
 from pxd.models.convert.copy_tasks import Admit
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.disk_space import disk_error
 from pxd.models.errors import ModelError
 from pxd.models.local_models import gguf_of, layers_of, parts_of
@@ -104,14 +104,14 @@ def _work(job: CopyJob, admit: Admit) -> Iterator[float]:
 
 
 def loaded_by_mlx(
-    model: Path, checkpoint: Checkpoint, names: Collection[str], count: int
+    model: Path, model_files: ModelFiles, names: Collection[str], count: int
 ) -> dict[str, np.ndarray]:
     """Up to `count` first values ``(values,)`` in float32 of each parameter in `names`, as mlx-lm
     computes with them. Raises `ModelError`."""
     from pxd.executors.mlx.loader import first_values  # PEFT's adapters need no MLX.
 
     try:
-        return first_values(model, checkpoint, names, count)
+        return first_values(model, model_files, names, count)
     except ExecutorError as error:
         raise ModelError(str(error)) from error
 

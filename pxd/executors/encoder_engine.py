@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from pxd.engine.blocks import whole_blocks
 from pxd.engine.capabilities import Capabilities
 from pxd.engine.sampling import Pooler
-from pxd.executors.checkpoints import explained, read_checkpoint
 from pxd.executors.encoder_files import Floats, describe_encoder, read_dense
 from pxd.executors.kv_offload_storage import SlotFile
+from pxd.executors.model_files import explained, read_files
 from pxd.executors.probe import PROBE_TOKENS
 from pxd.executors.protocol import (
     CacheSize,
@@ -32,7 +32,7 @@ from pxd.executors.protocol import (
 from pxd.executors.step_checks import check_max_len, check_tokens, requests_of
 from pxd.executors.step_errors import NotFinite, code_of
 from pxd.models.config import ModelConfig
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.pooling import Activation, read_embedding
 from pxd.wire import MAX_VECTORS, Buffer, EncoderPass, Step, Tensor
 
@@ -60,7 +60,7 @@ class EncoderModel(Protocol):
         float32 hidden states ``(texts, length, hidden)``, or a reranker's logits ``(texts, 1)``."""
 
 
-LoadEncoder = Callable[[LoadSpec, Checkpoint, int], EncoderModel]
+LoadEncoder = Callable[[LoadSpec, ModelFiles, int], EncoderModel]
 """Also gets the bytes that the weights will take. Raises `ExecutorError`."""
 
 
@@ -88,8 +88,8 @@ class EncoderEngine:
 
     def __init__(self, load_encoder: LoadEncoder, spec: LoadSpec, progress: Progress) -> None:
         """Load an encoder. Raises `ExecutorError`."""
-        path, checkpoint = Path(spec.path), read_checkpoint(spec)
-        description = describe_encoder(path, checkpoint, spec.variant)
+        path, model_files = Path(spec.path), read_files(spec)
+        description = describe_encoder(path, model_files, spec.variant)
         if (spec.start, spec.end) != (0, description.layers):
             raise ExecutorError(description.unsupported)
         config, self._embedding = ModelConfig.read(path), read_embedding(path)
@@ -101,7 +101,7 @@ class EncoderEngine:
         with explained():
             self._dense = [read_dense(path, layer) for layer in self._embedding.dense]
             size = sum(description.layer_bytes) + description.embedding_bytes
-            self._model = load_encoder(spec, checkpoint, size)
+            self._model = load_encoder(spec, model_files, size)
         self.info = StageInfo(
             capabilities=Capabilities(kv_tokens=max(2 * whole_blocks(self._context), MIN_ADMITTED))
         )

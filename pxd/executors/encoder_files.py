@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.checkpoints import as_executor_error, refuse_kv_bits
+from pxd.executors.model_files import as_executor_error, refuse_kv_bits
 from pxd.executors.protocol import ModelDescription, ModelRefused
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.encoders import read_encoder_cost, task_of
 from pxd.models.errors import ModelError
 from pxd.models.pooling import DenseLayer
@@ -36,11 +36,13 @@ def is_encoder(path: Path) -> bool:
 
 
 @as_executor_error()
-def describe_encoder(path: Path, checkpoint: Checkpoint, variant: ModelVariant) -> ModelDescription:
+def describe_encoder(
+    path: Path, model_files: ModelFiles, variant: ModelVariant
+) -> ModelDescription:
     """Raises `ExecutorError` for an encoder that cannot be served."""
     if variant.kv_bits == 8:
         raise refuse_kv_bits("an encoder has no KV cache")
-    cost = read_encoder_cost(path, checkpoint)
+    cost = read_encoder_cost(path, model_files)
     if variant.scaled_context:
         raise ModelError(f"this encoder reads {cost.context:,} tokens at most; ask for no more")
     return ModelDescription(
@@ -53,7 +55,7 @@ def describe_encoder(path: Path, checkpoint: Checkpoint, variant: ModelVariant) 
         tied=cost.tied,
         kv_bytes_per_token=cost.kv_bytes_per_token,
         splits=(),
-        fingerprint=checkpoint.fingerprint,
+        fingerprint=model_files.fingerprint,
         separable_experts=False,
         unsupported="an encoder runs whole on one machine",
     )
@@ -65,10 +67,10 @@ def is_needed(name: str, *, reranks: bool) -> bool:
 
 
 def read_weights(
-    path: Path, checkpoint: Checkpoint, *, reranks: bool
+    path: Path, model_files: ModelFiles, *, reranks: bool
 ) -> Iterator[tuple[str, Floats]]:
     """The tensors that are needed, one at a time, as float32 in their own shapes."""
-    for file in sorted(set(checkpoint.shards.values())):
+    for file in sorted(set(model_files.shards.values())):
         for name, values in _read(path / file, reranks=reranks):
             module, dot, part = name.rpartition(".")
             yield module + dot + _OLD_NAMES.get(part, part), values

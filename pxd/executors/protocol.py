@@ -64,7 +64,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     # For the offloading file; unused if the device has its own memory, as the host's is used then.
     offload_directory: str = ""
     shard: Shard | None = None  # None unless the stage is a group
-    collective: CollectiveKind = "tls"  # with which that group will add up its results
+    collective: CollectiveKind = "tls"  # for that TP group's all-reduces
 
     @property
     def scratch_bytes(self) -> int:

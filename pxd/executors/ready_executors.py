@@ -137,7 +137,7 @@ class ReadyExecutors:
                 if kind == self._kinds[-1]:
                     raise
                 # Plans would lack its sizes.
-                found[kind] = ExecutorError(f"it died when it examined the model: {error}")
+                found[kind] = ExecutorError(f"it died when it described the model: {error}")
         return combine(found)
 
     async def _describe(
@@ -166,7 +166,7 @@ class ReadyExecutors:
             file.parent.mkdir(exist_ok=True)
             hardware.store(file, key, description)
         except OSError as error:
-            log.warning("%s is examined again at the next start: %s", path, error)
+            log.warning("%s is described again at the next start: %s", path, error)
         return description
 
     async def _take(

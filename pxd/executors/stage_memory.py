@@ -4,7 +4,7 @@ import logging
 
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.executors.protocol import ExecutorError
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 
 log = logging.getLogger("pxd.executors")
 
@@ -23,13 +23,13 @@ class WeightsDoNotFit(ExecutorError):
     """Too little memory is free for a stage's weights."""
 
 
-def stage_bytes(checkpoint: Checkpoint, start: int, end: int) -> int:
+def stage_bytes(model_files: ModelFiles, start: int, end: int) -> int:
     """Bytes of weights for layers [start, end), including the model's ends that belong to them."""
-    layers = sum(checkpoint.layer_bytes[start:end])
-    embedding = checkpoint.embedding_bytes if start == 0 else 0
-    lm_head = checkpoint.lm_head_bytes if end == checkpoint.layers else 0
+    layers = sum(model_files.layer_bytes[start:end])
+    embedding = model_files.embedding_bytes if start == 0 else 0
+    lm_head = model_files.lm_head_bytes if end == model_files.layers else 0
     # A tied matrix counts for either end, but exists only once.
-    both = checkpoint.tied and embedding and lm_head
+    both = model_files.tied and embedding and lm_head
     return layers + lm_head + (0 if both else embedding)
 
 

@@ -52,7 +52,7 @@ _COMPUTED = re.compile(
 _CONFIG_NOISE = frozenset({"_name_or_path", "transformers_version", "_commit_hash"})
 
 
-class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
+class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     """A model's files. `shards` maps each tensor to its file name, if that is known.
 
     `layer_prefix` is the part before the layer number in the names of decoder layers' tensors; None
@@ -175,7 +175,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         return frozenset(wanted)
 
 
-def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint:
+def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
     """Describe the model in `directory`. Raises `ModelError`, also if somebody copied only part of
     the weights, unless the description is only `to_plan`."""
     if not directory.is_dir():
@@ -201,7 +201,7 @@ def describe_checkpoint(directory: Path, *, to_plan: bool = False) -> Checkpoint
     sizes = (
         _estimated_sizes(config, index, layers, tied) if missing else sort_tensors(loaded, layers)
     )
-    return Checkpoint(
+    return ModelFiles(
         architecture=config.architecture,
         layers=layers,
         hidden_size=config.hidden_size,
@@ -291,7 +291,7 @@ def indexed_files(directory: Path) -> frozenset[str]:
 
 def tensor_names(directory: Path) -> frozenset[str]:
     """The names of all tensors, also of those that are not fetched yet. Unlike
-    `describe_checkpoint`, it reads no weights. Raises `ModelError`."""
+    `describe_files`, it reads no weights. Raises `ModelError`."""
     index = _read_index(directory)
     headers = {name: read_header(directory / name) for name in _weight_files(directory, index)}
     here = frozenset(tensor for header in headers.values() for tensor in header)

@@ -4,7 +4,7 @@ import math
 from pathlib import Path
 
 from pxd.models.config import ModelConfig, read_json
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.pooling import read_embedding
 from pxd.planning.cost.encoders import FAMILIES, encoder_cost, encoder_task, max_positions
@@ -27,16 +27,16 @@ def task_of(directory: Path) -> EncoderTask:
     return encoder_task(ModelConfig.read(directory).raw)
 
 
-def read_encoder_cost(directory: Path, checkpoint: Checkpoint) -> ModelCost:
+def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     """Raises `ModelError` for an encoder that no executor would compute as its makers do."""
     config, embedding = ModelConfig.read(directory), read_embedding(directory)
     if flaw := _flaw(config) or embedding.flaw:
         raise ModelError(f"this {config.architecture} encoder cannot be served: {flaw}")
-    if checkpoint.exact:
-        headers = (read_header(directory / file) for file in set(checkpoint.shards.values()))
+    if model_files.exact:
+        headers = (read_header(directory / file) for file in set(model_files.shards.values()))
         parameters = sum(math.prod(each.shape) for header in headers for each in header.values())
     else:
-        stored = sum(checkpoint.layer_bytes) + checkpoint.embedding_bytes
+        stored = sum(model_files.layer_bytes) + model_files.embedding_bytes
         parameters = int(stored / config.element_bytes)
     parameters += sum(each.in_features * each.out_features for each in embedding.dense)
     try:

@@ -3,7 +3,7 @@
 import hashlib
 from pathlib import Path
 
-from pxd.models.describe import INDEX_NAME, describe_checkpoint, revision_of
+from pxd.models.describe import INDEX_NAME, describe_files, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.manifest import metadata_files, read_label
 
@@ -17,7 +17,7 @@ def digest_files(directory: Path) -> str:
     nodes, which may be incomplete, it covers the whole model. Blocks. Raises `ModelError`."""
     if label := read_label(directory):
         return label.files_digest
-    digest = hashlib.sha256(describe_checkpoint(directory).fingerprint.encode())
+    digest = hashlib.sha256(describe_files(directory).fingerprint.encode())
     try:
         # A hub commit identifies all files, and programs may fetch more small files later.
         for path in () if revision_of(directory) else metadata_files(directory):

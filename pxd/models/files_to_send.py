@@ -7,7 +7,7 @@ import msgspec
 
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, DamagedChunk, MissingData, digest_of
 from pxd.models.containment import check_file
-from pxd.models.describe import describe_checkpoint, revision_of
+from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.integrity import discard_blob, is_damaged_blob
@@ -25,7 +25,7 @@ from pxd.models.manifest import (
 Stamp = tuple[tuple[str, int, int], ...]
 
 
-class ModelFiles:
+class SharedFiles:
     """A model's files as they were when this object was made. Blocks."""
 
     def __init__(self, directory: Path, digests: Path, revision: str = "") -> None:
@@ -33,12 +33,12 @@ class ModelFiles:
         `ModelError`."""
         self.directory, self.stamp = directory, stamp_of(directory)
         self._intact: set[str] = set()
-        checkpoint, label = describe_checkpoint(directory), read_label(directory)
-        present = sorted({*checkpoint.shards.values()} - {*checkpoint.missing})
+        model_files, label = describe_files(directory), read_label(directory)
+        present = sorted({*model_files.shards.values()} - {*model_files.missing})
         try:
             self._weights = {file: ChunkedFile(directory / file, digests) for file in present}
             self.manifest = Manifest(
-                fingerprint=checkpoint.fingerprint,
+                fingerprint=model_files.fingerprint,
                 files_digest=digest_files(directory),
                 revision=revision,
                 source=label.source if label else "",

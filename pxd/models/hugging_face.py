@@ -16,7 +16,7 @@ from pathlib import Path
 from pxd.cluster.model_names import quantization_of
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.containment import check_directory
-from pxd.models.describe import describe_checkpoint, indexed_files, missing_numbered
+from pxd.models.describe import describe_files, indexed_files, missing_numbered
 from pxd.models.disk_space import IN_HUB_CACHE, reserve_disk
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.hub_cache import cache_root, repository_directory, with_receipts
@@ -85,7 +85,7 @@ def _repair(name: str, directory: Path) -> None:
     if files := damaged_metadata(directory):
         raise ModelError(f"the hub's {files[0]} of {name} does not match its digest")
     try:
-        describe_checkpoint(directory)
+        describe_files(directory)
     except ModelError:
         for path in filter(is_damaged_blob, list(directory.glob(_WEIGHTS))):
             log.warning("%s of %s is damaged, and is fetched again", path.name, name)
@@ -132,10 +132,10 @@ def fetch_layers(
     `ModelError`.
     """
     directory = fetch_metadata(name, progress, revision)
-    checkpoint = describe_checkpoint(directory)
-    last = checkpoint.layers if end is None else end
-    needed = checkpoint.files_for(start, last, vision=vision)
-    wanted = [file for file in needed if file in checkpoint.missing]
+    model_files = describe_files(directory)
+    last = model_files.layers if end is None else end
+    needed = model_files.files_for(start, last, vision=vision)
+    wanted = [file for file in needed if file in model_files.missing]
     if wanted:
         with _hub_errors(name):
             _fetch_files(name, directory.name, wanted, progress)

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, MissingData, digest_of
-from pxd.models.describe import describe_checkpoint, revision_of
+from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.manifest import metadata_files
 from pxd.wire import DECODE_ERRORS
@@ -102,15 +102,15 @@ def verify_weights(
     progress: Callable[[float], None],
     vision: bool = False,
 ) -> str:
-    """Check what `Checkpoint.tensors_for` names, in the hub's cache by whole files. Returns what is
+    """Check what `ModelFiles.tensors_for` names, in the hub's cache by whole files. Returns what is
     damaged; empty if nothing is. In a copy and in the hub's cache, that is missing from now on.
 
     `digests` is as for `ChunkedFile`. `progress` gets the fraction done, from any thread; if
     it raises, the check stops. Raises `ModelError`, also for damage that no fetching repairs.
     """
-    checkpoint = describe_checkpoint(directory)
-    tensors = checkpoint.tensors_for(start, end, vision=vision)
-    paths = sorted({directory / checkpoint.shards[tensor] for tensor in tensors})
+    model_files = describe_files(directory)
+    tensors = model_files.tensors_for(start, end, vision=vision)
+    paths = sorted({directory / model_files.shards[tensor] for tensor in tensors})
     lock, done, total = threading.Lock(), 0, 1
 
     def read(size: int) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.models import hugging_face
-from pxd.models.describe import Checkpoint, describe_checkpoint, revision_of
+from pxd.models.describe import ModelFiles, describe_files, revision_of
 from pxd.models.disk_usage import files_below, freeable_bytes
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
@@ -63,7 +63,7 @@ class ModelLibrary:
         for directory in self._candidates(name, fingerprint, revision, files_digest):
             if (
                 self._is_intact(name, directory)
-                and _checkpoint(directory, fingerprint) is not None
+                and _model_files(directory, fingerprint) is not None
                 and _usable(directory)
                 and (not files_digest or digest_files(directory) == files_digest)
             ):
@@ -77,7 +77,7 @@ class ModelLibrary:
 
     def identify(self, name: str, directory: Path) -> Revision:
         """The revision of a model in `directory`. Raises `ModelError`."""
-        fingerprint = describe_checkpoint(directory).fingerprint
+        fingerprint = describe_files(directory).fingerprint
         return Revision(fingerprint, self.revision(name, directory), digest_files(directory))
 
     def own(self, name: str) -> Path | None:
@@ -100,13 +100,13 @@ class ModelLibrary:
         revision: str = "",
         vision: bool = False,
     ) -> Path | None:
-        """A directory with all that a stage needs; see `Checkpoint.tensors_for`."""
+        """A directory with all that a stage needs; see `ModelFiles.tensors_for`."""
         for directory in self._candidates(name, fingerprint, revision):
-            checkpoint = _checkpoint(directory, fingerprint)
+            model_files = _model_files(directory, fingerprint)
             if (
                 self._is_intact(name, directory)
-                and checkpoint is not None
-                and checkpoint.has_data(checkpoint.tensors_for(start, end, vision=vision))
+                and model_files is not None
+                and model_files.has_data(model_files.tensors_for(start, end, vision=vision))
             ):
                 return directory
         return None
@@ -220,9 +220,9 @@ def _usable(directory: Path) -> bool:
     return not revision_of(directory) or any(any(directory.glob(pattern)) for pattern in TOKENIZERS)
 
 
-def _checkpoint(directory: Path, fingerprint: str) -> Checkpoint | None:
+def _model_files(directory: Path, fingerprint: str) -> ModelFiles | None:
     try:
-        found = describe_checkpoint(directory)
+        found = describe_files(directory)
     except ModelError:
         return None
     return found if fingerprint in ("", found.fingerprint) else None

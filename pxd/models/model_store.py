@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, digest_of, journal_path
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.integrity import CHUNKS_AT_A_TIME, HEADER_DIGESTS, MAX_THREADS, HeaderDigests
@@ -50,8 +50,8 @@ class ModelStore:
         """Store the copy in the staging directory of `name`; `source` is the original's
         fingerprint."""
         directory = self.staging_directory(name)
-        checkpoint = describe_checkpoint(directory)
-        label = ModelLabel(name, checkpoint.fingerprint, digest_files(directory), source=source)
+        model_files = describe_files(directory)
+        label = ModelLabel(name, model_files.fingerprint, digest_files(directory), source=source)
         # Open all files first: once there is a journal, chunks without a digest count as missing.
         files = open_weights(directory)
         with ThreadPoolExecutor(MAX_THREADS) as pool:

@@ -6,7 +6,7 @@ import msgspec
 
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.containment import check_directory
-from pxd.models.describe import INDEX_NAME, Checkpoint, describe_checkpoint
+from pxd.models.describe import INDEX_NAME, ModelFiles, describe_files
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
 from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
@@ -27,17 +27,19 @@ def read_cost(directory: Path) -> ModelCost:
     path = directory / "config.json"
     config = read_json(path)
     if encoder_task(config):
-        return read_encoder_cost(directory, describe_checkpoint(directory, to_plan=True))
+        return read_encoder_cost(directory, describe_files(directory, to_plan=True))
     try:
         cost = cost_from_config(config)
         if not _has_layout(directory):
             return cost
-        checkpoint = describe_checkpoint(directory, to_plan=True)
-        if checkpoint.exact:
-            return with_tensors(cost, config, read_tensors(directory, checkpoint))
+        model_files = describe_files(directory, to_plan=True)
+        if model_files.exact:
+            return with_tensors(cost, config, read_tensors(directory, model_files))
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
-    return scaled_cost(msgspec.structs.replace(cost, tied=checkpoint.tied), checkpoint.total_bytes)
+    return scaled_cost(
+        msgspec.structs.replace(cost, tied=model_files.tied), model_files.total_bytes
+    )
 
 
 def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
@@ -54,12 +56,12 @@ def _has_layout(directory: Path) -> bool:
     return (directory / INDEX_NAME).is_file() or any(directory.glob("model*.safetensors"))
 
 
-def read_tensors(directory: Path, checkpoint: Checkpoint) -> dict[str, StoredTensor]:
+def read_tensors(directory: Path, model_files: ModelFiles) -> dict[str, StoredTensor]:
     """All tensors of a model whose files are there. Raises `ModelError`."""
-    upcast = checkpoint.upcast
+    upcast = model_files.upcast
     return {
         name: StoredTensor(tensor.dtype, tensor.shape, tensor.loaded_bytes(upcast=upcast))
-        for file in sorted(set(checkpoint.shards.values()))
+        for file in sorted(set(model_files.shards.values()))
         for name, tensor in read_header(directory / file).items()
     }
 

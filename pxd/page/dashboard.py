@@ -23,12 +23,12 @@ from pxd.views.formats import (
     rate,
     short_time,
 )
-from pxd.views.groups import shard_words
+from pxd.views.groups import format_shard
 from pxd.views.status_rows import PipelineRow, StatusRows, brief_reason
 from pxd.views.status_text import (
     Health,
     condition,
-    context_words,
+    format_context,
     model_sentence,
     node_state,
     short_name,
@@ -201,7 +201,7 @@ class _Builder:
     def _model(self, model: ModelView) -> ModelCard:
         rows = [self._bar(model, row) for row in self._rows.pipelines(model)]
         nodes = dict.fromkeys(
-            n for chain in model.pipelines for stage in chain for n in stage.nodes
+            n for placement in model.pipelines for stage in placement for n in stage.nodes
         )
         name = clean(model.name)
         on = f" on {listed(map(self._name, nodes))}" if nodes else ""
@@ -214,7 +214,7 @@ class _Builder:
             state=condition(model),
             speed=max(speeds, key=float, default=""),
             rows=rows,
-            context=context_words(model) if model.context else "",
+            context=format_context(model) if model.context else "",
             notes=notes,
             summary=model_sentence(model) + on,
         )
@@ -319,7 +319,7 @@ class _Builder:
             size=stage.end - stage.start,
             name=self._name(node.id),
             layers=", ".join(
-                filter(None, (layer_range(stage.start, stage.end), shard_words(stage)))
+                filter(None, (layer_range(stage.start, stage.end), format_shard(stage)))
             ),
             hue=self._hues[node.id],
             state=_kind(stage.state),

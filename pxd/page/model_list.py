@@ -6,7 +6,7 @@ from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import clean
 from pxd.views.status_rows import brief_reason, stage_reports
-from pxd.views.status_text import context_words
+from pxd.views.status_text import format_context
 from pxd.views.status_types import ClusterStatus
 
 
@@ -44,7 +44,7 @@ def disk_items(status: ClusterStatus) -> list[DiskItem]:
         DiskItem(
             names[node.id],
             stored.disk_size(stored.stored_on(status, node)),
-            stored.free_words(node),
+            stored.format_free(node),
         )
         for node in stored.online(status)
     ]
@@ -53,7 +53,7 @@ def disk_items(status: ClusterStatus) -> list[DiskItem]:
 def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     planned, names = model.planned, stored.machine_names(status)
     facts = [stored.disk_size(model.size)] if model.size else []
-    facts += [context_words(planned)] if planned and planned.context else []
+    facts += [format_context(planned)] if planned and planned.context else []
     abilities = planned.capabilities if planned else model.stored.capabilities
     facts += [clean(each) for each in abilities if each != "completion"]
     if aliases := [clean(alias) for alias, name in status.aliases.items() if name == model.name]:
@@ -68,7 +68,7 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         state=", ".join(filter(None, (model.label, model.until))),
         tone=tones.get(model.state, ""),
         facts=" · ".join(facts),
-        copies=" · ".join(stored.copy_words(names, copy) for copy in model.stored.copies),
+        copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
         notes=[each for each in notes if each],
         percent=_percent(status, model),
         can_pin=not is_pinned and model.state not in ("downloading", "fetching"),

@@ -24,7 +24,7 @@ from pxd.planning.fallbacks import (
     with_fewest_cpu_layers,
 )
 from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.model import Chain, ModelCost, PlanSettings
+from pxd.planning.model import ModelCost, Placement, PlanSettings
 from pxd.planning.result import PlanInputs
 from pxd.planning.rough_speed import FastestDevices, Times
 from pxd.planning.working_memory import working_bytes
@@ -73,13 +73,13 @@ def max_context(inputs: PlanInputs, low: int, high: int) -> int:
     return longest(low, high, lambda tokens: holds_model(for_tokens(inputs, tokens)))
 
 
-def context_of_chain(inputs: PlanInputs, chain: Chain, high: int) -> int:
+def context_of_placement(inputs: PlanInputs, placement: Placement, high: int) -> int:
     """The longest context up to `high` that a pipeline holds, if it holds `min_kv_tokens`."""
     model, settings, budgets = inputs.model, inputs.settings, budgets_of(inputs)
 
     def holds(tokens: int) -> bool:
         sizes = StageSizes(model, tokens)
-        return all(sizes.fits(budgets[node], start, end) for node, start, end in chain)
+        return all(sizes.fits(budgets[node], start, end) for node, start, end in placement)
 
     return longest(settings.min_kv_tokens, high, holds)
 

@@ -9,10 +9,10 @@ from bisect import bisect_left
 from msgspec.structs import replace
 
 from pxd.planning.capacity import StageSizes, budgets_of
-from pxd.planning.fixed_layers import fixed_chains, has_fixed
+from pxd.planning.fixed_layers import fixed_placements, has_fixed
 from pxd.planning.model import ModelCost, NodeOffer
 from pxd.planning.result import PlanInputs
-from pxd.planning.strategies.farthest import farthest_chain
+from pxd.planning.strategies.farthest import farthest_placement
 
 USEFUL_CONTEXT = 8192
 """Routed experts also move if the GPUs alone have a shorter context than this."""
@@ -63,8 +63,8 @@ def holds_model(inputs: PlanInputs) -> bool:
     """Whether the offers hold one pipeline."""
     sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
     if has_fixed(inputs):
-        return bool(fixed_chains(inputs, sizes))
-    return farthest_chain(sizes, budgets_of(inputs))[0] == inputs.model.layers
+        return bool(fixed_placements(inputs, sizes))
+    return farthest_placement(sizes, budgets_of(inputs))[0] == inputs.model.layers
 
 
 def _with_host(gpu: NodeOffer, host: NodeOffer, gpus: int, model: ModelCost) -> NodeOffer:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from pxd.planning.capacity import Budget, StageSizes, budgets_of
 from pxd.planning.groups import devices_of
-from pxd.planning.model import Chain, can_follow, node_and_device
+from pxd.planning.model import Placement, can_follow, node_and_device
 from pxd.planning.result import PlanInputs
 
 
@@ -33,7 +33,7 @@ def fixed_holders(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
 
 def stages_on(
     devices: Sequence[str], start: int, end: int, sizes: StageSizes, budgets: Mapping[str, Budget]
-) -> Chain:
+) -> Placement:
     """Layers [start, end) on as few of a node's `devices` as hold them, evenly if that fits; empty
     if they do not fit."""
     if not {start, end} <= {*sizes.cuts}:
@@ -50,16 +50,20 @@ def stages_on(
     return ()
 
 
-def fixed_chains(inputs: PlanInputs, sizes: StageSizes, kept: Sequence[Chain] = ()) -> list[Chain]:
+def fixed_placements(
+    inputs: PlanInputs, sizes: StageSizes, kept: Sequence[Placement] = ()
+) -> list[Placement]:
     """As many pipelines as the nodes with fixed layers make. Of those that can be `kept`, the ones
     stay in which all nodes have their ranges."""
     holders, budgets = fixed_holders(inputs), budgets_of(inputs)
-    chains = [chain for chain in kept if _honours(chain, holders)]
+    placements = [placement for placement in kept if _honours(placement, holders)]
     skipping = {offer.id for offer in inputs.offers if offer.skips_layers}
     segments = [stages_on(devices, *key[1:], sizes, budgets) for key, devices in holders.items()]
     while True:
-        busy = {node_and_device(offer)[0] for chain in chains for offer in devices_of(chain)}
-        routes: dict[int, Chain] = {0: ()}  # by the layer that they reach
+        busy = {
+            node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
+        }
+        routes: dict[int, Placement] = {0: ()}  # by the layer that they reach
         for stages in sorted(filter(None, segments), key=lambda each: each[0][1]):
             device, start, end = stages[0]
             if any(node_and_device(offer)[0] in busy for offer in devices_of(stages)):
@@ -68,14 +72,14 @@ def fixed_chains(inputs: PlanInputs, sizes: StageSizes, kept: Sequence[Chain] = 
                 if can_follow(reached, start, end) and (reached == start or device in skipping):
                     routes.setdefault(stages[-1][2], routes[reached] + stages)
         if inputs.model.layers not in routes:
-            return chains
-        chains.append(routes[inputs.model.layers])
+            return placements
+        placements.append(routes[inputs.model.layers])
 
 
-def _honours(chain: Chain, holders: Mapping[tuple[str, int, int], Sequence[str]]) -> bool:
+def _honours(placement: Placement, holders: Mapping[tuple[str, int, int], Sequence[str]]) -> bool:
     """Whether each node of a pipeline has fixed layers, and holds exactly these."""
     owners = {device: key for key, devices in holders.items() for device in devices}
     held: dict[tuple[str, int, int] | None, list[int]] = {}
-    for device, start, end in chain:
+    for device, start, end in placement:
         held.setdefault(owners.get(device), []).extend(range(start, end))
     return all(key and layers == [*range(*key[1:])] for key, layers in held.items())

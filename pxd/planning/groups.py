@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.planning.model import Chain, ModelCost, NodeId, Seconds, Sharding, Speed
+from pxd.planning.model import ModelCost, NodeId, Placement, Seconds, Sharding, Speed
 from pxd.wire import MAX_RANKS, CollectiveKind, Shard
 
 ALL_REDUCES = 2
@@ -57,7 +57,7 @@ def sent_bytes(model: ModelCost, ranks: int, collective: CollectiveKind) -> floa
 
 
 def group_id(ranks: Iterable[Rank]) -> str:
-    """What a `Chain` calls a group, such as `a*2+b*1`."""
+    """What a `Placement` calls a group, such as `a*2+b*1`."""
     return "+".join(f"{offer}*{share}" for offer, share in ranks)
 
 
@@ -68,13 +68,13 @@ def ranks_of(name: str) -> tuple[Rank, ...]:
     return ranks if len(ranks) > 1 and not parts[-1] else ((name, 1),)
 
 
-def devices_of(chain: Chain) -> frozenset[str]:
+def devices_of(placement: Placement) -> frozenset[str]:
     """The offers that a pipeline uses, with all ranks of its groups."""
-    return frozenset(offer for name, _, _ in chain for offer, _ in ranks_of(name))
+    return frozenset(offer for name, _, _ in placement for offer, _ in ranks_of(name))
 
 
-def has_group(chain: Chain) -> bool:
-    return any(len(ranks_of(name)) > 1 for name, _, _ in chain)
+def has_group(placement: Placement) -> bool:
+    return any(len(ranks_of(name)) > 1 for name, _, _ in placement)
 
 
 def work_of(model: ModelCost, share: float) -> float:

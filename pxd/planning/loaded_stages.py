@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from pxd.planning.auto.cutting import as_cut
 from pxd.planning.auto.problem import Problem
-from pxd.planning.model import Chain, can_follow
+from pxd.planning.model import Placement, can_follow
 
 Stage = tuple[str, int, int]
 
@@ -13,22 +13,22 @@ BEAM_WIDTH = 32
 """How many partial pipelines that end at the same layer are extended."""
 
 
-def join_loaded(problem: Problem, loaded: Iterable[Stage]) -> list[Chain]:
+def join_loaded(problem: Problem, loaded: Iterable[Stage]) -> list[Placement]:
     """Pipelines of these stages that share no node, the best first. Stages may overlap."""
     stages = sorted(stage for stage in loaded if problem.can_hold(*stage))
-    chains = []
-    while chain := _best_chain(problem, stages):
-        chains.append(chain)
-        used = {node for node, _, _ in chain}
+    placements = []
+    while placement := _best_placement(problem, stages):
+        placements.append(placement)
+        used = {node for node, _, _ in placement}
         stages = [stage for stage in stages if stage[0] not in used]
-    return chains
+    return placements
 
 
-def _best_chain(problem: Problem, stages: list[Stage]) -> Chain:
+def _best_placement(problem: Problem, stages: list[Stage]) -> Placement:
     """A beam search from the first layer to the last; empty if the stages leave a gap."""
     sums, overheads = problem.decode(1)
     # By the layer at which they end: seconds per token, skipped layers, and the stages.
-    partial: defaultdict[int, list[tuple[float, int, Chain]]] = defaultdict(list)
+    partial: defaultdict[int, list[tuple[float, int, Placement]]] = defaultdict(list)
     partial[0].append((0.0, 0, ()))
     for reached in problem.cuts[:-1]:
         beam = sorted(partial[reached])[:BEAM_WIDTH]
@@ -38,10 +38,12 @@ def _best_chain(problem: Problem, stages: list[Stage]) -> Chain:
                 own = sums[kind, problem.cut_at[end]] - sums[kind, problem.cut_at[reached]]
                 own += overheads[kind]
                 partial[end] += [
-                    (seconds + own, skipped + reached - start, (*chain, (node, start, end)))
-                    for seconds, skipped, chain in beam
-                    if all(node != other for other, _, _ in chain)
+                    (seconds + own, skipped + reached - start, (*placement, (node, start, end)))
+                    for seconds, skipped, placement in beam
+                    if all(node != other for other, _, _ in placement)
                 ]
-    whole = [chain for *_, chain in sorted(partial[problem.model.layers])[:BEAM_WIDTH]]
+    whole = [placement for *_, placement in sorted(partial[problem.model.layers])[:BEAM_WIDTH]]
     # Prefer few stages: the others may make a second pipeline.
-    return min(whole, key=lambda chain: (len(chain), -as_cut(problem, chain).value), default=())
+    return min(
+        whole, key=lambda placement: (len(placement), -as_cut(problem, placement).value), default=()
+    )

@@ -298,7 +298,7 @@ class StageAllocation(msgspec.Struct, frozen=True):
 
 
 _Holder = Annotated[str, msgspec.Meta(min_length=1, max_length=1200)]
-Chain = Annotated[tuple[tuple[_Holder, Layer, Layer], ...], msgspec.Meta(max_length=1024)]
+Placement = Annotated[tuple[tuple[_Holder, Layer, Layer], ...], msgspec.Meta(max_length=1024)]
 """(offer or group, start layer, end layer) of each stage of a pipeline, in order."""
 
 
@@ -310,12 +310,12 @@ def can_follow(reached: int, start: int, end: int) -> bool:
     return start <= reached < end and (start > 0 or reached == 0)
 
 
-def covers(chain: Chain, layers: int) -> bool:
+def covers(placement: Placement, layers: int) -> bool:
     """Whether the stages run all layers of a model, in order."""
-    ends = [0, *(end for *_, end in chain)]
+    ends = [0, *(end for *_, end in placement)]
     return ends[-1] == layers and all(
         can_follow(reached, start, end)
-        for reached, (_, start, end) in zip(ends, chain, strict=False)
+        for reached, (_, start, end) in zip(ends, placement, strict=False)
     )
 
 
@@ -325,7 +325,7 @@ class Allocation(msgspec.Struct, frozen=True):
     stages: tuple[StageAllocation, ...]
 
     @property
-    def chain(self) -> Chain:
+    def placement(self) -> Placement:
         return tuple((stage.node, stage.start, stage.end) for stage in self.stages)
 
 

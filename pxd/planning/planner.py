@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import LoadedRanges, as_chain, as_cut, best_cuts
+from pxd.planning.auto.cutting import LoadedRanges, as_cut, as_placement, best_cuts
 from pxd.planning.auto.estimate import Cut, estimate
 from pxd.planning.auto.exact_search import best_partitions, effort_of
 from pxd.planning.auto.local_search import LocalSearch, regions
@@ -21,14 +21,14 @@ from pxd.planning.auto.node_orders import orders
 from pxd.planning.auto.problem import Problem, known_speeds
 from pxd.planning.auto.redundancy import is_redundant, preferred, value_of
 from pxd.planning.context import with_context, without_slow_stages
-from pxd.planning.fixed_layers import fixed_chains, has_fixed
-from pxd.planning.model import Allocation, Chain, StageAllocation
+from pxd.planning.fixed_layers import fixed_placements, has_fixed
+from pxd.planning.model import Allocation, Placement, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
 from pxd.planning.shortage import find_shortage
 from pxd.planning.spares import stand_by
 from pxd.planning.strategies.dynamic import dynamic
-from pxd.planning.strategies.farthest import farthest_chain
-from pxd.planning.strategies.given_order import cut_chain
+from pxd.planning.strategies.farthest import farthest_placement
+from pxd.planning.strategies.given_order import cut_placement
 from pxd.planning.strategies.greedy import greedy
 
 EXACT_EFFORT = 12_000_000
@@ -52,14 +52,14 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
     return describe_plan(problem, cuts)
 
 
-def plan_fixed(problem: Problem, kept: Sequence[Chain] = ()) -> ClusterPlan:
-    """The plan if nodes have `--layers`, as in `fixed_chains`. It has no spares."""
-    chains = fixed_chains(problem.inputs, problem.sizes, kept)
-    cuts = [as_cut(problem, chain) for chain in chains]
-    return replace(describe_plan(problem, cuts, kept=chains), spares=())
+def plan_fixed(problem: Problem, kept: Sequence[Placement] = ()) -> ClusterPlan:
+    """The plan if nodes have `--layers`, as in `fixed_placements`. It has no spares."""
+    placements = fixed_placements(problem.inputs, problem.sizes, kept)
+    cuts = [as_cut(problem, placement) for placement in placements]
+    return replace(describe_plan(problem, cuts, kept=placements), spares=())
 
 
-def plan_chain(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
+def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     """One pipeline over exactly these nodes in this order, water-filled by compute, if one fits.
 
     A node whose compute is not known counts as the mean of the others. Raises ValueError as
@@ -74,10 +74,10 @@ def plan_chain(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     if order and all(node in problem.budgets for node in order):
         budgets = [problem.budgets[node] for node in order]
         speeds = [tflops for tflops, _ in known_speeds([offers[node] for node in order])]
-        ranges = cut_chain(problem.sizes, budgets, speeds)
+        ranges = cut_placement(problem.sizes, budgets, speeds)
         if ranges is not None:
-            chain = tuple((node, *span) for node, span in zip(order, ranges, strict=True))
-            cuts = [as_cut(problem, chain)]
+            placement = tuple((node, *span) for node, span in zip(order, ranges, strict=True))
+            cuts = [as_cut(problem, placement)]
     return describe_plan(problem, cuts)
 
 
@@ -88,7 +88,9 @@ def divide(problem: Problem, nodes: Sequence[int], *, redundant: bool = True) ->
     """
     candidates = _candidates(problem, nodes)
     best = preferred(candidates) if redundant else max(candidates, key=value_of)
-    cuts = _best_first(_without_slow_stages(problem, nodes, best or _only_chain(problem, nodes)))
+    cuts = _best_first(
+        _without_slow_stages(problem, nodes, best or _only_placement(problem, nodes))
+    )
     # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
     return cuts[:1] if problem.model.encoder else cuts
 
@@ -134,27 +136,27 @@ def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list
     names = {problem.nodes[node] for node in nodes}
     offers = [offer for offer in problem.inputs.offers if offer.id in names]
     allocator = greedy if strategy == "greedy" else dynamic
-    chains = allocator(problem.model, offers, problem.inputs.settings)
-    return [as_cut(problem, chain) for chain in chains]
+    placements = allocator(problem.model, offers, problem.inputs.settings)
+    return [as_cut(problem, placement) for placement in placements]
 
 
 def describe_plan(
     problem: Problem,
     cuts: Sequence[Cut],
     held: LoadedRanges | None = None,
-    kept: Sequence[Chain] = (),
+    kept: Sequence[Placement] = (),
 ) -> ClusterPlan:
     """`cuts` as a plan, with what becomes of all other nodes; `held` is what nodes hold already.
 
     A cut has only the layers that its stages run. Pipelines in `kept` also keep those they skip.
     """
     offers, sizes = problem.inputs.offers, problem.sizes
-    chains = {as_cut(problem, chain): chain for chain in kept}
+    placements = {as_cut(problem, placement): placement for placement in kept}
     pipelines = [
         Allocation(
             tuple(
                 allocate_stage(problem, *stage)
-                for stage in chains.get(cut) or as_chain(problem, cut)
+                for stage in placements.get(cut) or as_placement(problem, cut)
             )
         )
         for cut in cuts
@@ -196,10 +198,10 @@ def _by_region(problem: Problem, groups: list[list[int]]) -> list[Cut]:
     return cuts + allocate(problem, sorted(left), "dp")
 
 
-def _only_chain(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
+def _only_placement(problem: Problem, nodes: Sequence[int]) -> list[Cut]:
     """A tight fit, which the allocators miss because they go by layers of mean size."""
     budgets = {problem.nodes[node]: problem.budgets[problem.nodes[node]] for node in nodes}
-    reached, names = farthest_chain(problem.sizes, budgets)
+    reached, names = farthest_placement(problem.sizes, budgets)
     if reached < problem.model.layers:
         return []
     order = tuple(problem.index_of[name] for name in names)

@@ -11,16 +11,16 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import LoadedRanges, as_chain, as_cut, best_cuts, renamed
+from pxd.planning.auto.cutting import LoadedRanges, as_cut, as_placement, best_cuts, renamed
 from pxd.planning.auto.estimate import Cut, score
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_near, is_redundant, preferred, value_of
-from pxd.planning.context import context_of_chain, for_tokens, with_context, without_slow_stages
+from pxd.planning.context import context_of_placement, for_tokens, with_context, without_slow_stages
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
 from pxd.planning.loaded_stages import join_loaded
-from pxd.planning.model import Chain, covers
+from pxd.planning.model import Placement, covers
 from pxd.planning.planner import describe_plan, divide, divide_in_several, plan_fixed
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs
 
@@ -38,8 +38,10 @@ def with_kept_context(basis: Basis) -> Basis:
     best = inputs.settings.min_kv_tokens
     shortest = for_tokens(inputs, settings.min_kv_tokens)
     problem = Problem(shortest)
-    served = (chain for chain in _with_joined(problem, basis) if is_served(problem, chain))
-    held = [context_of_chain(shortest, chain, best) for chain in served] or [best]
+    served = (
+        placement for placement in _with_joined(problem, basis) if is_served(problem, placement)
+    )
+    held = [context_of_placement(shortest, placement, best) for placement in served] or [best]
     gain = 0.0 if best == settings.max_kv_tokens else CONTEXT_GAIN
     grows = basis.rebalance and best > max(held) * (1 + gain)
     return replace(basis, inputs=for_tokens(inputs, best if grows else min(held)))
@@ -55,16 +57,16 @@ def decide(basis: Basis) -> ClusterPlan:
     """
     problem = Problem(basis.inputs)
     held: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
-    for node, start, end in (stage for chain in basis.previous for stage in chain):
+    for node, start, end in (stage for placement in basis.previous for stage in placement):
         held[node].add((start, end))
     for spare in basis.spares:
         held[spare.node].add((spare.start, spare.end))
     previous = _with_joined(problem, basis)
-    served = disjoint(chain for chain in previous if is_served(problem, chain))
+    served = disjoint(placement for placement in previous if is_served(problem, placement))
     if has_fixed(basis.inputs):
         return plan_fixed(problem, served)
     everything = range(len(problem.nodes))
-    kept = [as_cut(problem, chain) for chain in served]
+    kept = [as_cut(problem, placement) for placement in served]
     used = {node for cut in kept for node in cut.order}
     free = [node for node in everything if node not in used]
     broken = len(kept) < len(previous)
@@ -94,25 +96,25 @@ def decide(basis: Basis) -> ClusterPlan:
     return plan if limit is None else replace(plan, spares=())
 
 
-def disjoint(chains: Iterable[Chain]) -> list[Chain]:
+def disjoint(placements: Iterable[Placement]) -> list[Placement]:
     """Take pipelines in order, skipping those that share a device with an earlier one."""
     used: set[str] = set()
     kept = []
-    for chain in chains:
-        if used.isdisjoint(devices := devices_of(chain)):
+    for placement in placements:
+        if used.isdisjoint(devices := devices_of(placement)):
             used |= devices
-            kept.append(chain)
+            kept.append(placement)
     return kept
 
 
-def _with_joined(problem: Problem, basis: Basis) -> list[Chain]:
+def _with_joined(problem: Problem, basis: Basis) -> list[Placement]:
     """The previous pipelines, and those that loaded stages make. These replace any that share a
     node with them, which are broken or still loading."""
     loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
     whole = (c for c in basis.previous if loaded.issuperset(c) and is_served(problem, c))
-    busy = {node for chain in whole for node, _, _ in chain}
+    busy = {node for placement in whole for node, _, _ in placement}
     joined = join_loaded(problem, [stage for stage in loaded if stage[0] not in busy])
-    used = {node for chain in joined for node, _, _ in chain}
+    used = {node for placement in joined for node, _, _ in placement}
     return [c for c in basis.previous if used.isdisjoint(node for node, _, _ in c)] + joined
 
 
@@ -124,26 +126,26 @@ def _pays(fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
     return value_of(fresh) > value_of(cuts) * (1 + REBALANCE_GAIN)
 
 
-def objective_of(inputs: PlanInputs, chains: Sequence[Chain]) -> float:
+def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
     """The objective of given pipelines. Raises ValueError if these nodes cannot serve them."""
     problem = Problem(inputs)
-    for chain in chains:
-        if not is_served(problem, chain):
-            nodes = ", ".join(node for node, _, _ in chain)
+    for placement in placements:
+        if not is_served(problem, placement):
+            nodes = ", ".join(node for node, _, _ in placement)
             raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
-    return value_of([as_cut(problem, chain) for chain in chains])
+    return value_of([as_cut(problem, placement) for placement in placements])
 
 
-def is_served(problem: Problem, chain: Chain) -> bool:
-    """Whether `chain` is a pipeline of this model that fits these nodes as they are now."""
-    names = {node for node, _, _ in chain}
+def is_served(problem: Problem, placement: Placement) -> bool:
+    """Whether `placement` is a pipeline of this model that fits these nodes as they are now."""
+    names = {node for node, _, _ in placement}
     return (
-        len(names) == len(chain)
-        and covers(chain, problem.model.layers)
-        and all(problem.can_hold(*stage) for stage in chain)
+        len(names) == len(placement)
+        and covers(placement, problem.model.layers)
+        and all(problem.can_hold(*stage) for stage in placement)
         and all(
             start == reached or node in problem.skipping
-            for (_, _, reached), (node, start, _) in pairwise(chain)
+            for (_, _, reached), (node, start, _) in pairwise(placement)
         )
     )
 
@@ -151,7 +153,7 @@ def is_served(problem: Problem, chain: Chain) -> bool:
 def moved_bytes(problem: Problem, held: LoadedRanges, cuts: Sequence[Cut]) -> int:
     """Bytes of weights that nodes must load which they do not hold yet."""
     total, weights = 0, problem.sizes.weights
-    for node, start, end in (stage for cut in cuts for stage in as_chain(problem, cut)):
+    for node, start, end in (stage for cut in cuts for stage in as_placement(problem, cut)):
         common = (
             weights(max(start, low), min(end, high))
             for low, high in held.get(node, ())
@@ -208,7 +210,7 @@ def _as_held(problem: Problem, held: LoadedRanges, cut: Cut) -> Cut:
 
 def _mended(
     problem: Problem,
-    previous: Sequence[Chain],
+    previous: Sequence[Placement],
     held: LoadedRanges,
     free: list[int],
     *,
@@ -216,14 +218,14 @@ def _mended(
 ) -> list[Cut]:
     """Broken pipelines with spares replacing lost nodes, as far as there are any."""
     names = [problem.nodes[node] for node in free]
-    survivors = {node for chain in previous for node, _, _ in chain}
+    survivors = {node for placement in previous for node, _, _ in placement}
     spares = [name for name in names if name not in survivors]
     mended = []
-    for chain in previous:
-        if is_served(problem, chain) or not any(node in names for node, _, _ in chain):
+    for placement in previous:
+        if is_served(problem, placement) or not any(node in names for node, _, _ in placement):
             continue
         whole: list[tuple[str, int, int]] = []
-        for node, start, end in chain:
+        for node, start, end in placement:
             able = [node] if node in names else spares
             fitting = [
                 name for name in able if problem.sizes.fits(problem.budgets[name], start, end)
@@ -233,7 +235,7 @@ def _mended(
             chosen = min(fitting, key=lambda name: (start, end) not in held.get(name, ()))
             whole.append((chosen, start, end))
             spares = [name for name in spares if name != chosen]
-        if len(whole) == len(chain) and is_served(problem, tuple(whole)):
+        if len(whole) == len(placement) and is_served(problem, tuple(whole)):
             mended.append(as_cut(problem, tuple(whole)))
     used = {node for cut in mended for node in cut.order}
     left = [node for node in free if node not in used]

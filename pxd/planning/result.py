@@ -8,11 +8,11 @@ from pxd.planning.groups import Group
 from pxd.planning.links import Link
 from pxd.planning.model import (
     Allocation,
-    Chain,
     Layer,
     ModelCost,
     NodeId,
     NodeOffer,
+    Placement,
     PlanSettings,
     Shortage,
 )
@@ -111,7 +111,7 @@ class Basis(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     inputs: PlanInputs
-    previous: Annotated[tuple[Chain, ...], msgspec.Meta(max_length=1024)] = ()
+    previous: Annotated[tuple[Placement, ...], msgspec.Meta(max_length=1024)] = ()
     spares: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=1024)] = ()
     loaded: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=4096)] = ()
     rebalance: bool = False

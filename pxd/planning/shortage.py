@@ -12,7 +12,7 @@ from pxd.planning.fallbacks import holds_model, with_fallbacks
 from pxd.planning.fixed_layers import fixed_holders, has_fixed, stages_on
 from pxd.planning.model import MAX_RANGES, ModelCost, NodeOffer, PlanSettings, Shortage
 from pxd.planning.result import PlanInputs
-from pxd.planning.strategies.farthest import farthest_chain
+from pxd.planning.strategies.farthest import farthest_placement
 
 
 def find_shortage(inputs: PlanInputs) -> Shortage:
@@ -42,7 +42,7 @@ def _of_memory(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     if sizes.model.encoder and len(offers) > 1:
         largest = max(offers, key=lambda o: (o.memory - o.taken - fixed_bytes(o, settings), o.id))
         return replace(_of_memory(replace(inputs, offers=(largest,)), sizes), one_node=True)
-    reached, _ = farthest_chain(sizes, budgets_of(inputs))
+    reached, _ = farthest_placement(sizes, budgets_of(inputs))
     free = [_free(offer) for offer in offers]
     # Some nodes hold weights in a wider dtype than the files have.
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import LoadedRanges, as_chain
+from pxd.planning.auto.cutting import LoadedRanges, as_placement
 from pxd.planning.auto.estimate import Cut
 from pxd.planning.auto.problem import Problem
 from pxd.planning.result import Spare
@@ -22,7 +22,7 @@ def stand_by(
     stages = [
         (-cut.value, -problem.sizes.weights(start, end), start, end)
         for cut in cuts
-        for _, start, end in as_chain(problem, cut)
+        for _, start, end in as_placement(problem, cut)
     ]
     standing: Counter[int] = Counter()
     spares = []

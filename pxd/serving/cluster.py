@@ -208,12 +208,14 @@ class Cluster:
     @property
     def partners(self) -> frozenset[str]:
         """The other nodes of all pipelines that this node is part of."""
-        chains = [
+        placements = [
             pipeline.nodes
             for model in (self.plan.models if self.plan else ())
             for pipeline in model.all_pipelines
         ]
-        return frozenset().union(*(chain for chain in chains if self.me in chain)) - {self.me}
+        return frozenset().union(
+            *(placement for placement in placements if self.me in placement)
+        ) - {self.me}
 
     @property
     def record(self) -> NodeRecord:

@@ -5,7 +5,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plan_memory import Claims, claims_of
+from pxd.cluster.plan_memory import Reservations, reservations_of
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.inputs import able_members, beside, inputs_of, with_fixed_layers
 from pxd.planning.auto.problem import with_rated_speeds
@@ -26,15 +26,15 @@ def context_price(
     inputs = inputs_of(model.name, model.basis.inputs.model, able_members(model.support, members))
     inputs = inputs if model.on_demand else with_fixed_layers(inputs, members)
     pinned = (m for m in (plan.models if plan else ()) if not m.on_demand and m.name != model.name)
-    inputs = beside(inputs, sum(map(_min_claims, pinned), Claims()))
+    inputs = beside(inputs, sum(map(_min_reservations, pinned), Reservations()))
     return _price(with_rated_speeds(inputs), tokens, before)
 
 
-def _min_claims(model: ModelPlan) -> Claims:
+def _min_reservations(model: ModelPlan) -> Reservations:
     if model.basis is not None and not model.encoder:
         inputs = for_tokens(model.basis.inputs, model.options.context or MIN_CONTEXT)
         model = replace(model, basis=replace(model.basis, inputs=inputs))
-    return claims_of(model, model.pipelines[:1])
+    return reservations_of(model, model.pipelines[:1])
 
 
 @lru_cache(maxsize=32)

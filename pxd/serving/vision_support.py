@@ -17,7 +17,8 @@ def why_no_images(model: ModelPlan, members: Members) -> str:
 
 
 def stages_without_images(model: ModelPlan, members: Members) -> str:
-    """Say which loaded stages keep a model from seeing; empty while a pipeline may take images."""
+    """Say which loaded stages keep a model from supporting images; empty while a pipeline may take
+    images."""
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if not states or any(state.capabilities.takes_images or not state.ready for state in states):
         return ""

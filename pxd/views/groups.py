@@ -19,12 +19,12 @@ def stage_name(stage: PipelineStageView, place: Place) -> str:
     return " + ".join(ranks) or place(stage.node, stage.device)
 
 
-def slowest_name(speed: SpeedMetrics, chain: Sequence[PipelineStageView], place: Place) -> str:
+def slowest_name(speed: SpeedMetrics, placement: Sequence[PipelineStageView], place: Place) -> str:
     """Of the slowest of several stages; empty if that is not known."""
     slowest = (
-        s for s in chain if (s.node, s.device) == (speed.bottleneck, speed.bottleneck_device)
+        s for s in placement if (s.node, s.device) == (speed.bottleneck, speed.bottleneck_device)
     )
-    stage = next(slowest, None) if len(chain) > 1 else None
+    stage = next(slowest, None) if len(placement) > 1 else None
     return stage_name(stage, place) if stage else ""
 
 
@@ -37,21 +37,21 @@ def report_key(node: str, model: str, stage: PipelineStageView | StageReport) ->
     return node, stage.device, model, stage.start, stage.end, shares
 
 
-def shard_words(report: StageReport) -> str:
+def format_shard(report: StageReport) -> str:
     """Such as `rank 1`; empty unless it is in a group."""
     return f"rank {report.shard.rank}" if report.shard else ""
 
 
-def group_words(ranks: Sequence[tuple[str, int]], collective: str, all_reduce_s: float) -> str:
+def format_group(ranks: Sequence[tuple[str, int]], collective: str, all_reduce_s: float) -> str:
     """`ranks` are names and shares. Only all-reduces over TLS are ever timed."""
     units = sum(share for _, share in ranks)
     shares = listed([f"{name} {share / units:.0%}" for name, share in ranks], len(ranks))
-    takes = f"take {all_reduce_words(all_reduce_s)}" if all_reduce_s else "go"
+    takes = f"take {format_all_reduce(all_reduce_s)}" if all_reduce_s else "go"
     how = " (estimated)" if all_reduce_s and collective != "tls" else ""
     return f"group of {shares}; all-reduces {takes} over {COLLECTIVE_NAMES[collective]}{how}"
 
 
-def all_reduce_words(seconds: float) -> str:
+def format_all_reduce(seconds: float) -> str:
     return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else short_time(seconds)
 
 
@@ -129,7 +129,7 @@ def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
             assert_never(why.code)
 
 
-def why_no_group_words(why: str, *, has_group: bool) -> str:
+def no_group_note(why: str, *, has_group: bool) -> str:
     what = "some devices are in no group" if has_group else "no group (tensor parallelism)"
     return f"{what}: {clean(why)}"
 
@@ -137,17 +137,17 @@ def why_no_group_words(why: str, *, has_group: bool) -> str:
 def group_notes(model: ModelView, place: Place) -> list[str]:
     """Lines on its groups and their gain, or on why it has none though people want one."""
     notes = [
-        group_words(
+        format_group(
             [(place(rank.node, rank.device), rank.share) for rank in stage.ranks],
             stage.collective or "tls",
             (stage.all_reduce_ms or 0.0) / 1000,
         )
-        for chain in model.pipelines
-        for stage in chain
+        for placement in model.pipelines
+        for stage in placement
         if stage.ranks
     ]
     if notes:
         notes += gain_notes(model.group_gain, model.group_prompt_slowdown)
     if model.why_no_group and model.pipelines:
-        notes.append(why_no_group_words(model.why_no_group, has_group=bool(notes)))
+        notes.append(no_group_note(model.why_no_group, has_group=bool(notes)))
     return notes

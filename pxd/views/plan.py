@@ -11,7 +11,7 @@ from pxd.planning.result import PipelineEstimate, Spare
 from pxd.units import layer_range
 from pxd.views.faster_cable import CableGain
 from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rate, short_time
-from pxd.views.groups import explain_no_group, gain_notes, group_words, why_no_group_words
+from pxd.views.groups import format_group, gain_notes, no_group_note
 from pxd.views.one_more_machine import WhatIfCandidate, tokens_per_s
 from pxd.views.plan_report import (
     PlanReport,
@@ -21,7 +21,7 @@ from pxd.views.plan_report import (
     group_called,
 )
 from pxd.views.shortage import explain_shortage
-from pxd.views.speeds import THEORETICAL, speed_words
+from pxd.views.speeds import THEORETICAL, format_speed
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
 
 _INDENT = 2
@@ -108,8 +108,8 @@ class PlanView:
         if choice:
             slowdown, has_group = self._report.prompt_slowdown, bool(choice.basis.inputs.groups)
             notes = gain_notes(choice.gain, slowdown)
-            if why := explain_no_group(choice.why_no_group, self._query.names):
-                notes.append(why_no_group_words(why, has_group=has_group))
+            if why := no_group_note(choice.why_no_group, self._query.names):
+                notes.append(no_group_note(why, has_group=has_group))
         is_apart = len({offer.node for offer in self._inputs.offers}) > 1
         if is_apart and cables is not None and not any(each.cable for each in cables):
             notes.append("a faster cable would gain little or nothing for one answer (estimated)")
@@ -123,18 +123,18 @@ class PlanView:
             yield Text(_ASSUMED, GREY)
 
     def _cable(self, gain: CableGain) -> tuple[str, str]:
-        words = f"{gain.gain:.1f} times as fast"
+        text = f"{gain.gain:.1f} times as fast"
         if gain.ranks:
-            words += f", on {listed(map(self._name, gain.ranks), 4)}"
+            text += f", on {listed(map(self._name, gain.ranks), 4)}"
         elif gain.gain >= FORM_GAIN:
-            words += ", but prompts would take too long"
-        return gain.cable or "these links", words
+            text += ", but prompts would take too long"
+        return gain.cable or "these links", text
 
     def _speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Words for the pipeline's heading, and lines to follow it."""
         if self._query.measured is not None:
-            speed = self._query.measured.get(pipeline.chain)
-            return ["measured:", *speed_words(speed)] if speed else ["speed not measured yet"]
+            speed = self._query.measured.get(pipeline.placement)
+            return ["measured:", *format_speed(speed)] if speed else ["speed not measured yet"]
         peak = f"{rate(estimate.tokens_per_s)} tokens/s with {plural(estimate.requests, 'request')}"
         alone = f"{rate(1 / max(estimate.token_s, 1e-9))} tokens/s"
         first = f"first token after {short_time(estimate.ttft_s)}"
@@ -191,8 +191,8 @@ class PlanView:
         for stage in pipeline.stages:
             if group := group_called(self._report, stage.node):
                 ranks = [(self._name(offer), share) for offer, share in group.ranks]
-                words = group_words(ranks, group.collective, group.all_reduce_s)
-                yield Padding.indent(Text(words, GREY), _INDENT)
+                text = format_group(ranks, group.collective, group.all_reduce_s)
+                yield Padding.indent(Text(text, GREY), _INDENT)
             if stage.host_layers:
                 experts = f"the experts of {plural(stage.host_layers, 'layer')}"
                 note = f"{self._name(stage.node)} leaves {experts} to the CPU"
@@ -247,8 +247,8 @@ def _standby(spare: Spare) -> str:
 
 def _section(title: str, rows: list[tuple[str, str]]) -> RenderResult:
     grid = Table.grid(padding=(0, 2, 0, 0))
-    for name, words in rows:
-        grid.add_row(Text(name), Text(words))
+    for name, text in rows:
+        grid.add_row(Text(name), Text(text))
     yield Text()
     yield Text(title, "bold")
     yield Padding.indent(grid, _INDENT)

@@ -15,8 +15,8 @@ from pxd.planning.grouping.prompts import long_prompt_slowdown
 from pxd.planning.grouping.requested import asks_for_groups
 from pxd.planning.groups import Group, ranks_of
 from pxd.planning.machines import MachineSpec
-from pxd.planning.model import Allocation, Chain, ModelCost, NodeOffer, node_and_device
-from pxd.planning.planner import plan_chain, plan_cluster
+from pxd.planning.model import Allocation, ModelCost, NodeOffer, Placement, node_and_device
+from pxd.planning.planner import plan_cluster, plan_placement
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import with_vision_saving
@@ -49,7 +49,7 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """The labels of the devices of nodes that have several, by their offers' ids."""
     gpus: Mapping[str, int] = {}
     """How many GPUs each offer of a cluster file adds up."""
-    measured: Mapping[Chain, SpeedMetrics] | None = None
+    measured: Mapping[Placement, SpeedMetrics] | None = None
     """The speeds of a live cluster's pipelines. None if the machines are those of a file."""
     other_cost: ModelCost | None = None
     why_no_images: str = ""
@@ -114,11 +114,11 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
 
 def _in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
     """The one pipeline asked for, or a plan without one whose reason is about these nodes alone."""
-    found = plan_chain(inputs, order)
+    found = plan_placement(inputs, order)
     if found.pipelines:
         return found
     offers = tuple(offer for offer in inputs.offers if offer.id in order)
-    shortage = plan_chain(msgspec.structs.replace(inputs, offers=offers), order).shortage
+    shortage = plan_placement(msgspec.structs.replace(inputs, offers=offers), order).shortage
     if shortage is not None and not shortage.missing_layers:
         shortage = msgspec.structs.replace(shortage, code="order", missing_bytes=0)
     return msgspec.structs.replace(found, shortage=shortage)
@@ -181,7 +181,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "pipelines": [
             [
                 {**place(node), "start": start, "end": end, **_group(report, node)}
-                for node, start, end in pipeline.chain
+                for node, start, end in pipeline.placement
             ]
             for pipeline in plan.pipelines
         ],
@@ -192,7 +192,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
             else {**place(spare.node), "start": None, "end": None}
             for spare in plan.spares
         ],
-        "measured": [(report.query.measured or {}).get(each.chain) for each in plan.pipelines],
+        "measured": [(report.query.measured or {}).get(each.placement) for each in plan.pipelines],
         "note": f"About `predicted` and `one_more`: {THEORETICAL}",
         "predicted": {
             "tokens_per_s": tokens_per_s(plan),

@@ -25,7 +25,7 @@ def _missing(shortage: Shortage, node: str) -> str:
     nodes = f"the {shortage.nodes} nodes" if several else "the node"
     offer = f"{nodes} offer{'s' * (not several)}"
     left = f"{shortage.missing_layers} of {layers} layer{'s' * (layers > 1)}"
-    needs, has, lacks = _sizes_in_words(shortage)
+    needs, has, lacks = _format_sizes(shortage)
     needs += " of memory"
     needs += f" for a context of {shortage.context:,} tokens" if shortage.context else ""
     ranges = listed([layer_range(*each) for each in shortage.ranges], 4)
@@ -64,7 +64,7 @@ def _missing(shortage: Shortage, node: str) -> str:
             assert_never(shortage.code)
 
 
-def _sizes_in_words(shortage: Shortage) -> tuple[str, str, str]:
+def _format_sizes(shortage: Shortage) -> tuple[str, str, str]:
     """What is needed, offered and missing. The offer is the one that the table of nodes shows."""
     total, free = shortage.offered_bytes, shortage.free_bytes
     needs, _, lacks = in_gib(shortage.needed_bytes, free, shortage.missing_bytes)

@@ -16,16 +16,16 @@ def device_speed(tflops: float, bandwidth_gbs: float) -> str:
     return f"{three_digits(value)} {unit}, {three_digits(bandwidth_gbs)} GB/s"
 
 
-def speed_words(speed: SpeedMetrics) -> list[str]:
+def format_speed(speed: SpeedMetrics) -> list[str]:
     """Phrases such as "12 tokens/s at a context of 300"."""
-    words = []
+    parts = []
     if speed.token_ms:
         context = f"at a context of {speed.context_tokens:,}"
-        words.append(f"{rate(1000 / speed.token_ms)} tokens/s {context}")
+        parts.append(f"{rate(1000 / speed.token_ms)} tokens/s {context}")
     if speed.concurrent_token_ms:
         many = f"each for {speed.concurrent_requests} requests at once"
-        words.append(f"{rate(1000 / speed.concurrent_token_ms)} tokens/s {many}")
+        parts.append(f"{rate(1000 / speed.concurrent_token_ms)} tokens/s {many}")
     if speed.ttft_ms:
         prompt = f"for a prompt of {speed.prompt_tokens:,} tokens"
-        words.append(f"first token after {short_time(speed.ttft_ms / 1000)} {prompt}")
-    return words
+        parts.append(f"first token after {short_time(speed.ttft_ms / 1000)} {prompt}")
+    return parts

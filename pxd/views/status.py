@@ -13,10 +13,10 @@ from pxd.units import layer_range
 from pxd.views.drain import until
 from pxd.views.events import event_lines, event_table, latest
 from pxd.views.formats import GIB, clean, device, gib, seconds
-from pxd.views.groups import shard_words
+from pxd.views.groups import format_shard
 from pxd.views.speeds import NOT_MEASURED, device_speed
 from pxd.views.status_rows import PipelineRow, StatusRows
-from pxd.views.status_text import condition, context_words, node_state, stage_state
+from pxd.views.status_text import condition, format_context, node_state, stage_state
 from pxd.views.status_types import (
     ClusterStatus,
     DeviceView,
@@ -93,7 +93,7 @@ class Overview:
         if model.layers:
             head.append(f"  {model.layers} layers", GREY)
         if model.context:
-            head.append(f"  {context_words(model)}", AMBER if model.context_warning else GREY)
+            head.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
         if (parts := split_adapter(model.source))[1]:
             head.append(f"  {clean(with_adapter(*parts))}", GREY)
         below: list[RenderableType] = []
@@ -165,10 +165,10 @@ class Overview:
             return f"{node.running} running" + f", {node.waiting} waiting" * bool(node.waiting)
         busy = {each.id for each in self._status.nodes if each.running}
         heads = (
-            chain[0].node
+            placement[0].node
             for model in self._status.models
-            for chain in (*model.pipelines, *model.retiring)
-            if any(node.id in stage.nodes for stage in chain) and chain[0].node in busy
+            for placement in (*model.pipelines, *model.retiring)
+            if any(node.id in stage.nodes for stage in placement) and placement[0].node in busy
         )
         return next((f"see {self.name(head)}" for head in heads), "idle")
 
@@ -179,7 +179,7 @@ class Overview:
         done = stage.progress if stage.state == "loading" else 1.0
         text = bar(stage.start, stage.end, total, width, colour=colour, done=done)
         text.append(f" {layer_range(stage.start, stage.end)} ")
-        text.append(f"{shard_words(stage)} " if stage.shard else "")
+        text.append(f"{format_shard(stage)} " if stage.shard else "")
         # A narrow screen cuts the end, so what matters least comes last.
         text.append(f"{clean(stage.model)} " if named else "")
         text.append(stage_state(stage.state, stage, brief=False), colour)
@@ -200,8 +200,8 @@ def _colour(state: str) -> str:
     return _COLOURS.get(state, AMBER)
 
 
-def _state(state: str, words: str) -> Text:
-    return Text(no_wrap=True).append(f"{_SIGNS.get(state, '○')} {words}", _colour(state))
+def _state(state: str, text: str) -> Text:
+    return Text(no_wrap=True).append(f"{_SIGNS.get(state, '○')} {text}", _colour(state))
 
 
 def _rtt(node: NodeView) -> str:

@@ -10,7 +10,7 @@ from pxd.cluster.records import StageReport
 from pxd.units import layer_range
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes, report_key, slowest_name, stage_name
-from pxd.views.speeds import speed_words
+from pxd.views.speeds import format_speed
 from pxd.views.status_text import StatusText, stage_state
 from pxd.views.status_types import (
     ClusterStatus,
@@ -102,7 +102,7 @@ class StatusRows(StatusText):
         retires: bool = False,
     ) -> PipelineRow:
         speed = speed if all(stage.state == "ready" for stage in stages) else None
-        facts = speed_words(speed) if speed else []
+        facts = format_speed(speed) if speed else []
         if kv and kv.free < kv.total:
             facts.append(f"KV cache {max(1 - kv.free / kv.total, 0.01):.0%} in use")
         slowest = slowest_name(speed, stages, self.place) if speed else ""

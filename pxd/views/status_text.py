@@ -127,7 +127,7 @@ class StatusText:
             f"{fixed} of pinned models": node.fixed_layers,
             f"{plural(node.max_requests or 0, 'request')} at once": node.max_requests,
         }
-        return [words for words, has in limits.items() if has]
+        return [text for text, has in limits.items() if has]
 
     def spares(self, model: ModelView) -> str:
         """Which machines keep layers loaded that no pipeline uses; empty if none does."""
@@ -160,7 +160,7 @@ class StatusText:
     def _node_warnings(self) -> list[tuple[str, str]]:
         found = []
         for node in self._status.nodes:
-            found += [(self.name(node.id), words) for words in self._machine_warnings(node)]
+            found += [(self.name(node.id), text) for text in self._machine_warnings(node)]
             for stage in node.stages:
                 found += [(self.place(node.id, stage.device), each) for each in _faults(stage)]
         return found
@@ -217,7 +217,7 @@ def stage_state(state: str, report: StageReport | None, *, brief: bool = True) -
     return spare + NODE_STATES.get(state, clean(state))
 
 
-def context_words(model: ModelView) -> str:
+def format_context(model: ModelView) -> str:
     if model.encoder:
         return f"{model.context:,} tokens of context, for {_USES[model.encoder]}"
     bits = f", KV in {model.options.kv_bits} bits" if model.options.kv_bits != 16 else ""
@@ -253,8 +253,8 @@ def _restarted(stage: StageReport) -> str:
 def _faults(stage: StageReport) -> Iterator[str]:
     """What is wrong with a stage now."""
     if stage.slow:
-        words = f"takes {stage.slow:g} times longer than usual; is it hot, or busy with other work?"
-        yield f"{_where(stage)} {words}"
+        text = f"takes {stage.slow:g} times longer than usual; is it hot, or busy with other work?"
+        yield f"{_where(stage)} {text}"
     if stage.state in ("failed", "relinking", "restarting"):
         yield f"{_restarted(stage)} {stage.state}" + (stage.reason and f": {clean(stage.reason)}")
 
@@ -266,9 +266,9 @@ def _remarks(stage: StageReport) -> Iterator[str]:
         if path.reason:
             yield f"{where} runs without {clean(path.name)}: {clean(path.reason)}"
     if stage.out_of_memory:
-        words = "ran out of memory in a step, and tried again with smaller steps"
+        text = "ran out of memory in a step, and tried again with smaller steps"
         remedy = "`pxd start --memory SIZE` with a smaller value leaves more headroom"
-        yield f"{where} {_times(stage.out_of_memory)} {words}: {remedy}"
+        yield f"{where} {_times(stage.out_of_memory)} {text}: {remedy}"
     if stage.not_finite:
         yield f"{where} {_times(stage.not_finite)} computed NaN or infinity"
     if stage.state == "ready" and stage.reason:

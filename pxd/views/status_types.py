@@ -255,7 +255,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_group(self) -> bool:
-        return any(stage.ranks for chain in self.pipelines for stage in chain)
+        return any(stage.ranks for placement in self.pipelines for stage in placement)
 
     @property
     def is_blocked(self) -> bool:

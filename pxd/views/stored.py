@@ -99,8 +99,8 @@ def listed_models(status: ClusterStatus) -> list[ListedModel]:
 
 def machine_names(status: ClusterStatus) -> dict[str, str]:
     """By peer id."""
-    words = StatusText(status)
-    return {node.id: words.name(node.id) for node in status.nodes}
+    text = StatusText(status)
+    return {node.id: text.name(node.id) for node in status.nodes}
 
 
 def online(status: ClusterStatus) -> list[NodeView]:
@@ -113,7 +113,7 @@ def disk_size(size: float) -> str:
     return f"{size / 1024:.0f} KiB" if 0 < size < 1 << 20 else gib(size)
 
 
-def copy_words(names: Mapping[str, str], copy: StoredCopy) -> str:
+def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
     """Such as "ben 7.1 GiB (part)". Files that pxd did not put there are "external"."""
     machine = names.get(copy.node, "a machine")
     if not copy.size:
@@ -143,20 +143,18 @@ def disk_notes(status: ClusterStatus) -> list[str]:
     return notes
 
 
-def free_words(node: NodeView) -> str:
+def format_free(node: NodeView) -> str:
     if len(node.free_disk) > 1:
         return f"{gib(node.free_disk[0])}, and {gib(node.free_disk[1])} for downloads"
     return gib(node.free_disk[0]) if node.free_disk else "unknown"
 
 
-def download_words(download: DownloadView) -> str:
+def format_download(download: DownloadView) -> str:
     """Such as "1.2 of 4.0 GiB, 102 MiB/s, 28 s left"."""
-    words, speed = gib_of(download.done, download.total), download.bytes_per_s
+    text, speed = gib_of(download.done, download.total), download.bytes_per_s
     if not speed:
-        return words if speed is None else f"{words}, stalled"
-    return (
-        f"{words}, {disk_size(speed)}/s, {seconds((download.total - download.done) / speed)} left"
-    )
+        return text if speed is None else f"{text}, stalled"
+    return f"{text}, {disk_size(speed)}/s, {seconds((download.total - download.done) / speed)} left"
 
 
 def download_lines(
@@ -165,7 +163,8 @@ def download_lines(
     """One line for each running download, or for those of `model` on `node`."""
     names = machine_names(status)
     return [
-        f"{names.get(each.node, 'a machine')} downloads {clean(each.model)}: {download_words(each)}"
+        f"{names.get(each.node, 'a machine')} downloads {clean(each.model)}: "
+        + format_download(each)
         for each in status.downloads
         if model in (None, each.model) and node in (None, each.node)
     ]

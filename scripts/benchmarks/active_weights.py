@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from pxd.executors.checkpoints import open_checkpoint
+from pxd.executors.model_files import open_files
 from pxd.executors.protocol import LoadSpec
 from tests.executors.pipeline import Pipeline, new_engine
 
@@ -47,7 +47,7 @@ def weights(
 
 
 def _load(model: Path, layers: int) -> Pipeline:
-    if open_checkpoint(model).layers <= layers:
+    if open_files(model).layers <= layers:
         raise typer.BadParameter(f"{model} needs more than {layers} layers; lower --layers")
     engine = new_engine("torch")
     engine.load(LoadSpec(path=str(model), start=0, end=layers, kv_bytes=1 << 27), lambda _: None)

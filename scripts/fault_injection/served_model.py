@@ -9,7 +9,7 @@ import msgspec
 
 from pxd.cluster.records import Device
 from pxd.control.inputs import stage_overhead
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
@@ -56,4 +56,4 @@ def served(
     with TemporaryDirectory(prefix="pxd-model-") as root:
         source = model.resolve() if model else DEMO_DIRECTORY
         copy = copy_in_float32(source, Path(root) / (source.name if model else BUNDLED_COPY))
-        yield ServedModel(str(copy), describe_checkpoint(copy).layers, executor, ring)
+        yield ServedModel(str(copy), describe_files(copy).layers, executor, ring)

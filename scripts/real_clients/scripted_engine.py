@@ -28,7 +28,7 @@ from pxd.executors.protocol import (
 from pxd.executors.sampler import Sampler
 from pxd.executors.step_checks import sample_positions
 from pxd.executors.worker import serve
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.wire import MAX_SAMPLES, Buffer, NewRequest, Step, Tensor
 from scripts.real_clients.scripted_completions import completion_for
 from tests.executors.numpy_ops import NumpyOps
@@ -53,7 +53,7 @@ class ScriptedEngine:
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         model = Path(spec.path)
-        self._last = spec.end == describe_checkpoint(model).layers
+        self._last = spec.end == describe_files(model).layers
         self._tokenizer = ChatTokenizer.load(model)
         self._vocabulary = self._tokenizer.vocabulary
         self._sampler = Sampler(NumpyOps(), model, len(self._vocabulary.pieces))

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 import trio
 
-from pxd import openfiles
 from pxd.api import callers
 from pxd.api.app import create_app
 from pxd.api.body_size import decoded_size
+from pxd.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from pxd.serving.requests.model_loader import ModelLease
 
@@ -84,7 +84,7 @@ def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.slow
 def test_a_burst_waits_while_others_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    openfiles.raise_limit()
+    open_files.raise_limit()
     monkeypatch.setattr(callers, "CPU_BURST_S", 60)
     body = json.dumps(CHAT).encode()
     with live_server() as server, ExitStack() as stack:

@@ -12,7 +12,7 @@ from pxd.cli.find_daemon import (
     find_controlled,
     find_daemon,
 )
-from pxd.notify import announced
+from pxd.process.notify import announced
 from pxd.settings import DataFiles, default_data_dir
 from tests.cli.tools import ended_pid, write_daemon_file
 

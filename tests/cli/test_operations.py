@@ -77,8 +77,8 @@ def test_a_drain_waits_while_the_plan_has_the_node_load_something() -> None:
 
 
 def test_a_drain_of_what_nobody_can_replace_says_so(server: LiveServer) -> None:
-    chain = pipeline(("anna", 0, 4), ("ben", 4, 8))
-    needed = model("demo", "serving", shortage="1.2 GiB are missing", retiring=[chain])
+    placement = pipeline(("anna", 0, 4), ("ben", 4, 8))
+    needed = model("demo", "serving", shortage="1.2 GiB are missing", retiring=[placement])
     show(server, node("ben", stage(4, 8), drained=True, drain_blocked_by=["demo"]), models=[needed])
     done = pxd("drain", "ben")
     assert done.exit_code == 1

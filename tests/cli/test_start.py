@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd import log_output
 from pxd.cli.start import build_settings, command_line, resolve_model
 from pxd.identity import IdentityError, Ticket
+from pxd.process import log_output
 from pxd.settings import Settings, StartupError, keep_caches_below
 from pxd.views.status_types import Started
 
@@ -138,7 +138,7 @@ def test_the_last_line_of_a_crash_names_its_cause(node: FakeNode) -> None:
 
 _SHOW_ITSELF = """
 import os, sys
-from pxd import log_output
+from pxd.process import log_output
 from pxd.cli import main
 def show(*_): sys.exit(" ".join(sys.orig_argv) + "|" + os.environ.get("PXD_JOIN", "no ticket"))
 log_output.set_up = show
@@ -305,7 +305,8 @@ def test_a_log_line_as_json() -> None:
 
 def test_what_is_logged() -> None:
     script = (
-        "import logging, warnings; from pxd import log_output; log_output.set_up('json', 'debug')\n"
+        "import logging, warnings; from pxd.process import log_output\n"
+        "log_output.set_up('json', 'debug')\n"
         "logging.getLogger('pxd.node').debug('up'); logging.getLogger('libp2p').info('chatter')\n"
         "logging.getLogger('libp2p').warning('trouble'); warnings.warn('old')\n"
     )

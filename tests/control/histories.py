@@ -344,7 +344,7 @@ class History:
 def _summary(plan: Plan) -> str:
     models = (
         f"{model.name} {model.state} {model.cause.code if model.cause else ''} "
-        f"{[line.chain for line in model.pipelines]} retiring {len(model.retiring)} "
+        f"{[line.placement for line in model.pipelines]} retiring {len(model.retiring)} "
         f"context {planned_context(model)}/{model.full_context}"
         for model in plan.models
     )

@@ -37,7 +37,7 @@ async def seconds_until_planned(leader: Leader) -> float:
 
 
 def serving(leader: Leader) -> list[list[str]]:
-    return sorted(sorted(chain) for chain in nodes(leader.model().pipelines))
+    return sorted(sorted(placement) for placement in nodes(leader.model().pipelines))
 
 
 async def test_nodes_that_join_one_after_the_other_are_planned_together(clock: MockClock) -> None:
@@ -95,7 +95,9 @@ async def test_while_another_pipeline_serves_there_is_time(clock: MockClock) -> 
         assert await seconds_until_planned(leader) >= QUIET_S
 
 
-async def test_a_lone_chain_is_loaded_first_then_two_pipelines_follow_it(clock: MockClock) -> None:
+async def test_a_lone_placement_is_loaded_first_then_two_pipelines_follow_it(
+    clock: MockClock,
+) -> None:
     leader = Leader(Models(description), a=24)
     async with leading(leader):
         await trio.sleep(10)

@@ -12,7 +12,7 @@ from pxd.cli.plan_inputs import in_bytes, query_from_file
 from pxd.cluster.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import flaw
-from pxd.cluster.plan_memory import Claims, all_claims, usable_bytes
+from pxd.cluster.plan_memory import Reservations, all_reservations, usable_bytes
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
 from pxd.control.inputs import inputs_of
@@ -56,7 +56,7 @@ def devices_of(leader: Leader) -> list[set[str]]:
     """The devices of each pipeline, in a plan that all nodes would accept."""
     assert not flaw(leader.plan)
     usable = usable_bytes(member.record for member in leader.cluster.members.values())
-    assert all_claims(leader.plan.models, whole_cache=True) <= usable
+    assert all_reservations(leader.plan.models, whole_cache=True) <= usable
     return sorted(({s.offer for s in line.stages} for line in leader.model().pipelines), key=min)
 
 
@@ -198,10 +198,10 @@ def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
     members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}
     inputs = inputs_of("m", entry.cost(entry.repositories[0]), members)
     model = ModelPlan(name="m", spec=ModelSpec(cost=inputs.model, context=inputs.model.context))
-    [made] = plan_beside([PlanRequest(model, Basis(inputs=inputs))], Claims())
+    [made] = plan_beside([PlanRequest(model, Basis(inputs=inputs))], Reservations())
     [[stage]] = [pipeline.stages for pipeline in made.pipelines]
     assert 0 < stage.host_layers < stage.end
-    claims = all_claims([made])
+    claims = all_reservations([made])
     assert claims <= usable_bytes([members["a"].record])
     assert claims.total() > inputs.model.total_bytes
     report = make_report(PlanQuery("m", inputs), "auto", [])

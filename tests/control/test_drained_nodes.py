@@ -46,7 +46,7 @@ async def test_requests_do_not_wait_for_a_model_that_a_drain_has_stopped(clock: 
         await cluster.ready(plan)
         [model], a = plan.models, cluster.nodes["a"]
         inputs = PlanInputs(model=model_of(LAYERS), offers=(), settings=PlanSettings())
-        basis = Basis(inputs=inputs, previous=(model.pipelines[0].chain,))
+        basis = Basis(inputs=inputs, previous=(model.pipelines[0].placement,))
         waiting = replace(
             model, pipelines=(), state="waiting", cause=Cause("no-memory"), basis=basis
         )

@@ -5,7 +5,7 @@ import msgspec
 from pxd.cluster.member_list import Member
 from pxd.cluster.messages import MemberState
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.plan_memory import claims_of
+from pxd.cluster.plan_memory import reservations_of
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink
 from pxd.control.inputs import inputs_of
@@ -57,7 +57,9 @@ def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
         basis=Basis(inputs=inputs),
     )
     line = PipelinePlan("p", (StagePlan("mlx", 1, 3, 5), StagePlan("torch", 1, 3, 5)))
-    taken = [size - 5 - inputs.settings.working_bytes for size in claims_of(plan, [line]).values()]
+    taken = [
+        size - 5 - inputs.settings.working_bytes for size in reservations_of(plan, [line]).values()
+    ]
     assert taken == [sum(cost.layer_bytes[1:3]), 3 * sum(cost.layer_bytes[1:3])]
 
 

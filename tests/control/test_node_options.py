@@ -16,7 +16,7 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     leader.record("a", fixed_layers=(4, 0))
     leader.record("b", fixed_layers=(0, 4))
     await leader.run_for(5)
-    assert [line.chain for line in leader.model().pipelines] == [(("b", 0, 4), ("a", 4, 6))]
+    assert [line.placement for line in leader.model().pipelines] == [(("b", 0, 4), ("a", 4, 6))]
     [why] = _without_fixed_layers(leader.plan, "c")
     assert why.startswith("it holds none of sums: only machines whose `--layers`")
 
@@ -24,7 +24,7 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     leader.record("a", demands=(ModelDemand("other", 1, waiting=True),))
     await leader.run_for(5)
     assert "`--layers` leave out 1–4 of its 6 layers" in leader.reason()
-    assert leader.model("other").pipelines[0].chain[0][1:] == (0, 6)
+    assert leader.model("other").pipelines[0].placement[0][1:] == (0, 6)
 
 
 async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: MockClock) -> None:
@@ -37,7 +37,7 @@ async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: Mock
         assert "no machine offers memory" in explain(leader.plan.pending["other"], "other", {})
         leader.record("a", devices=(Device(tflops=1.0, offer=40 << 30),))
         leader.changed.notify()
-    assert leader.model().pipelines[0].chain == (("a", 0, 6),)
+    assert leader.model().pipelines[0].placement == (("a", 0, 6),)
 
 
 async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> None:

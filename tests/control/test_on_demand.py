@@ -14,7 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.plan_memory import all_claims, planned_context, usable_bytes
+from pxd.cluster.plan_memory import all_reservations, planned_context, usable_bytes
 from pxd.cluster.plans import Plan, spare_stages
 from pxd.cluster.records import HeldModel, StageReport
 from pxd.control import residency
@@ -95,7 +95,7 @@ class Household(Leader):
         loaded = {each.name for each in plan.models if each.all_pipelines}
         self.loads.update(loaded - before)
         records = [member.record for member in self.cluster.members.values()]
-        assert all_claims(plan.models, whole_cache=True) <= usable_bytes(records)
+        assert all_reservations(plan.models, whole_cache=True) <= usable_bytes(records)
         if all(member.live for member in self.cluster.members.values()):
             assert loaded >= {*+self.answering}, "a running answer was cut"
         self._report()

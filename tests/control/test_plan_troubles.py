@@ -21,7 +21,7 @@ DYING = Quarantine("sums", "its executor keeps dying")
 
 
 def serving(leader: Leader) -> list[list[str]]:
-    return [sorted(chain) for chain in nodes(leader.model().pipelines)]
+    return [sorted(placement) for placement in nodes(leader.model().pipelines)]
 
 
 async def test_others_serve_what_a_node_keeps_failing_at(clock: MockClock) -> None:
@@ -55,7 +55,7 @@ async def test_where_nobody_else_can_it_goes_on_and_the_plan_says_why(clock: Moc
     await leader.run_for(60)
     model = leader.model()
     assert (model.state, model.pipelines) == ("waiting", ())
-    assert [sorted(chain) for chain in nodes(model.retiring)] == before
+    assert [sorted(placement) for placement in nodes(model.retiring)] == before
     assert "b is left out: its executor keeps dying" in leader.reason()
     leader.record("b", quarantined=())
     await leader.run_for(60)
@@ -126,7 +126,7 @@ async def test_a_node_that_is_needed_stays_however_slow(clock: MockClock) -> Non
     leader.obey()
     leader.record("b", slow=50.0)
     await leader.run_for(60)
-    assert [sorted(chain) for chain in nodes(leader.model().pipelines)] == [["a", "b"]]
+    assert [sorted(placement) for placement in nodes(leader.model().pipelines)] == [["a", "b"]]
 
 
 def test_a_slow_node_has_the_speeds_that_it_has_now() -> None:

@@ -3,7 +3,7 @@
 import msgspec
 from trio.testing import MockClock
 
-from pxd.cluster.plans import ModelPlan, StagePlan, chain_of, pipeline_id
+from pxd.cluster.plans import ModelPlan, StagePlan, pipeline_id, placement_of
 from pxd.control.rollout import (
     DISUSE_S,
     GRACE_S,
@@ -118,7 +118,7 @@ async def test_stages_stay_loaded_until_a_node_is_back(clock: MockClock) -> None
     leader.record("a", stages=(msgspec.structs.replace(stage, decode_s=9.0, prefill_s=9.0),))
     await away(leader, "b")
     assert (leader.model().state, leader.model().pipelines) == ("waiting", ())
-    assert set(chain_of(leader.model().spares)) == set(before.chain)
+    assert set(placement_of(leader.model().spares)) == set(before.placement)
     leader.cluster.members["b"].state = "alive"
     leader.record("b", stages=())
     await leader.run_for(5)
@@ -212,7 +212,7 @@ async def test_a_swap_that_loads_nothing_waits_for_nothing(clock: MockClock) -> 
     """c holds b's layers as a spare already, so a need not load its own a second time."""
     leader = Leader(Models(description), a=8, b=8, c=8)
     await serving(leader)
-    [chain], [spare] = nodes(leader.model().pipelines), leader.model().spares
+    [placement], [spare] = nodes(leader.model().pipelines), leader.model().spares
     replaced = next(
         stage.node
         for stage in leader.model().pipelines[0].stages
@@ -221,7 +221,7 @@ async def test_a_swap_that_loads_nothing_waits_for_nothing(clock: MockClock) -> 
     leader.record(replaced, drained=True)
     await leader.run_for(5)
     [after] = nodes(leader.model().pipelines)
-    assert set(after) == {*chain, spare.node} - {replaced}
+    assert set(after) == {*placement, spare.node} - {replaced}
     assert leader.model().retiring == ()
 
 

@@ -13,7 +13,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, p
 from pxd.cluster.records import Device, ModelDemand
 from pxd.control.inputs import inputs_of
 from pxd.control.moves import AWAY_S
-from pxd.planning.model import CLASSIC_RATIOS, Chain, NodeOffer
+from pxd.planning.model import CLASSIC_RATIOS, NodeOffer, Placement
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, PlanInputs, Spare
 from pxd.serving.models.specs import merged_cost
@@ -23,13 +23,16 @@ COST = merged_cost(description(), None)
 TWO_CUTS = (("a", 0, 4), ("b", 4, 6)), (("c", 0, 2), ("d", 2, 6))
 
 
-def serving(*chains: Chain, spares: Chain = (), gib: float = 7) -> Leader:
+def serving(*placements: Placement, spares: Placement = (), gib: float = 7) -> Leader:
     """A leader that has taken over a plan from another one; all its stages are ready."""
-    names = [node for chain in (*chains, spares) for node, _, _ in chain]
+    names = [node for placement in (*placements, spares) for node, _, _ in placement]
     leader = Leader(Models(description), **dict.fromkeys(names, gib))
     for name in names:
         leader.record(name, max_layers=5)
-    lines = [tuple(StagePlan(*link, int(gib * GIB) // 5) for link in chain) for chain in chains]
+    lines = [
+        tuple(StagePlan(*link, int(gib * GIB) // 5) for link in placement)
+        for placement in placements
+    ]
     model = ModelPlan(
         name="sums",
         spec=ModelSpec(revision=Revision("f"), context=512, cost=COST),
@@ -43,20 +46,20 @@ def serving(*chains: Chain, spares: Chain = (), gib: float = 7) -> Leader:
     return leader
 
 
-async def lose(leader: Leader, names: str) -> list[Chain]:
+async def lose(leader: Leader, names: str) -> list[Placement]:
     for name in names:
         leader.cluster.members[name].state = "dead"
     await leader.run_for(2)
-    return [pipeline.chain for pipeline in leader.model().pipelines]
+    return [pipeline.placement for pipeline in leader.model().pipelines]
 
 
 @pytest.mark.parametrize("deaths", [["bc"], ["b", "c"], ["c", "b"]])
 async def test_survivors_of_two_cuts_are_joined(clock: MockClock, deaths: list[str]) -> None:
     leader = serving(*TWO_CUTS)
     for names in deaths:
-        chains = await lose(leader, names)
+        placements = await lose(leader, names)
         leader.obey()
-    assert chains == [(("a", 0, 4), ("d", 2, 6))]
+    assert placements == [(("a", 0, 4), ("d", 2, 6))]
     assert leader.model().resumes
 
 
@@ -72,8 +75,8 @@ async def test_spares_count_if_they_are_ready(clock: MockClock, state: str) -> N
 async def test_an_executor_that_cannot_skip_layers_loads_anew(clock: MockClock) -> None:
     leader = serving(*TWO_CUTS)
     leader.device("d", Device(tflops=1.0, executors=("sglang",)))
-    [chain] = await lose(leader, "bc")
-    assert all(one[2] == other[1] for one, other in pairwise(chain))
+    [placement] = await lose(leader, "bc")
+    assert all(one[2] == other[1] for one, other in pairwise(placement))
 
 
 async def test_a_better_cut_follows_only_when_the_model_is_idle(clock: MockClock) -> None:
@@ -114,5 +117,5 @@ def test_whatever_covers_the_model_serves_without_loading(loaded: tuple[Spare, .
         model=replace(COST, splits=CUTS[1:-1]), offers=offers, settings=CLASSIC_RATIOS
     )
     plan = decide(Basis(inputs=inputs, previous=((("dead", 0, 6),),), loaded=loaded))
-    chains = [{Spare(*link) for link in line.chain} for line in plan.pipelines]
-    assert any(chain <= set(loaded) for chain in chains) == can_serve(loaded)
+    placements = [{Spare(*link) for link in line.placement} for line in plan.pipelines]
+    assert any(placement <= set(loaded) for placement in placements) == can_serve(loaded)

@@ -22,11 +22,11 @@ import mlx_lm  # noqa: E402
 from mlx_lm.utils import load_tokenizer  # noqa: E402
 
 from pxd.executors.mlx.loader import load_stage  # noqa: E402
-from pxd.models.describe import describe_checkpoint  # noqa: E402
+from pxd.models.describe import describe_files  # noqa: E402
 
 
 def generate(path: Path, count: int, questions: Sequence[str]) -> Iterator[dict[str, Any]]:
-    checkpoint = describe_checkpoint(path)
+    checkpoint = describe_files(path)
     model = load_stage(path, checkpoint, 0, checkpoint.layers, lambda _: None).stage.model
     tokenizer = load_tokenizer(path)
     for question in questions:

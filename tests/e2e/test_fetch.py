@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.weights.safetensors import read_header
 from tests.models.adapters import write_mlx
 from tests.models.files import flip
@@ -78,7 +78,7 @@ def test_no_byte_travels_that_a_stage_does_not_need(three: list[Daemon], model: 
     status = three[0].status()
     names = {node["id"]: node["name"] for node in status["nodes"]}
     [chain] = pipelines(status)
-    checkpoint = describe_checkpoint(model)
+    checkpoint = describe_files(model)
     sizes = {
         tensor: info.nbytes
         for path in model.glob("*.safetensors")

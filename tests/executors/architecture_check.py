@@ -27,7 +27,7 @@ from pxd.executors.mlx.loader import load_stage
 from pxd.executors.mlx.skeleton import model_classes
 from pxd.executors.mlx.validation import supports_batches
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from tests.executors.architecture_table import REASON_CHARACTERS, Row
 from tests.executors.pipeline import Pipeline
 from tests.executors.scheduled import ScheduledPipeline
@@ -55,7 +55,7 @@ class Subject:
 
     def __init__(self, path: Path, description: ModelDescription) -> None:
         self.path, self.description = path, description
-        whole = load_stage(path, describe_checkpoint(path), 0, description.layers, lambda _: None)
+        whole = load_stage(path, describe_files(path), 0, description.layers, lambda _: None)
         self.model: Any = whole.stage.model
         self.pipelines = [
             (cuts, Pipeline.load(path, description.layers, cuts))
@@ -85,14 +85,14 @@ def check_alone(subject: Subject) -> None:
 def check_fetched(subject: Subject) -> None:
     """Stages in directories that hold nothing but what a stage fetches from other nodes."""
     path, layers = subject.path, subject.description.layers
-    checkpoint = describe_checkpoint(path)
+    checkpoint = describe_files(path)
     bounds = [0, *choose_cuts(subject.description)[-1], layers]
     engines = []
     with TemporaryDirectory() as root:
         for start, end in itertools.pairwise(bounds):
             tensors = checkpoint.tensors_for(start, end)
             part = keep_part("m", path, Path(root) / f"{start}", tensors)
-            assert describe_checkpoint(part).absent == checkpoint.shards.keys() - tensors
+            assert describe_files(part).absent == checkpoint.shards.keys() - tensors
             engine = Backend("mlx").engine()
             mark = checkpoint.fingerprint
             spec = LoadSpec(path=str(part), start=start, end=end, fingerprint=mark)
@@ -105,7 +105,7 @@ def check_fetched(subject: Subject) -> None:
 def check_numbers(subject: Subject) -> None:
     """Logits at every position of a chunked prompt, bit by bit: tokens alone may hide much."""
     path, description, model = subject.path, subject.description, subject.model
-    checkpoint = describe_checkpoint(path)
+    checkpoint = describe_files(path)
     widths = {description.hidden_size} if not description.splits else set()
     tail = None  # The longest last stage also serves at all later cuts, by skipping layers.
     for cuts in [[cut] for cut in description.splits] + choose_cuts(description)[2:]:
@@ -258,7 +258,7 @@ def try_out(architecture: str, directory: Path) -> Row:
     check_numbers(subject)
     check_batches(subject)
     check_random_batches(subject)
-    whole = load_stage(path, describe_checkpoint(path), 0, description.layers, lambda _: None)
+    whole = load_stage(path, describe_files(path), 0, description.layers, lambda _: None)
     (info,) = subject.pipelines[0][1].infos
     check_draft_tokens(subject, can_rollback=info.capabilities.can_rollback)
     if info.capabilities.prefix_cache:

@@ -20,7 +20,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.protocol import ExecutorError
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from tests.tiny_configs import CONFIGS, VOCABULARY, Config
 
 SAME, REFUSED, UNKNOWN, OTHER = "same", "refused", "-", "differs"
@@ -96,7 +96,7 @@ def difference(directory: Path, wanted: np.ndarray) -> float:
 
     The median, for where experts are about equally good, rounding sends a position to others.
     """
-    checkpoint = describe_checkpoint(directory)
+    checkpoint = describe_files(directory)
     stage = load_stage(directory, checkpoint, 0, checkpoint.layers, lambda _: None).stage
     caches, tokens = stage.make_caches(), mx.array(prompt())[None]
     parts = [tokens[:, :CHUNK], tokens[:, CHUNK:-1], tokens[:, -1:]]

@@ -18,7 +18,7 @@ import torch
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.packed import packed_in
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.weights.safetensors import read_header
 from pxd.wire import Row, SamplingParams, Tensor
 from tests.executors.cuda_double import counts, pretend_cuda
@@ -32,7 +32,7 @@ TABLE = ("qwen3-30b-a3b-4bit", "qwen3-8b-4bit", "qwen3.6-27b-4bit", "gpt-oss-20b
 
 def load(path: Path, *cuts: int) -> Pipeline:
     """Call this inside `pretend_cuda`."""
-    return Pipeline.load(path, describe_checkpoint(path).layers, cuts, kinds=["torch"])
+    return Pipeline.load(path, describe_files(path).layers, cuts, kinds=["torch"])
 
 
 def count_steps(pipeline: Pipeline) -> Iterator[tuple[str, Counter[str]]]:

@@ -18,7 +18,7 @@ import numpy as np
 from mlx.utils import tree_flatten
 
 from pxd.executors.mlx.ops import MlxOps
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from tests.executors.pipeline import Pipeline
 
 _READS = [(mx, "eval"), (np, "array"), (np, "asarray")]
@@ -102,7 +102,7 @@ def main(path: Path) -> None:
             yield
 
     show("mlx-lm", generate_step(mx.array([1, 2, 3]), load_model(path)[0]).__next__)
-    layers = describe_checkpoint(path).layers
+    layers = describe_files(path).layers
     for what, cuts in (("one stage", []), ("three stages", [1, layers - 1])):
         with as_on_a_gpu():
             show(f"pxd, {what}", decodes(Pipeline.load(path, layers, cuts)).__next__)

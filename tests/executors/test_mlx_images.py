@@ -21,7 +21,7 @@ from pxd.executors.mlx.loader import check_weights, load_runner
 from pxd.executors.mlx.quantize import quantize
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.template_files import read_templates
 from pxd.models.vision import is_vision_tensor
 from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
@@ -115,7 +115,7 @@ def converted_by_mlx_vlm(source: Path, target: Path) -> None:
     shutil.copytree(source, target)
     weights = {}
     for model in (
-        check_weights(source, describe_checkpoint(source)),
+        check_weights(source, describe_files(source)),
         runner_of(source)._encoder._model,
     ):
         nn.quantize(model, 32, 4, class_predicate=lambda _, module: _can_quantize(module))

@@ -10,7 +10,7 @@ from mlx_lm.convert import convert
 
 from pxd.executors.mlx import quantize as quantizer
 from pxd.executors.mlx.quantize import quantize
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from tests.models.files import write_model
@@ -38,7 +38,7 @@ def experts_apart(directory: Path) -> None:
 
 def content(directory: Path) -> dict[str, object]:
     others = [p for p in directory.iterdir() if p.name != "README.md" and "safet" not in p.name]
-    shards = describe_checkpoint(directory).shards
+    shards = describe_files(directory).shards
     tensors = {name: mx.load(str(directory / file))[name] for name, file in shards.items()}
     return {path.name: path.read_bytes() for path in others} | {
         name: (each.dtype, each.shape, bytes(each)) for name, each in tensors.items()

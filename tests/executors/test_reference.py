@@ -8,7 +8,7 @@ import pytest
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.skeleton import make_skeleton
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from tests.models.files import keep_part
 
 pytest.importorskip("torch")
@@ -53,7 +53,7 @@ def test_windows_that_pxd_adds_hold_in_every_stage(tmp_path: Path) -> None:
 def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: Path) -> None:
     """mlx-lm's code tells it by the first layer, which is not here."""
     whole = make_torch_model("mixtral", tmp_path / "whole")
-    checkpoint = describe_checkpoint(whole)
+    checkpoint = describe_files(whole)
     part = keep_part("m", whole, tmp_path / "part", checkpoint.tensors_for(3, 6))
     spec = LoadSpec(path=str(part), start=3, end=6, kv_bytes=1 << 26)
     assert Backend("mlx").engine().load(spec, lambda _: None).capabilities.kv_tokens > 0

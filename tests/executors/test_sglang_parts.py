@@ -22,7 +22,7 @@ from pxd.executors.sglang.stage_view import TIED_LM_HEAD, make_view
 from pxd.models.catalogue import catalogue
 from pxd.models.chunks import SIDE_DIRECTORY
 from pxd.models.config import read_json
-from pxd.models.describe import INDEX_NAME, describe_checkpoint
+from pxd.models.describe import INDEX_NAME, describe_files
 from pxd.weights.safetensors import read_header
 from pxd.wire import ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded
@@ -109,9 +109,7 @@ def test_blocks_lie_behind_the_first_page() -> None:
 
 def view_of(source: Path, target: Path, start: int, end: int) -> tuple[dict[str, str], Any]:
     target.mkdir()
-    make_view(
-        source, target, describe_checkpoint(source), start, end, read_json(source / "config.json")
-    )
+    make_view(source, target, describe_files(source), start, end, read_json(source / "config.json"))
     index = json.loads((target / INDEX_NAME).read_text())["weight_map"]
     for tensor, file in index.items():
         assert tensor in read_header(target / file)
@@ -191,9 +189,7 @@ def test_sizes(
     found = describe_module.describe(published(name, tmp_path))
     assert sum(found.kv_bytes_per_token) == token_kib * 1024
     assert sum(found.state_bytes) == state_mib * 2**20
-    assert found.layer_bytes[0] == pytest.approx(
-        describe_checkpoint(tmp_path).layer_bytes[0] * growth
-    )
+    assert found.layer_bytes[0] == pytest.approx(describe_files(tmp_path).layer_bytes[0] * growth)
 
 
 @pytest.mark.usefixtures("installed")

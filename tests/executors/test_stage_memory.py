@@ -9,7 +9,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.mlx import loader
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
 from pxd.executors.stage_memory import RESERVE, check_fits, kv_cache_budget, stage_bytes
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from tests.models.files import model_shapes, write_model
 
@@ -19,7 +19,7 @@ GIB = 1 << 30
 @pytest.mark.parametrize("tied", [False, True])
 def test_stages_take_their_layers_and_ends(tmp_path: Path, tied: bool) -> None:
     """Layers of 128, 256 and 384 bytes, a matrix of 160 at each end, a norm of 16."""
-    checkpoint = describe_checkpoint(write_model(tmp_path, model_shapes(tied=tied)))
+    checkpoint = describe_files(write_model(tmp_path, model_shapes(tied=tied)))
     assert stage_bytes(checkpoint, 1, 2) == 256
     assert stage_bytes(checkpoint, 0, 2) == 128 + 256 + 160
     assert stage_bytes(checkpoint, 2, 3) == 384 + 160 + 16
@@ -56,7 +56,7 @@ def test_the_engine_computes_what_it_takes_and_keeps_to_what_is_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     plenty = load_demo(1 << 26)
-    computed = stage_bytes(describe_checkpoint(DEMO_DIRECTORY), 0, 3)
+    computed = stage_bytes(describe_files(DEMO_DIRECTORY), 0, 3)
 
     monkeypatch.setattr(loader, "free_memory", lambda: RESERVE + computed - 1)
     with pytest.raises(ExecutorError, match="--memory, or add a node"):

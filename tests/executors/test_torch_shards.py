@@ -17,7 +17,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch import loader
 from pxd.executors.torch.packed import weight_bytes
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.wire import ModelVariant
 from tests.executors import test_mlx_layout
 from tests.executors.cuda_double import pretend_cuda
@@ -39,7 +39,7 @@ PROMPT = text(0, 12)
 
 def compare(path: Path, shares: tuple[int, ...] = (), **spec: Any) -> tuple[float, Any, Any]:
     """The difference of a group from one node; then the group, and that node's engine."""
-    layers = describe_checkpoint(path).layers
+    layers = describe_files(path).layers
     shares = shares or (1, Backend("torch").describe(path).sharding.units - 1)
     alone, group = (load_groups(path, (0, layers), "torch", [own], **spec) for own in ((), shares))
     return abs(logits(group) - logits(alone)).max(), group.engines[0], alone.engines[0]

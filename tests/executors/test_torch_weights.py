@@ -9,7 +9,7 @@ import pytest
 
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.stage_memory import RESERVE
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.weights.quant_config import hub_config, mlx_config
 
@@ -295,7 +295,7 @@ def test_what_weights_take_dequantised_is_what_has_to_fit(
 def test_weights_that_are_loaded_do_not_follow_the_file(tmp_path: Path) -> None:
     """As when somebody copies new ones over it while the model is served."""
     directory = shutil.copytree(DEMO_DIRECTORY, tmp_path / "model")
-    checkpoint, name = describe_checkpoint(directory), "model.layers.3.mlp.up_proj.weight"
+    checkpoint, name = describe_files(directory), "model.layers.3.mlp.up_proj.weight"
     tensor = StageTensors(directory, checkpoint, 0, 8, None, lambda _: None).named[name][:]
     before = tensor.clone()
     path = directory / "model.safetensors"

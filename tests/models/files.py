@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from pxd.models.files_to_send import ModelFiles
+from pxd.models.files_to_send import SharedFiles
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import ModelLabel
 from pxd.models.model_store import make_directory, open_weights, write_header, write_label
@@ -120,7 +120,7 @@ def keep_part(name: str, source: Path, root: Path, tensors: frozenset[str]) -> P
     """A directory as one is after `tensors` of `source` have come from another node; `root` is that
     of a `ModelLibrary`."""
     library = ModelLibrary(root)
-    files = ModelFiles(source, library.digests)
+    files = SharedFiles(source, library.digests)
     manifest = files.manifest
     directory = library.store.directory_of(name, manifest)
     make_directory(directory)

@@ -13,10 +13,10 @@ from pxd.models import hugging_face
 from pxd.models.adapter_files import find_adapter
 from pxd.models.chunks import MissingData
 from pxd.models.containment import check_directory, model_paths
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
-from pxd.models.files_to_send import ModelFiles
+from pxd.models.files_to_send import SharedFiles
 from pxd.models.library import ModelLibrary
 from pxd.models.local_models import layers_of, parts_of
 from pxd.models.pooling import read_embedding
@@ -26,11 +26,11 @@ from tests.models.files import keep_part, write_model, write_random
 from tests.models.gguf_files import write_ollama
 
 READERS: list[Callable[[Path], object]] = [
-    describe_checkpoint,
+    describe_files,
     digest_files,
     read_cost,
     ChatTokenizer.load,
-    lambda path: ModelFiles(path, path.parent / "digests"),
+    lambda path: SharedFiles(path, path.parent / "digests"),
     lambda path: hugging_face.fetch_metadata(str(path)),
 ]
 
@@ -105,7 +105,7 @@ def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path)
 
 
 def test_a_file_that_has_become_a_link_is_not_sent(model: Path, secret: Path) -> None:
-    files = ModelFiles(model, model.parent / "digests")
+    files = SharedFiles(model, model.parent / "digests")
     link(model / "config.json", secret)
     with pytest.raises(MissingData):
         files.read("config.json", 0, 2)

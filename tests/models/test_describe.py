@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pxd.models.describe import INDEX_NAME, describe_checkpoint
+from pxd.models.describe import INDEX_NAME, describe_files
 from pxd.models.errors import ModelError
 from tests.models.files import (
     CONFIG,
@@ -19,10 +19,10 @@ from tests.models.files import (
 
 
 def test_bytes_are_exact(tmp_path: Path) -> None:
-    untied = describe_checkpoint(write_model(tmp_path / "untied"))
+    untied = describe_files(write_model(tmp_path / "untied"))
     assert untied.layer_bytes == (128, 256, 384)
     assert (untied.embedding_bytes, untied.lm_head_bytes, untied.tied) == (160, 16 + 160, False)
-    tied = describe_checkpoint(write_model(tmp_path / "tied", model_shapes(tied=True)))
+    tied = describe_files(write_model(tmp_path / "tied", model_shapes(tied=True)))
     assert (tied.embedding_bytes, tied.lm_head_bytes, tied.tied) == (160, 16 + 160, True)
     assert untied.exact
     assert untied.missing == ()
@@ -42,7 +42,7 @@ def test_only_the_language_model_counts(tmp_path: Path) -> None:
         "language_model.mtp.layers.0.weight": ("BF16", (64,)),
     }
     config = {"num_hidden_layers": None, "text_config": {"num_hidden_layers": 3}}
-    checkpoint = describe_checkpoint(write_model(tmp_path, shapes, config))
+    checkpoint = describe_files(write_model(tmp_path, shapes, config))
     assert checkpoint.layer_prefix == "language_model.model.layers."
     assert checkpoint.layer_bytes == (128, 256, 384)
     assert (checkpoint.embedding_bytes, checkpoint.lm_head_bytes) == (160, 176)
@@ -51,24 +51,24 @@ def test_only_the_language_model_counts(tmp_path: Path) -> None:
 
 def test_layers_without_numbers_are_shared_out_evenly(tmp_path: Path) -> None:
     shapes = {"model.embed_tokens.weight": ("BF16", (10, 8)), "model.all.weight": ("BF16", (150,))}
-    checkpoint = describe_checkpoint(write_model(tmp_path, shapes))
+    checkpoint = describe_files(write_model(tmp_path, shapes))
     assert checkpoint.layer_prefix is None
     assert checkpoint.layer_bytes == (100, 100, 100)
 
 
 def test_what_a_configuration_leaves_out_is_none_or_comes_from_the_names(tmp_path: Path) -> None:
     absent = dict.fromkeys(("num_hidden_layers", "vocab_size", "max_position_embeddings"))
-    checkpoint = describe_checkpoint(write_model(tmp_path, config=absent))
+    checkpoint = describe_files(write_model(tmp_path, config=absent))
     assert checkpoint.layers == 3
     assert checkpoint.vocabulary is None
     assert checkpoint.context is None
     with pytest.raises(ModelError, match="show the number of layers"):
-        describe_checkpoint(write_model(tmp_path, {"weight": ("F32", (1,))}, absent))
+        describe_files(write_model(tmp_path, {"weight": ("F32", (1,))}, absent))
 
 
 def test_the_fingerprint_tells_models_apart_but_not_paths(tmp_path: Path) -> None:
     def fingerprint(name: str, **changes: Any) -> str:
-        return describe_checkpoint(write_model(tmp_path / name, **changes)).fingerprint
+        return describe_files(write_model(tmp_path / name, **changes)).fingerprint
 
     first = fingerprint("a")
     assert fingerprint("b", config={"_name_or_path": "/somewhere/else"}) == first
@@ -80,11 +80,11 @@ def test_the_fingerprint_tells_models_apart_but_not_paths(tmp_path: Path) -> Non
 def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
     """Of one commit of the hub, each node has the files with its own layers."""
     shapes = model_shapes()
-    whole = describe_checkpoint(write_sharded(tmp_path / "whole" / "snapshots" / "c0ffee", shapes))
+    whole = describe_files(write_sharded(tmp_path / "whole" / "snapshots" / "c0ffee", shapes))
     part = write_sharded(tmp_path / "part" / "snapshots" / "c0ffee", shapes)
     for file in part.glob("*.safetensors"):
         file.unlink()
-    estimated = describe_checkpoint(part)
+    estimated = describe_files(part)
     assert estimated.fingerprint == whole.fingerprint
     assert not estimated.exact
     assert len(estimated.missing) == 3
@@ -93,7 +93,7 @@ def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
     assert 0.9 * total < estimate < 1.1 * total
     assert estimated.embedding_bytes == 160
     other = part.rename(part.with_name("beef"))
-    assert describe_checkpoint(other).fingerprint != whole.fingerprint
+    assert describe_files(other).fingerprint != whole.fingerprint
 
 
 def test_what_a_directory_lacks_is_named(tmp_path: Path) -> None:
@@ -101,52 +101,52 @@ def test_what_a_directory_lacks_is_named(tmp_path: Path) -> None:
     (tmp_path / "model-00002-of-00003.safetensors").unlink()
     lacks = r"lacks model-00002-of-00003\.safetensors: copy the rest"
     with pytest.raises(ModelError, match=lacks):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
     (tmp_path / INDEX_NAME).unlink()
     with pytest.raises(ModelError, match=lacks):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
 
 
 def test_an_index_left_from_another_copy_does_not_matter(tmp_path: Path) -> None:
-    plain = describe_checkpoint(write_model(tmp_path / "plain"))
+    plain = describe_files(write_model(tmp_path / "plain"))
     places = {
         name: f"model-{i % 2 + 1:05}-of-00002.safetensors" for i, name in enumerate(plain.shards)
     }
     for number, weight_map in enumerate((places, {f"old.{n}": file for n, file in places.items()})):
         stale = write_model(tmp_path / f"{number}")
         (stale / INDEX_NAME).write_text(json.dumps({"weight_map": weight_map}))
-        assert describe_checkpoint(stale) == plain
+        assert describe_files(stale) == plain
 
 
 def test_a_tensor_is_taken_from_where_it_is(tmp_path: Path) -> None:
     """An index that names another file, which is there, too."""
-    right = describe_checkpoint(write_sharded(tmp_path, model_shapes())).shards
+    right = describe_files(write_sharded(tmp_path, model_shapes())).shards
     index = json.loads((tmp_path / INDEX_NAME).read_text())
     index["weight_map"] = dict.fromkeys(right, min(right.values()))
     (tmp_path / INDEX_NAME).write_text(json.dumps(index))
-    assert describe_checkpoint(tmp_path).shards == right
+    assert describe_files(tmp_path).shards == right
 
 
 def test_a_tensor_that_is_there_twice(tmp_path: Path) -> None:
     """Loaders take either: they must be the same."""
-    checkpoint = describe_checkpoint(write_sharded(tmp_path, model_shapes()))
+    checkpoint = describe_files(write_sharded(tmp_path, model_shapes()))
     merged = write_safetensors(tmp_path / "model.safetensors", model_shapes())
-    assert describe_checkpoint(tmp_path).shards == checkpoint.shards
+    assert describe_files(tmp_path).shards == checkpoint.shards
     flip(merged, merged.stat().st_size - 1)
     with pytest.raises(ModelError, match=r"and model\.safetensors: remove"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
 
 
 def test_a_layer_too_many_is_refused(tmp_path: Path) -> None:
     """Unless it is for drafting, which has tensors of its own."""
     with pytest.raises(ModelError, match=r"layer 3, but layers 0 to 2 by its config\.json"):
-        describe_checkpoint(write_model(tmp_path / "more", model_shapes(layers=4)))
+        describe_files(write_model(tmp_path / "more", model_shapes(layers=4)))
     drafting = {"model.layers.3.eh_proj.weight": ("BF16", (64,))}
-    describe_checkpoint(write_model(tmp_path / "drafts", model_shapes(layers=4) | drafting))
+    describe_files(write_model(tmp_path / "drafts", model_shapes(layers=4) | drafting))
 
 
 def test_a_stage_needs_only_the_files_of_its_layers(tmp_path: Path) -> None:
-    checkpoint = describe_checkpoint(write_sharded(tmp_path, model_shapes(), shards=6))
+    checkpoint = describe_files(write_sharded(tmp_path, model_shapes(), shards=6))
     names = checkpoint.shards
     assert checkpoint.files_for(1, 2) == (names["model.layers.1.mlp.weight"],)
     ends = {names["model.embed_tokens.weight"], names["model.norm.weight"], names["lm_head.weight"]}
@@ -164,7 +164,7 @@ def test_an_index_may_only_name_weight_files_beside_it(tmp_path: Path, name: str
     index["weight_map"]["model.norm.weight"] = name
     (tmp_path / INDEX_NAME).write_text(json.dumps(index))
     with pytest.raises(ModelError, match="which is not a model"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
 
 
 def test_a_shard_that_lacks_what_the_index_promises_is_refused(tmp_path: Path) -> None:
@@ -173,14 +173,14 @@ def test_a_shard_that_lacks_what_the_index_promises_is_refused(tmp_path: Path) -
     index["weight_map"]["model.extra.weight"] = "model-00001-of-00003.safetensors"
     (tmp_path / INDEX_NAME).write_text(json.dumps(index))
     with pytest.raises(ModelError, match=r"lacks model\.extra\.weight"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
 
 
 def test_pickled_weights_are_refused(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps(CONFIG))
     (tmp_path / "pytorch_model.bin").write_bytes(b"\x80\x04.")
     with pytest.raises(ModelError, match="pickle"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_absurd_configurations_are_refused(
     tmp_path: Path, config: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
-        describe_checkpoint(write_model(tmp_path, config=config))
+        describe_files(write_model(tmp_path, config=config))
 
 
 @pytest.mark.parametrize("content", [b"", b"[1]", b"{", b"[" * 100_000, b"\xff\xfe"])
@@ -205,28 +205,28 @@ def test_a_damaged_configuration_is_refused(tmp_path: Path, content: bytes) -> N
     write_model(tmp_path)
     (tmp_path / "config.json").write_bytes(content)
     with pytest.raises(ModelError, match=r"config\.json is damaged"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
 
 
 def test_what_is_absent_is_named(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="no directory"):
-        describe_checkpoint(tmp_path / "nowhere")
+        describe_files(tmp_path / "nowhere")
     with pytest.raises(ModelError, match=r"no config\.json"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(CONFIG))
     with pytest.raises(ModelError, match=r"no model\*\.safetensors"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)
     write_raw(tmp_path / "model.safetensors", b"{}")
-    assert describe_checkpoint(tmp_path).layer_bytes == (0, 0, 0)
+    assert describe_files(tmp_path).layer_bytes == (0, 0, 0)
 
 
 def test_eos_tokens_come_from_the_generation_config_first(tmp_path: Path) -> None:
-    assert describe_checkpoint(write_model(tmp_path)).eos == (2,)
+    assert describe_files(write_model(tmp_path)).eos == (2,)
     (tmp_path / "generation_config.json").write_text('{"eos_token_id": [7, 8]}')
-    assert describe_checkpoint(tmp_path).eos == (7, 8)
+    assert describe_files(tmp_path).eos == (7, 8)
 
 
 def test_infinity_in_a_configuration_is_fine(tmp_path: Path) -> None:
     write_model(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps({**CONFIG, "limit": float("inf")}))
-    assert describe_checkpoint(tmp_path).layers == 3
+    assert describe_files(tmp_path).layers == 3

@@ -13,9 +13,9 @@ from gguf import GGUFReader, GGUFWriter, dequantize, quantize
 from mlx_lm.models.cache import make_prompt_cache
 from tokenizers import Tokenizer
 
-from pxd.executors.checkpoints import read_checkpoint
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.vlm import has_vlm
+from pxd.executors.model_files import read_files
 from pxd.executors.protocol import LoadSpec
 from pxd.models.convert.gguf_file import convert
 from pxd.models.errors import ModelError
@@ -28,7 +28,7 @@ from tests.models.write_gguf_families import FAMILIES, FILES, LAST, PROMPT
 def logits_of(file: Path, directory: Path) -> np.ndarray:
     """Convert a file, and run it in float32. Returns ``(LAST, vocabulary)``."""
     assert list(convert(file, directory))[-1] == 1
-    checkpoint = read_checkpoint(LoadSpec(path=str(directory), start=0, end=1))
+    checkpoint = read_files(LoadSpec(path=str(directory), start=0, end=1))
     model = check_weights(directory, checkpoint)
     model.set_dtype(mx.float32)
     return np.array(model(mx.array([PROMPT]), cache=make_prompt_cache(model))[0, -LAST:])

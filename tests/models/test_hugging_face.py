@@ -15,7 +15,7 @@ import pytest
 from huggingface_hub import constants
 
 from pxd.models import hugging_face
-from pxd.models.describe import INDEX_NAME, describe_checkpoint
+from pxd.models.describe import INDEX_NAME, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.hub_download import BUFFER_BYTES
 from pxd.models.library import ModelLibrary
@@ -115,7 +115,7 @@ def test_a_stage_fetches_metadata_and_its_own_shards_only(
     place, _ = fetch(hub, home, "acme/sharded")
     assert not [file for file in hub.fetched if file.endswith(".safetensors")]
     assert "modeling_evil.py" not in hub.fetched
-    checkpoint = describe_checkpoint(Path(place))
+    checkpoint = describe_files(Path(place))
     assert len(checkpoint.missing) == 6
     assert checkpoint.layers == 3
 
@@ -126,7 +126,7 @@ def test_a_stage_fetches_metadata_and_its_own_shards_only(
     assert [file for file in hub.fetched if file.endswith(".safetensors")] == [wanted]
     assert progress == sorted(progress)
     assert progress[-1] == 1.0
-    assert len(describe_checkpoint(Path(place)).missing) == 5
+    assert len(describe_files(Path(place)).missing) == 5
 
     hub.fetched.clear()
     fetch(hub, home, "acme/sharded", 1, 2)
@@ -194,7 +194,7 @@ def test_code_comes_from_the_main_branch_only(hub: Hub, tmp_path: Path) -> None:
 
 def test_weights_in_one_file_come_with_the_metadata(hub: Hub, tmp_path: Path) -> None:
     place, progress = fetch(hub, tmp_path / "home", "acme/single")
-    checkpoint = describe_checkpoint(Path(place))
+    checkpoint = describe_files(Path(place))
     assert checkpoint.exact
     assert checkpoint.layer_bytes == (128, 256, 384)
     assert progress[-1] == 1.0
@@ -229,7 +229,7 @@ def test_a_gguf_file_that_is_not_there_or_one_of_several() -> None:
 
 def test_an_index_of_files_that_the_hub_does_not_have(hub: Hub, tmp_path: Path) -> None:
     place, _ = fetch(hub, tmp_path / "home", "acme/stale", 0, 2)
-    checkpoint = describe_checkpoint(Path(place))
+    checkpoint = describe_files(Path(place))
     assert checkpoint.exact
     assert set(checkpoint.shards.values()) == {"model.safetensors"}
 

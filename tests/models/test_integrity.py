@@ -7,7 +7,7 @@ import pytest
 
 from pxd.models.chunks import DIGEST_BYTES, ChunkedFile, DamagedChunk, journal_path
 from pxd.models.errors import ChecksumError
-from pxd.models.files_to_send import ModelFiles
+from pxd.models.files_to_send import SharedFiles
 from pxd.models.integrity import HEADER_DIGESTS, damaged_metadata, verify_weights
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import LABEL
@@ -78,7 +78,7 @@ def test_the_hubs_files_are_compared_with_their_names(
     assert not blob.exists()
     flip(second, second.stat().st_size - 1)
     with pytest.raises(DamagedChunk):
-        ModelFiles(snapshot, tmp_path / "digests").digests(second.name, 0, 1)
+        SharedFiles(snapshot, tmp_path / "digests").digests(second.name, 0, 1)
     flip(snapshot / "config.json", 20)
     assert damaged_metadata(snapshot) == ["config.json"]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import LABEL, ModelLabel, read_label
 from tests.models.files import keep_part, model_shapes, write_model, write_random
@@ -29,7 +29,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_the_revision_that_is_meant_is_found(cache: Path, tmp_path: Path) -> None:
     library = ModelLibrary(tmp_path)
-    old = describe_checkpoint(cache / OLD).fingerprint
+    old = describe_files(cache / OLD).fingerprint
     assert library.find(HUB) == cache / NEW
     assert library.find(HUB, revision=OLD) == cache / OLD
     assert library.find(HUB, old, OLD) == library.find_layers(HUB, old, 0, 3, OLD) == cache / OLD
@@ -49,7 +49,7 @@ def test_what_came_from_other_nodes_is_found_last_and_can_be_removed(
 ) -> None:
     library = ModelLibrary(tmp_path)
     source = write_random(tmp_path / "source")
-    checkpoint = describe_checkpoint(source)
+    checkpoint = describe_files(source)
     files_digest = checkpoint.fingerprint
     part = keep_part(HUB, source, tmp_path, checkpoint.tensors_for(1, 3))
     other = keep_part("acme/other", source, tmp_path, checkpoint.tensors_for(0, 1))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 
 from .files import model_shapes, write_sharded
@@ -24,4 +24,4 @@ POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 496
 def test_a_pointer_in_place_of_a_file(tmp_path: Path, name: str) -> None:
     (write_sharded(tmp_path, model_shapes()) / name).write_text(POINTER)
     with pytest.raises(ModelError, match=f"{name} is a git-lfs pointer.*`git lfs pull`"):
-        describe_checkpoint(tmp_path)
+        describe_files(tmp_path)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pxd.executors.mlx.describe import describe
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.read_cost import read_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
@@ -117,7 +117,7 @@ def test_real_models_cost_what_their_files_and_mlx_say(
     tmp_path: Path, architecture: str, quantize: str
 ) -> None:
     directory = make_tiny_model(architecture, tmp_path, quantize=quantize, dtype="bfloat16")
-    cost, files, engine = read_cost(directory), describe_checkpoint(directory), describe(directory)
+    cost, files, engine = read_cost(directory), describe_files(directory), describe(directory)
     assert cost.layer_bytes == files.layer_bytes
     assert cost.embedding_bytes == files.embedding_bytes
     assert (cost.lm_head_bytes, cost.tied) == (files.lm_head_bytes, files.tied)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pxd.models.catalogue import catalogue
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.models.vision import read_vision
 from pxd.planning.model import ModelCost
@@ -51,7 +51,7 @@ def test_the_encoder_counts_apart_from_the_language_model(tmp_path: Path) -> Non
 
 
 def test_only_a_first_stage_that_sees_needs_the_encoders_files(tmp_path: Path) -> None:
-    checkpoint = describe_checkpoint(write_sharded(tmp_path, TEXT | ENCODER, shards=2))
+    checkpoint = describe_files(write_sharded(tmp_path, TEXT | ENCODER, shards=2))
     assert checkpoint.tensors_for(0, 1, vision=True) - checkpoint.tensors_for(0, 1) == {*ENCODER}
     assert checkpoint.tensors_for(1, None, vision=True).isdisjoint(ENCODER)
     stages = (0, True), (0, False), (1, True)

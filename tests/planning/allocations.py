@@ -8,25 +8,25 @@ from itertools import pairwise
 from hypothesis import strategies as st
 
 from pxd.planning.capacity import StageSizes, budget_of
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
 
 SETTINGS = PlanSettings(weight_share=0.5, kv_share=0.3, min_kv_tokens=2)
-Allocator = Callable[[ModelCost, Sequence[NodeOffer], PlanSettings], tuple[Chain, ...]]
+Allocator = Callable[[ModelCost, Sequence[NodeOffer], PlanSettings], tuple[Placement, ...]]
 
 
-def check(model: ModelCost, offers: Sequence[NodeOffer], chains: Sequence[Chain]) -> None:
-    """Every chain covers the model once, no node is used twice or above its memory."""
+def check(model: ModelCost, offers: Sequence[NodeOffer], placements: Sequence[Placement]) -> None:
+    """Every placement covers the model once, no node is used twice or above its memory."""
     rooms = {offer.id: budget_of(offer, model, SETTINGS) for offer in offers}
     sizes = StageSizes(model, SETTINGS.min_kv_tokens)
-    nodes = [node for node, _, _ in joined(*chains)]
+    nodes = [node for node, _, _ in joined(*placements)]
     assert len(set(nodes)) == len(nodes)
-    for chain in chains:
-        assert (chain[0][1], chain[-1][2]) == (0, model.layers)
-        assert all(left[2] == right[1] for left, right in pairwise(chain))
+    for placement in placements:
+        assert (placement[0][1], placement[-1][2]) == (0, model.layers)
+        assert all(left[2] == right[1] for left, right in pairwise(placement))
         assert all(
-            start < end and sizes.fits(rooms[node], start, end) for node, start, end in chain
+            start < end and sizes.fits(rooms[node], start, end) for node, start, end in placement
         )
-        assert {end for _, _, end in chain} <= {*model.splits, model.layers}
+        assert {end for _, _, end in placement} <= {*model.splits, model.layers}
 
 
 def assert_order_does_not_matter(

@@ -20,7 +20,7 @@ def best_objectives(problem: Problem) -> tuple[float, float]:
     For nodes that differ by nothing but their kind.
     """
     assert problem.links.uniform
-    chain_value = cache(lambda kinds: _best_chain(problem, kinds))
+    placement_value = cache(lambda kinds: _best_placement(problem, kinds))
 
     @cache
     def best(kinds: Kinds) -> tuple[float, float]:
@@ -28,7 +28,7 @@ def best_objectives(problem: Problem) -> tuple[float, float]:
             return 0.0, 0.0
         found, several = best(kinds[1:])
         for part, rest in _with_first(kinds):
-            value, beside = chain_value(part), best(rest)[0]
+            value, beside = placement_value(part), best(rest)[0]
             found = max(found, value + beside)
             if value and beside:
                 several = max(several, value + beside)
@@ -49,7 +49,7 @@ def _with_first(kinds: Kinds) -> Iterator[tuple[Kinds, Kinds]]:
                 yield part, rest
 
 
-def _best_chain(problem: Problem, kinds: Kinds) -> float:
+def _best_placement(problem: Problem, kinds: Kinds) -> float:
     inner = range(1, problem.last)
     cuts = np.array([(0, *some, problem.last) for some in combinations(inner, len(kinds) - 1)])
     if len(cuts) == 0:

@@ -8,7 +8,7 @@ from itertools import pairwise
 from hypothesis import strategies as st
 
 from pxd.planning.links import Link
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
 from pxd.planning.replan import decide
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Workload
 
@@ -112,12 +112,12 @@ def random_inputs(
     return inputs_of(draw(random_models(most_layers)), offers, draw(random_links(offers)), workload)
 
 
-def chains_of(plan: ClusterPlan) -> tuple[Chain, ...]:
-    return tuple(pipeline.chain for pipeline in plan.pipelines)
+def placements_of(plan: ClusterPlan) -> tuple[Placement, ...]:
+    return tuple(pipeline.placement for pipeline in plan.pipelines)
 
 
 def replanned(
-    previous: Sequence[Chain],
+    previous: Sequence[Placement],
     inputs: PlanInputs,
     *,
     spares: Sequence[Spare] = (),
@@ -135,15 +135,15 @@ def node_of(machines: Sequence[NodeOffer], node: str) -> NodeOffer:
 def check_plan(inputs: PlanInputs, plan: ClusterPlan) -> None:
     """Pipelines cover the model once, nothing is above its memory, every node has one place."""
     model = inputs.model
-    for chain in chains_of(plan):
-        assert (chain[0][1], chain[-1][2]) == (0, model.layers)
-        assert all(left[2] == right[1] for left, right in pairwise(chain))
-        for node, start, end in chain:
+    for placement in placements_of(plan):
+        assert (placement[0][1], placement[-1][2]) == (0, model.layers)
+        assert all(left[2] == right[1] for left, right in pairwise(placement))
+        for node, start, end in placement:
             check_memory(inputs, node, start, end)
     for spare in plan.spares:
         if spare.end:
             check_memory(inputs, spare.node, spare.start, spare.end)
-    placed = [node for node, _, _ in joined(*chains_of(plan))]
+    placed = [node for node, _, _ in joined(*placements_of(plan))]
     placed += [spare.node for spare in plan.spares]
     assert sorted(placed) == sorted(offer.id for offer in inputs.offers)
     assert (plan.shortage is None) == bool(plan.pipelines)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from functools import cache
 
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
 
 Choice = tuple[float, int | None, tuple[int, ...], int]
 """Stages in all, the open pipeline that a node is given to (None: to nobody, -1: to a new one),
@@ -29,7 +29,7 @@ class Restated:
         room -= self.model.lm_head_bytes * (lm_head and not (embedding and self.model.tied))
         return max(0, math.floor(room / self.model.layer_bytes[0]))
 
-    def filled(self, nodes: Sequence[NodeOffer]) -> Chain:
+    def filled(self, nodes: Sequence[NodeOffer]) -> Placement:
         ends = [(node is nodes[0], node is nodes[-1]) for node in nodes]
         rooms = [
             self.capacity(n, embedding=a, lm_head=b) for n, (a, b) in zip(nodes, ends, strict=True)
@@ -48,8 +48,8 @@ class Restated:
         bounds = [sum(counts[:place]) for place in range(len(nodes) + 1)]
         return tuple((n.id, bounds[i], bounds[i + 1]) for i, n in enumerate(nodes))
 
-    def greedy(self) -> list[Chain]:
-        left, chains = list(self.nodes), []
+    def greedy(self) -> list[Placement]:
+        left, placements = list(self.nodes), []
         while sum(self.capacity(node) for node in left) >= self.layers:
             members = [left.pop(self._first(left))]
             missing = self.layers - self._taken(members[0], self.layers, first=True)
@@ -58,8 +58,8 @@ class Restated:
                 missing -= self._taken(members[-1], missing, first=False)
             if missing > 0:
                 break
-            chains.append(self.filled(members))
-        return chains
+            placements.append(self.filled(members))
+        return placements
 
     def _first(self, left: Sequence[NodeOffer]) -> int:
         total = sum(self.capacity(node) for node in left)
@@ -73,7 +73,7 @@ class Restated:
         taken = self.capacity(node, embedding=first)
         return taken if taken < missing else self.capacity(node, embedding=first, lm_head=True)
 
-    def dynamic(self) -> list[Chain]:
+    def dynamic(self) -> list[Placement]:
         most = min(len(self.nodes), sum(map(self.capacity, self.nodes)) // self.layers)
         best, best_value = [], Fraction(0)
         for pipelines in range(1, most + 1):

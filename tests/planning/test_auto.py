@@ -12,18 +12,18 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
 from pxd.planning.links import Link
 from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
-from pxd.planning.planner import plan_chain, plan_cluster
+from pxd.planning.planner import plan_cluster, plan_placement
 from pxd.planning.result import ClusterPlan, PlanInputs, Workload
 from tests.planning.brute_force import best_objectives
 from tests.planning.clusters import (
     GIB,
     MACHINES,
-    chains_of,
     check_plan,
     inputs_of,
     model_of,
     offer,
     offers_of,
+    placements_of,
     random_inputs,
     random_models,
     random_offers,
@@ -149,13 +149,13 @@ def test_near_nodes_belong_together(nodes: int, count: int) -> None:
     # Five layers fit into one node, so that it takes two of them for eight.
     plan = plan_cluster(inputs_of(model_of(8), *sites(nodes, count)))
     assert len(plan.pipelines) == nodes // 2
-    for chain in chains_of(plan):
-        assert len({int(node[1:]) % count for node, _, _ in chain}) == 1
+    for placement in placements_of(plan):
+        assert len({int(node[1:]) % count for node, _, _ in placement}) == 1
 
 
 def test_a_pipeline_across_sites_is_better_than_none() -> None:
     plan = plan_cluster(inputs_of(model_of(8), *sites(2, 2)))
-    assert [len(chain) for chain in chains_of(plan)] == [2]
+    assert [len(placement) for placement in placements_of(plan)] == [2]
 
 
 def test_the_latency_bound_decides_between_much_and_soon() -> None:
@@ -171,15 +171,17 @@ def test_the_latency_bound_decides_between_much_and_soon() -> None:
     def members(token_limit_s: float) -> set[str]:
         workload = Workload(token_limit_s=token_limit_s)
         plan = plan_cluster(inputs_of(model_of(12, 1.5), (hub, slow, fast), links, workload))
-        (chain,) = chains_of(plan)
-        return {node for node, _, _ in chain}
+        (placement,) = placements_of(plan)
+        return {node for node, _, _ in placement}
 
     assert members(1.0) == {"hub", "fast-but-far"}
     assert members(0.05) == {"hub", "slow-but-near"}
 
 
 def layers_of(plan: ClusterPlan) -> dict[str, int]:
-    return {node: end - start for chain in chains_of(plan) for node, start, end in chain}
+    return {
+        node: end - start for placement in placements_of(plan) for node, start, end in placement
+    }
 
 
 def test_measured_speeds_replace_rooflines() -> None:
@@ -222,9 +224,9 @@ def test_two_offers_of_one_node_are_refused() -> None:
 def test_one_pipeline_in_a_given_order() -> None:
     inputs = inputs_of(model_of(8), offers_of(["a100-80g", "rtx4090", "rtx5090"]))
     order = ["rtx4090-1", "a100-80g-0"]
-    plan = plan_chain(inputs, order)
+    plan = plan_placement(inputs, order)
     check_plan(inputs, plan)
-    assert [[node for node, _, _ in chain] for chain in chains_of(plan)] == [order]
-    assert plan_chain(inputs, ["rtx4090-1"]).shortage is not None
+    assert [[node for node, _, _ in placement] for placement in placements_of(plan)] == [order]
+    assert plan_placement(inputs, ["rtx4090-1"]).shortage is not None
     with pytest.raises(ValueError, match="no node 'x'"):
-        plan_chain(inputs, ["x"])
+        plan_placement(inputs, ["x"])

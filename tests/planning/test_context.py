@@ -78,7 +78,7 @@ def test_a_slower_node_that_joins_adds_no_stage_for_the_sake_of_more_requests() 
     settings = replace(settings_for(model), working_bytes=0)
     inputs = PlanInputs(model=model, offers=offers, settings=settings)
     assert nodes(plan(*offers, model=model, context=8192)) == [{"gpu", "mac"}]
-    for previous in ((), (alone.chain,)):
+    for previous in ((), (alone.placement,)):
         basis = with_kept_context(Basis(inputs=inputs, previous=previous, rebalance=True))
         assert decide(basis).pipelines == (alone,)
 

@@ -33,8 +33,8 @@ CASES = [case for case in VECTORS["allocators"] if case["strategy"] == "dp"]
 
 @pytest.mark.parametrize("case", CASES)
 def test_vectors(case: dict[str, Any]) -> None:
-    chains = dynamic(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
-    assert spans(chains) == sorted(case["expected_ranges_multiset"])
+    placements = dynamic(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
+    assert spans(placements) == sorted(case["expected_ranges_multiset"])
 
 
 @pytest.mark.parametrize("shares", [SHARES, OTHER_SHARES])
@@ -54,8 +54,8 @@ def test_small_clusters_by_definition_ties_and_all(
     cost, nodes = drawn
     expected = Restated(cost, nodes, SETTINGS).dynamic()
     found = dynamic(cost, nodes, SETTINGS)
-    assert sorted([node for node, _, _ in chain] for chain in found) == sorted(
-        [node for node, _, _ in chain] for chain in expected
+    assert sorted([node for node, _, _ in placement] for placement in found) == sorted(
+        [node for node, _, _ in placement] for placement in expected
     )
 
 
@@ -72,7 +72,7 @@ def test_what_greedy_misses() -> None:
     sizes = (40, 40, 20, 20, 10, 10)
     nodes = [NodeOffer(f"n{place}", 2 * size) for place, size in enumerate(sizes)]
     assert len(greedy(cost, nodes, SETTINGS)) == 1
-    assert [len(chain) for chain in dynamic(cost, nodes, SETTINGS)] == [3, 3]
+    assert [len(placement) for placement in dynamic(cost, nodes, SETTINGS)] == [3, 3]
 
 
 @given(models(), offers(EXACT_NODES + 8), st.randoms(use_true_random=False))

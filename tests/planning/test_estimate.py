@@ -53,8 +53,8 @@ def estimated(
         links=tuple(links) if rtt else (),
         workload=Workload(**{"prompt": 1000, "output": 100, "max_requests": 4} | workload),
     )
-    chain = tuple((offer.id, start, end) for offer, start, end in stages)
-    (estimate,) = replanned([chain], inputs).estimates
+    placement = tuple((offer.id, start, end) for offer, start, end in stages)
+    (estimate,) = replanned([placement], inputs).estimates
     return estimate
 
 

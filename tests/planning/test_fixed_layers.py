@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from pxd.planning.context import settings_for
-from pxd.planning.model import Chain, ModelCost, NodeOffer, offer_id
+from pxd.planning.model import ModelCost, NodeOffer, Placement, offer_id
 from pxd.planning.replan import decide, objective_of, with_kept_context
 from pxd.planning.result import Basis, PlanInputs
 from pxd.views.shortage import explain_shortage
-from tests.planning.clusters import GIB, chains_of, model_of
+from tests.planning.clusters import GIB, model_of, placements_of
 
 MODEL = model_of(8, 1.0, embedding_bytes=0, lm_head_bytes=0, context=2048)
 
@@ -32,40 +32,40 @@ def machine(
 
 
 def planned(
-    *offers: NodeOffer, previous: Sequence[Chain] = (), model: ModelCost = MODEL
-) -> tuple[tuple[Chain, ...], str]:
+    *offers: NodeOffer, previous: Sequence[Placement] = (), model: ModelCost = MODEL
+) -> tuple[tuple[Placement, ...], str]:
     inputs = PlanInputs(model=model, offers=offers, settings=settings_for(model))
     basis = with_kept_context(Basis(inputs=inputs, previous=tuple(previous)))
     plan = decide(basis)
-    objective_of(basis.inputs, chains_of(plan))  # Raises unless they fit.
+    objective_of(basis.inputs, placements_of(plan))  # Raises unless they fit.
     assert not plan.spares
-    return chains_of(plan), explain_shortage(plan.shortage, {}) if plan.shortage else ""
+    return placements_of(plan), explain_shortage(plan.shortage, {}) if plan.shortage else ""
 
 
 def test_only_nodes_with_ranges_serve_though_another_did_alone() -> None:
     offers = machine("anna", 8, (0, 3), speed=1), machine("ben", 8), machine("carl", 8, (3, 8))
-    chains, _ = planned(*offers, previous=[(("ben", 0, 8),)])
-    assert chains == ((("anna", 0, 3), ("carl", 3, 8)),)
+    placements, _ = planned(*offers, previous=[(("ben", 0, 8),)])
+    assert placements == ((("anna", 0, 3), ("carl", 3, 8)),)
 
 
 def test_a_pipeline_stays_while_it_has_the_right_layers() -> None:
     others = machine("ben", 8, (3, 8)), machine("carl", 5, (3, 8), speed=10)
     before = (("anna", 0, 3), ("carl", 3, 8))
     assert planned(machine("anna", 8, (0, 3)), *others, previous=[before])[0] == (before,)
-    chains, _ = planned(machine("anna", 8, (0, 4)), *others, previous=[before])
-    assert chains == ((("anna", 0, 4), ("ben", 3, 8)),)
+    placements, _ = planned(machine("anna", 8, (0, 4)), *others, previous=[before])
+    assert placements == ((("anna", 0, 4), ("ben", 3, 8)),)
 
 
 def test_the_devices_of_a_node_share_its_range() -> None:
     gpus = [machine("anna", 5, (2, 8), device=index) for index in range(2)]
-    [chain], _ = planned(*gpus, machine("ben", 2, (0, 2)))
-    assert chain == (("ben", 0, 2), ("anna", 2, 5), ("anna#1", 5, 8))
+    [placement], _ = planned(*gpus, machine("ben", 2, (0, 2)))
+    assert placement == (("ben", 0, 2), ("anna", 2, 5), ("anna#1", 5, 8))
 
 
 def test_the_context_gives_way_to_fixed_layers() -> None:
     offers = machine("anna", 4, (0, 4), speed=1), machine("ben", 80, (4, 8))
-    chains, _ = planned(*offers, model=replace(MODEL, context=1 << 20))
-    assert chains == ((("anna", 0, 4), ("ben", 4, 8)),)
+    placements, _ = planned(*offers, model=replace(MODEL, context=1 << 20))
+    assert placements == ((("anna", 0, 4), ("ben", 4, 8)),)
 
 
 @pytest.mark.parametrize(
@@ -84,8 +84,10 @@ def test_the_context_gives_way_to_fixed_layers() -> None:
 )
 def test_what_is_missing_is_said(anna: NodeOffer, why: str) -> None:
     ben = replace(machine("ben", 8, (5, 8)), skips_layers=False)
-    chains, said = planned(anna, ben, machine("carl", 8), model=replace(MODEL, splits=(2, 4, 5, 6)))
-    assert not chains
+    placements, said = planned(
+        anna, ben, machine("carl", 8), model=replace(MODEL, splits=(2, 4, 5, 6))
+    )
+    assert not placements
     assert why in said
 
 
@@ -98,7 +100,9 @@ def test_ranges_are_exact_and_serve_whenever_those_that_fit_cover_the_model(
     machines: list[tuple[int, tuple[int, int]]],
 ) -> None:
     offers = {f"n{index}": machine(f"n{index}", *each) for index, each in enumerate(machines)}
-    chains, _ = planned(*offers.values())
-    assert all(offers[node].fixed_layers == (a, b) for chain in chains for node, a, b in chain)
+    placements, _ = planned(*offers.values())
+    assert all(
+        offers[node].fixed_layers == (a, b) for placement in placements for node, a, b in placement
+    )
     held = {layer for size, (a, b) in machines if b - a <= size for layer in range(a, b)}
-    assert bool(chains) == (len(held) == MODEL.layers)
+    assert bool(placements) == (len(held) == MODEL.layers)

@@ -24,8 +24,8 @@ CASES = [case for case in VECTORS["allocators"] if case["strategy"] == "greedy"]
 
 @pytest.mark.parametrize("case", CASES)
 def test_vectors(case: dict[str, Any]) -> None:
-    chains = greedy(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
-    assert spans(chains) == sorted(case["expected_ranges_multiset"])
+    placements = greedy(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
+    assert spans(placements) == sorted(case["expected_ranges_multiset"])
 
 
 @pytest.mark.parametrize("shares", [SHARES, OTHER_SHARES])
@@ -43,8 +43,8 @@ def test_random_clusters_by_definition(drawn: tuple[ModelCost, list[NodeOffer]])
     cost, nodes = drawn
     expected = Restated(cost, nodes, SETTINGS).greedy()
     found = greedy(cost, nodes, SETTINGS)
-    assert [[node for node, _, _ in chain] for chain in found] == [
-        [node for node, _, _ in chain] for chain in expected
+    assert [[node for node, _, _ in placement] for placement in found] == [
+        [node for node, _, _ in placement] for placement in expected
     ]
 
 
@@ -56,8 +56,8 @@ def test_a_node_that_holds_all_pays_for_both_ends() -> None:
 
 
 def test_a_small_node_alone_spares_the_large_ones_for_models_that_are_left() -> None:
-    chains = greedy(model(5), vector_offers(["a100-80g", "a100-40g", "rtx4090"]), SHARES)
-    assert by_kind(chains) == [[("a100-40g", 0, 5)], [("a100-80g", 0, 5)]]
+    placements = greedy(model(5), vector_offers(["a100-80g", "a100-40g", "rtx4090"]), SHARES)
+    assert by_kind(placements) == [[("a100-40g", 0, 5)], [("a100-80g", 0, 5)]]
 
 
 def test_unequal_layers_get_one_more_node_where_the_mean_promised_too_much() -> None:
@@ -70,7 +70,7 @@ def test_unequal_layers_get_one_more_node_where_the_mean_promised_too_much() -> 
         splits=(1, 2, 3),
     )
     nodes = [NodeOffer(name, 74) for name in "abc"]
-    assert [len(chain) for chain in greedy(cost, nodes, SETTINGS)] == [3]
+    assert [len(placement) for placement in greedy(cost, nodes, SETTINGS)] == [3]
 
 
 def test_a_layer_that_no_node_can_hold() -> None:

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.cluster.plan_acceptance import flaw
-from pxd.cluster.plan_memory import Claims, all_claims
+from pxd.cluster.plan_memory import Reservations, all_reservations
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.control.divide_kv import divide_kv
 from pxd.control.several_models import PlanRequest, plan_beside
@@ -91,7 +91,7 @@ def test_who_holds_the_model(inputs: PlanInputs, expected: set[str]) -> None:
 def planned(inputs: PlanInputs) -> ModelPlan:
     empty = ModelPlan(name="m", spec=spec(layers=20, context=inputs.model.context))
     request = PlanRequest(empty, Basis(inputs=inputs), grouping=GroupingGoal())
-    [made] = plan_beside([request], Claims())
+    [made] = plan_beside([request], Reservations())
     return made
 
 
@@ -108,7 +108,7 @@ FIRST = {"ranks": 2, "fixed_layers": (0, 6)}
 )
 def test_tp_goes_with_fixed_layers(ranks: list[NodeOffer], first: str, why: str) -> None:
     made = planned(inputs_of(*ranks, offer("c", 17, fixed_layers=(6, 20))))
-    assert [line.chain for line in made.pipelines] == [((first, 0, 6), ("c", 6, 20))]
+    assert [line.placement for line in made.pipelines] == [((first, 0, 6), ("c", 6, 20))]
     assert made.grouping
     assert explain_no_group(made.grouping.why_no_group, {}).endswith(why)
 
@@ -141,13 +141,13 @@ def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
     ]
     basis = Basis(inputs=inputs_of(*offers, model=model))
     empty = ModelPlan(name="m", spec=spec(layers=20, context=model.context))
-    [made] = plan_beside([PlanRequest(empty, basis, grouping=GroupingGoal())], Claims())
-    usable = Claims({each.id: each.memory for each in offers})
-    [made] = divide_kv([made], usable, Claims())
+    [made] = plan_beside([PlanRequest(empty, basis, grouping=GroupingGoal())], Reservations())
+    usable = Reservations({each.id: each.memory for each in offers})
+    [made] = divide_kv([made], usable, Reservations())
     assert any(stage.other_ranks for line in made.pipelines for stage in line.stages)
-    assert all_claims([made], whole_cache=True) <= usable
+    assert all_reservations([made], whole_cache=True) <= usable
     assert flaw(Plan(Epoch(1, "n0", 1), (made,))) == ""
     backwards = replace(basis.inputs, offers=tuple(reversed(offers)))
     request = PlanRequest(empty, Basis(inputs=backwards), grouping=GroupingGoal())
-    [again] = plan_beside([request], Claims())
+    [again] = plan_beside([request], Reservations())
     assert [line.id for line in again.pipelines] == [line.id for line in made.pipelines]

@@ -3,8 +3,8 @@ from typing import Any
 
 import pytest
 
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
-from pxd.planning.planner import plan_chain
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.planner import plan_placement
 from pxd.planning.result import PlanInputs
 from tests.planning.clusters import GIB, model_of
 from tests.planning.restated import Restated
@@ -14,19 +14,21 @@ WATER_FILLING = VECTORS["water_filling"]
 HALVES = PlanSettings(weight_share=0.5, kv_share=0.5, min_kv_tokens=1)
 
 
-def in_order(cost: ModelCost, nodes: Sequence[NodeOffer], settings: PlanSettings) -> Chain | None:
+def in_order(
+    cost: ModelCost, nodes: Sequence[NodeOffer], settings: PlanSettings
+) -> Placement | None:
     inputs = PlanInputs(model=cost, offers=tuple(nodes), settings=settings)
-    pipelines = plan_chain(inputs, [node.id for node in nodes]).pipelines
-    return pipelines[0].chain if pipelines else None
+    pipelines = plan_placement(inputs, [node.id for node in nodes]).pipelines
+    return pipelines[0].placement if pipelines else None
 
 
 @pytest.mark.parametrize("case", WATER_FILLING)
 def test_water_filling(case: dict[str, Any]) -> None:
     nodes = offers(case["gpus"])
-    chain = in_order(model(case["num_layers"]), nodes, SHARES)
-    assert chain is not None
-    assert [node for node, _, _ in chain] == [node.id for node in nodes]
-    counts = [end - start for _, start, end in chain]
+    placement = in_order(model(case["num_layers"]), nodes, SHARES)
+    assert placement is not None
+    assert [node for node, _, _ in placement] == [node.id for node in nodes]
+    counts = [end - start for _, start, end in placement]
     assert sorted(counts) == sorted(case["expected_multiset"])
     capacities = [VECTORS["capacities"][gpu]["plain"] for gpu in case["gpus"]]
     capacities[0] = VECTORS["capacities"][case["gpus"][0]]["embed"]
@@ -50,8 +52,8 @@ def test_the_first_node_pays_for_the_embedding_and_the_last_for_lm_head() -> Non
 
 def test_compute_that_is_not_known_counts_as_the_mean() -> None:
     nodes = [NodeOffer("a", 90 * GIB), NodeOffer("b", 90 * GIB, 30), NodeOffer("c", 90 * GIB, 10)]
-    chain = in_order(model_of(12, 1.0), nodes, HALVES)
-    assert chain == (("a", 0, 4), ("b", 4, 10), ("c", 10, 12))
+    placement = in_order(model_of(12, 1.0), nodes, HALVES)
+    assert placement == (("a", 0, 4), ("b", 4, 10), ("c", 10, 12))
 
 
 def test_unequal_layers_are_cut_by_their_sizes() -> None:

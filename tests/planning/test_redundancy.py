@@ -10,12 +10,19 @@ from pxd.planning.auto.exact_search import best_partitions
 from pxd.planning.auto.local_search import LocalSearch
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import REDUNDANCY_SHARE, value_of
-from pxd.planning.model import Chain, NodeOffer
+from pxd.planning.model import NodeOffer, Placement
 from pxd.planning.planner import describe_plan, plan_cluster
 from pxd.planning.replan import REBALANCE_GAIN, decide, objective_of
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
 from tests.planning.brute_force import best_objectives
-from tests.planning.clusters import GIB, chains_of, inputs_of, model_of, random_inputs, replanned
+from tests.planning.clusters import (
+    GIB,
+    inputs_of,
+    model_of,
+    placements_of,
+    random_inputs,
+    replanned,
+)
 
 ROUNDING = 1 + 1e-6
 NEAR = 1 - REDUNDANCY_SHARE
@@ -54,29 +61,29 @@ def machines_of(inputs: PlanInputs, *offers: NodeOffer) -> PlanInputs:
     return msgspec.structs.replace(inputs, offers=offers)
 
 
-def best_plans(inputs: PlanInputs) -> list[tuple[Chain, ...]]:
+def best_plans(inputs: PlanInputs) -> list[tuple[Placement, ...]]:
     """The best plan, which must be one pipeline, and the best with more."""
     problem = Problem(inputs)
     plans = [
         describe_plan(problem, cuts) for cuts in best_partitions(problem, range(len(problem.nodes)))
     ]
     assert [len(plan.pipelines) for plan in plans] == [1, 2]
-    return [chains_of(plan) for plan in plans]
+    return [placements_of(plan) for plan in plans]
 
 
-def best_chain(inputs: PlanInputs) -> tuple[Chain, ...]:
+def best_placement(inputs: PlanInputs) -> tuple[Placement, ...]:
     return best_plans(inputs)[0]
 
 
 def test_two_pipelines_win_over_one_that_is_a_little_faster() -> None:
-    plan, alone = plan_cluster(TWINS), objective_of(TWINS, best_chain(TWINS))
-    assert chains_of(plan) == APART
+    plan, alone = plan_cluster(TWINS), objective_of(TWINS, best_placement(TWINS))
+    assert placements_of(plan) == APART
     assert alone * NEAR < plan.objective < alone
 
 
 def test_and_lose_where_one_is_much_faster() -> None:
     plan = plan_cluster(UNEQUAL)
-    assert chains_of(plan) == best_chain(UNEQUAL)
+    assert placements_of(plan) == best_placement(UNEQUAL)
     assert objective_of(UNEQUAL, APART) < plan.objective * NEAR
 
 
@@ -97,10 +104,10 @@ def test_a_third_pipeline_counts_for_no_more_than_its_tokens() -> None:
 def test_beside_another_pipeline_the_second_counts_for_no_more_either() -> None:
     third = machines_of(TWINS, *TWINS.offers, machine("third", 64, 1000))
     kept = (("third", 0, 12),)
-    [first, second] = chains_of(replanned([kept], third))
+    [first, second] = placements_of(replanned([kept], third))
     assert kept in (first, second)
     assert {kept, *APART} != {first, second}
-    assert len({name for chain in (first, second) for name, _, _ in chain}) == 3
+    assert len({name for placement in (first, second) for name, _, _ in placement}) == 3
 
 
 @pytest.mark.parametrize(("inputs", "pipelines"), [(TWINS, 2), (UNEQUAL, 1)])
@@ -108,63 +115,63 @@ def test_the_search_makes_the_last_two_one_only_for_much(
     inputs: PlanInputs, pipelines: int
 ) -> None:
     problem = Problem(inputs)
-    apart = [as_cut(problem, chain) for chain in APART]
+    apart = [as_cut(problem, placement) for placement in APART]
     improved = LocalSearch(problem, range(2)).improve(apart, 10_000_000)
     assert len(improved) == pipelines
     assert pipelines == 2 or value_of(improved) * NEAR > value_of(apart)
 
 
-def grown(inputs: PlanInputs, previous: tuple[Chain, ...], *spares: Spare) -> ClusterPlan:
+def grown(inputs: PlanInputs, previous: tuple[Placement, ...], *spares: Spare) -> ClusterPlan:
     return replanned(previous, inputs, spares=spares, rebalance=True)
 
 
-def test_a_lone_chain_is_divided_once_another_node_makes_two_possible() -> None:
+def test_a_lone_placement_is_divided_once_another_node_makes_two_possible() -> None:
     first = plan_cluster(machines_of(GROWING, *GROWING.offers[:2]))
-    [chain] = chains_of(first)
-    assert len(chain) == 2
-    plan = grown(GROWING, chains_of(first))
-    assert [len(chain) for chain in chains_of(plan)] == [1, 2]
-    assert grown(GROWING, chains_of(plan)).pipelines == plan.pipelines
+    [placement] = placements_of(first)
+    assert len(placement) == 2
+    plan = grown(GROWING, placements_of(first))
+    assert [len(placement) for placement in placements_of(plan)] == [1, 2]
+    assert grown(GROWING, placements_of(plan)).pipelines == plan.pipelines
 
 
 def test_even_if_that_is_a_little_slower_but_not_if_it_is_much() -> None:
-    assert chains_of(replanned(best_chain(TWINS), TWINS)) == best_chain(TWINS)
-    divided = grown(TWINS, best_chain(TWINS))
-    assert chains_of(divided) == APART
-    assert NEAR < divided.objective / objective_of(TWINS, best_chain(TWINS)) < 1
-    assert chains_of(grown(UNEQUAL, best_chain(UNEQUAL))) == best_chain(UNEQUAL)
+    assert placements_of(replanned(best_placement(TWINS), TWINS)) == best_placement(TWINS)
+    divided = grown(TWINS, best_placement(TWINS))
+    assert placements_of(divided) == APART
+    assert NEAR < divided.objective / objective_of(TWINS, best_placement(TWINS)) < 1
+    assert placements_of(grown(UNEQUAL, best_placement(UNEQUAL))) == best_placement(UNEQUAL)
 
 
 def test_a_second_pipeline_is_given_up_only_for_what_other_rebalances_gain() -> None:
     gain = plan_cluster(UNEQUAL).objective / objective_of(UNEQUAL, APART) - 1
     assert 1 / NEAR - 1 < gain < REBALANCE_GAIN
-    assert chains_of(grown(UNEQUAL, APART)) == APART
+    assert placements_of(grown(UNEQUAL, APART)) == APART
     best, several = best_plans(HASTY)
     assert objective_of(HASTY, best) > objective_of(HASTY, several) * (1 + REBALANCE_GAIN)
-    assert chains_of(grown(HASTY, several)) == best
+    assert placements_of(grown(HASTY, several)) == best
 
 
 def test_what_serves_at_once_is_mended_first_and_divided_then() -> None:
-    [((large, _, middle), (small, _, end))] = best_chain(TWINS)
-    broken, mended = ((large, 0, middle), ("lost", middle, end)), best_chain(TWINS)
+    [((large, _, middle), (small, _, end))] = best_placement(TWINS)
+    broken, mended = ((large, 0, middle), ("lost", middle, end)), best_placement(TWINS)
     spares = [Spare(small, middle, end)]
-    assert chains_of(replanned([broken], TWINS, spares=spares)) == mended
-    assert chains_of(grown(TWINS, mended)) == APART
-    assert chains_of(replanned([broken], TWINS)) == APART
+    assert placements_of(replanned([broken], TWINS, spares=spares)) == mended
+    assert placements_of(grown(TWINS, mended)) == APART
+    assert placements_of(replanned([broken], TWINS)) == APART
 
 
-def second(inputs: PlanInputs, *previous: Chain) -> ClusterPlan:
+def second(inputs: PlanInputs, *previous: Placement) -> ClusterPlan:
     return decide(Basis(inputs=inputs, previous=previous, second=True))
 
 
 def test_a_search_for_a_second_pipeline_compares_it_with_what_is_served() -> None:
     served = (("large", 0, 4), ("small", 4, 12))
-    best, several = objective_of(UNEQUAL, best_chain(UNEQUAL)), objective_of(UNEQUAL, APART)
+    best, several = objective_of(UNEQUAL, best_placement(UNEQUAL)), objective_of(UNEQUAL, APART)
     assert several < best * NEAR
     assert several > objective_of(UNEQUAL, [served]) * NEAR
     assert len(grown(UNEQUAL, (served,)).pipelines) == 1
-    assert chains_of(second(UNEQUAL, served)) == APART
-    assert chains_of(second(UNEQUAL, *best_chain(UNEQUAL))) == best_chain(UNEQUAL)
+    assert placements_of(second(UNEQUAL, served)) == APART
+    assert placements_of(second(UNEQUAL, *best_placement(UNEQUAL))) == best_placement(UNEQUAL)
 
 
 def test_and_changes_nothing_else() -> None:
@@ -172,8 +179,8 @@ def test_and_changes_nothing_else() -> None:
     alone = machines_of(UNEQUAL, UNEQUAL.offers[0], machine("small", 24, 200, max_layers=6))
     assert len(plan_cluster(alone).pipelines) == 1
     assert plan_cluster(alone).objective > objective_of(alone, [served]) * (1 + REBALANCE_GAIN)
-    assert chains_of(second(alone, served)) == (served,)
-    assert chains_of(second(HASTY, *best_plans(HASTY)[1])) == best_plans(HASTY)[1]
+    assert placements_of(second(alone, served)) == (served,)
+    assert placements_of(second(HASTY, *best_plans(HASTY)[1])) == best_plans(HASTY)[1]
 
 
 @settings(max_examples=40, deadline=None)
@@ -181,10 +188,10 @@ def test_and_changes_nothing_else() -> None:
 def test_looking_again_and_again_comes_to_an_end(inputs: PlanInputs, strategy: Strategy) -> None:
     plan = plan_cluster(inputs, strategy)
     for _ in range(2 * len(inputs.offers)):
-        after = grown(inputs, chains_of(plan), *plan.spares)
+        after = grown(inputs, placements_of(plan), *plan.spares)
         if len(after.pipelines) == 1 < len(plan.pipelines):
             assert after.objective > plan.objective * (1 + REBALANCE_GAIN)
-        if chains_of(after) == chains_of(plan):
+        if placements_of(after) == placements_of(plan):
             break
         plan = after
     else:

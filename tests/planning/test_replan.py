@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
 from pxd.planning.links import Link
-from pxd.planning.model import Chain
+from pxd.planning.model import Placement
 from pxd.planning.planner import plan_cluster
 from pxd.planning.replan import INSERT_GAIN, REBALANCE_GAIN, decide, objective_of
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
 from tests.planning.clusters import (
     GIB,
-    chains_of,
     check_plan,
     inputs_of,
     model_of,
     offer,
     offers_of,
+    placements_of,
     random_inputs,
     replanned,
 )
@@ -36,18 +36,20 @@ def without(inputs: PlanInputs, node: str) -> PlanInputs:
 
 
 def loaded(
-    plan: ClusterPlan, held: Sequence[Chain], spares: Sequence[Spare] = ()
+    plan: ClusterPlan, held: Sequence[Placement], spares: Sequence[Spare] = ()
 ) -> dict[str, int]:
     """How many layers each node of a plan has to load that it does not hold yet."""
-    there = {(node, layer) for chain in held for node, a, b in chain for layer in range(a, b)}
+    there = {
+        (node, layer) for placement in held for node, a, b in placement for layer in range(a, b)
+    }
     there |= {(spare.node, layer) for spare in spares for layer in range(spare.start, spare.end)}
-    stages = [stage for chain in chains_of(plan) for stage in chain]
+    stages = [stage for placement in placements_of(plan) for stage in placement]
     found = {node: sum((node, at) not in there for at in range(a, b)) for node, a, b in stages}
     return {node: count for node, count in found.items() if count}
 
 
-def uses(chain: Chain, node: str) -> bool:
-    return any(name == node for name, _, _ in chain)
+def uses(placement: Placement, node: str) -> bool:
+    return any(name == node for name, _, _ in placement)
 
 
 # Five layers and an end fit into one of these cards, so that eight layers take two of them.
@@ -65,9 +67,9 @@ def test_the_first_plan_is_that_of_plan_cluster() -> None:
 
 
 def test_nothing_changes_where_nothing_changed() -> None:
-    previous = chains_of(plan_cluster(TRIO))
+    previous = placements_of(plan_cluster(TRIO))
     for rebalance in (False, True):
-        assert chains_of(replanned(previous, TRIO, rebalance=rebalance)) == previous
+        assert placements_of(replanned(previous, TRIO, rebalance=rebalance)) == previous
 
 
 @given(random_inputs(), st.data())
@@ -77,9 +79,9 @@ def test_a_death_leaves_pipelines_without_that_node_as_they_are(
     plan = plan_cluster(inputs)
     dead = data.draw(st.sampled_from([offer.id for offer in inputs.offers]))
     left = without(inputs, dead)
-    after = replanned(chains_of(plan), left, spares=plan.spares)
+    after = replanned(placements_of(plan), left, spares=plan.spares)
     check_plan(left, after)
-    healthy = {each for each in plan.pipelines if not uses(each.chain, dead)}
+    healthy = {each for each in plan.pipelines if not uses(each.placement, dead)}
     assert healthy <= set(after.pipelines)
 
 
@@ -89,19 +91,19 @@ def test_join_and_then_leave_restores_the_plan_unless_the_join_changed_it(
 ) -> None:
     joining = inputs.offers[-1].id
     before = plan_cluster(without(inputs, joining))
-    grown = replanned(chains_of(before), inputs, spares=before.spares)
+    grown = replanned(placements_of(before), inputs, spares=before.spares)
     check_plan(inputs, grown)
     assert grown.objective * ROUNDING >= before.objective
-    left = replanned(chains_of(grown), without(inputs, joining), spares=grown.spares)
-    assert set(chains_of(left)) == set(chains_of(before))
+    left = replanned(placements_of(grown), without(inputs, joining), spares=grown.spares)
+    assert set(placements_of(left)) == set(placements_of(before))
 
 
 @given(random_inputs(), st.sampled_from(("greedy", "dp")))
-def test_a_rebalance_leaves_nothing_large_to_gain_and_no_lone_chain_to_divide(
+def test_a_rebalance_leaves_nothing_large_to_gain_and_no_lone_placement_to_divide(
     inputs: PlanInputs, strategy: Strategy
 ) -> None:
     before, best = plan_cluster(inputs, strategy), plan_cluster(inputs)
-    after = replanned(chains_of(before), inputs, rebalance=True)
+    after = replanned(placements_of(before), inputs, rebalance=True)
     assert after.objective * ROUNDING >= before.objective * (1 - REDUNDANCY_SHARE)
     assert best.objective <= after.objective * (1 + REBALANCE_GAIN) * ROUNDING
     if len(best.pipelines) > 1 == len(after.pipelines):
@@ -111,11 +113,11 @@ def test_a_rebalance_leaves_nothing_large_to_gain_and_no_lone_chain_to_divide(
 @given(random_inputs())
 def test_the_objective_of_pipelines_is_that_of_their_plan(inputs: PlanInputs) -> None:
     plan = plan_cluster(inputs)
-    assert objective_of(inputs, chains_of(plan)) == pytest.approx(plan.objective)
+    assert objective_of(inputs, placements_of(plan)) == pytest.approx(plan.objective)
 
 
 def test_no_objective_without_memory_or_without_the_node() -> None:
-    for chain in (
+    for placement in (
         (("rtx4090-0", 0, 7), ("rtx4090-1", 7, 8)),
         (("rtx4090-0", 0, 4), ("somebody", 4, 8)),
         (("rtx4090-0", 0, 4), ("rtx4090-0", 4, 8)),
@@ -123,24 +125,24 @@ def test_no_objective_without_memory_or_without_the_node() -> None:
         (("rtx4090-0", 0, 3), ("rtx4090-1", 4, 8)),
     ):
         with pytest.raises(ValueError, match="cannot serve"):
-            objective_of(PAIR, [chain])
+            objective_of(PAIR, [placement])
 
 
 def test_a_small_gain_is_not_worth_loading_anything() -> None:
     uneven = ((("rtx4090-0", 0, 5), ("rtx4090-1", 5, 8)),)
     best = plan_cluster(PAIR).objective
     assert 1 < best / objective_of(PAIR, uneven) < 1 + REBALANCE_GAIN
-    assert chains_of(replanned(uneven, PAIR, rebalance=True)) == uneven
+    assert placements_of(replanned(uneven, PAIR, rebalance=True)) == uneven
 
 
 def test_a_large_gain_is_taken_only_if_it_is_asked_for() -> None:
     inputs = inputs_of(model_of(20), offers_of(["a100-80g"] * 2))
     uneven = ((("a100-80g-0", 0, 19), ("a100-80g-1", 19, 20)),)
-    assert chains_of(replanned(uneven, inputs)) == uneven
+    assert placements_of(replanned(uneven, inputs)) == uneven
     best = replanned(uneven, inputs, rebalance=True)
     assert best.objective > objective_of(inputs, uneven) * (1 + REBALANCE_GAIN)
     # The second node has to load what the first no longer serves.
-    ((first, second),) = chains_of(best)
+    ((first, second),) = placements_of(best)
     assert (first[1], second[2]) == (0, 20)
     assert loaded(best, uneven) == {"a100-80g-1": 19 - second[1]}
 
@@ -148,52 +150,52 @@ def test_a_large_gain_is_taken_only_if_it_is_asked_for() -> None:
 def joined(previous: PlanInputs, machine: str, *, rebalance: bool = True) -> ClusterPlan:
     """What a new machine changes; `previous` is where it is missing."""
     inputs = msgspec.structs.replace(previous, offers=(*previous.offers, offer("new", machine)))
-    return replanned(chains_of(plan_cluster(previous)), inputs, rebalance=rebalance)
+    return replanned(placements_of(plan_cluster(previous)), inputs, rebalance=rebalance)
 
 
 def test_a_node_that_makes_a_pipeline_much_faster_is_put_into_it() -> None:
     plan = joined(CROWDED, "rtx4090")
     assert plan.objective >= plan_cluster(CROWDED).objective * (1 + INSERT_GAIN)
-    (chain,) = chains_of(plan)
-    assert uses(chain, "new")
+    (placement,) = placements_of(plan)
+    assert uses(placement, "new")
 
 
 def test_without_a_rebalance_it_stands_by() -> None:
     plan = joined(CROWDED, "rtx4090", rebalance=False)
-    assert chains_of(plan) == chains_of(plan_cluster(CROWDED))
+    assert placements_of(plan) == placements_of(plan_cluster(CROWDED))
     assert [spare.node for spare in plan.spares] == ["new"]
 
 
 def test_a_pipeline_that_gains_little_is_left_alone() -> None:
     # Of two layers on the fastest card, a second card can only take one at the price of a hop.
     inputs = inputs_of(model_of(2), (offer("old", "a100-80g"),), workload=Workload(max_requests=1))
-    assert (("old", 0, 2),) in chains_of(joined(inputs, "rtx4090"))
+    assert (("old", 0, 2),) in placements_of(joined(inputs, "rtx4090"))
 
 
 def test_a_new_pipeline_needs_no_interruption() -> None:
-    previous = chains_of(plan_cluster(PAIR))
+    previous = placements_of(plan_cluster(PAIR))
     fourth = inputs_of(EIGHT, offers_of(["rtx4090"] * 4))
     for rebalance in (False, True):
         plan = replanned(previous, fourth, rebalance=rebalance)
-        assert set(previous) < set(chains_of(plan))
+        assert set(previous) < set(placements_of(plan))
         assert plan.objective == pytest.approx(2 * plan_cluster(PAIR).objective)
 
 
 def test_a_spare_that_holds_the_lost_layers_takes_over_without_loading() -> None:
     plan = plan_cluster(TRIO)
-    (chain,), (spare,) = chains_of(plan), plan.spares
-    lost = next(node for node, start, end in chain if (start, end) == (spare.start, spare.end))
-    plan = replanned([chain], without(TRIO, lost), spares=[spare])
-    taken = tuple((spare.node if node == lost else node, a, b) for node, a, b in chain)
-    assert chains_of(plan) == (taken,)
+    (placement,), (spare,) = placements_of(plan), plan.spares
+    lost = next(node for node, start, end in placement if (start, end) == (spare.start, spare.end))
+    plan = replanned([placement], without(TRIO, lost), spares=[spare])
+    taken = tuple((spare.node if node == lost else node, a, b) for node, a, b in placement)
+    assert placements_of(plan) == (taken,)
 
 
 def test_another_spare_loads_what_was_lost_and_no_more() -> None:
     plan = plan_cluster(TRIO)
-    (chain,) = chains_of(plan)
-    for lost, start, end in chain:
-        after = replanned([chain], without(TRIO, lost))
-        assert sum(loaded(after, [chain]).values()) == end - start
+    (placement,) = placements_of(plan)
+    for lost, start, end in placement:
+        after = replanned([placement], without(TRIO, lost))
+        assert sum(loaded(after, [placement]).values()) == end - start
 
 
 def test_a_spare_can_stand_in_for_a_node_where_links_differ() -> None:
@@ -203,33 +205,33 @@ def test_a_spare_can_stand_in_for_a_node_where_links_differ() -> None:
     )
     inputs = msgspec.structs.replace(TRIO, links=links)
     plan = plan_cluster(inputs)
-    (chain,), (spare,) = chains_of(plan), plan.spares
-    lost = next(node for node, start, end in chain if (start, end) == (spare.start, spare.end))
-    after = replanned([chain], without(inputs, lost), spares=[spare])
-    assert not loaded(after, [chain], [spare])
+    (placement,), (spare,) = placements_of(plan), plan.spares
+    lost = next(node for node, start, end in placement if (start, end) == (spare.start, spare.end))
+    after = replanned([placement], without(inputs, lost), spares=[spare])
+    assert not loaded(after, [placement], [spare])
 
 
 def test_a_node_that_offers_less_memory_is_as_good_as_lost() -> None:
-    previous = chains_of(plan_cluster(TRIO))
+    previous = placements_of(plan_cluster(TRIO))
     ((shrunk, _, _), (other, _, _)) = previous[0]
     offers = tuple(
         msgspec.structs.replace(offer, memory=2 * GIB) if offer.id == shrunk else offer
         for offer in TRIO.offers
     )
-    (chain,) = chains_of(replanned(previous, msgspec.structs.replace(TRIO, offers=offers)))
-    assert not uses(chain, shrunk)
-    assert uses(chain, other)
+    (placement,) = placements_of(replanned(previous, msgspec.structs.replace(TRIO, offers=offers)))
+    assert not uses(placement, shrunk)
+    assert uses(placement, other)
 
 
 def test_when_too_little_is_left_there_is_a_shortage() -> None:
-    previous = chains_of(plan_cluster(PAIR))
+    previous = placements_of(plan_cluster(PAIR))
     plan = replanned(previous, without(PAIR, "rtx4090-0"))
     assert plan.pipelines == ()
     assert plan.shortage is not None
 
 
 def test_pipelines_of_another_model_are_planned_anew() -> None:
-    previous = chains_of(plan_cluster(PAIR))
+    previous = placements_of(plan_cluster(PAIR))
     other = msgspec.structs.replace(PAIR, model=model_of(9))
     plan = replanned(previous, other)
     check_plan(other, plan)
@@ -240,7 +242,7 @@ def basis_of(inputs: PlanInputs, *, rebalance: bool) -> Basis:
     """After the first node's death, with the second best plan before it."""
     before = plan_cluster(inputs, "greedy")
     left = without(inputs, inputs.offers[0].id)
-    previous, spares = chains_of(before), before.spares
+    previous, spares = placements_of(before), before.spares
     return Basis(inputs=left, previous=previous, spares=spares, rebalance=rebalance)
 
 
@@ -277,9 +279,9 @@ def test_other_bandwidths_and_distances_alone_move_nothing(
         Link(a, b, data.draw(rtts), data.draw(bandwidths)) for a, b in combinations(names, 2)
     )
     measured = msgspec.structs.replace(inputs, links=links)
-    basis = Basis(inputs=measured, previous=chains_of(plan), spares=plan.spares)
+    basis = Basis(inputs=measured, previous=placements_of(plan), spares=plan.spares)
     after = decide(basis)
-    assert chains_of(after) == chains_of(plan)
+    assert placements_of(after) == placements_of(plan)
     assert after.spares == plan.spares
 
 
@@ -289,7 +291,9 @@ def test_nodes_get_the_layers_that_they_hold_unless_others_are_much_better() -> 
 
     for cut in (9, 10, 11):
         held = [Spare(one, 0, cut), Spare(other, cut, 20), Spare(other, 0, 2)]
-        assert chains_of(replanned((), inputs, spares=held)) == (((one, 0, cut), (other, cut, 20)),)
+        assert placements_of(replanned((), inputs, spares=held)) == (
+            ((one, 0, cut), (other, cut, 20)),
+        )
     # It does not matter which of two equal nodes has which half.
     swapped = [Spare(other, 0, 11), Spare(one, 11, 20)]
     assert not loaded(replanned((), inputs, spares=swapped), [], swapped)

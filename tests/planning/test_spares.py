@@ -4,25 +4,25 @@ from collections.abc import Sequence
 
 from pxd.planning.auto.cutting import LoadedRanges, as_cut
 from pxd.planning.auto.problem import Problem
-from pxd.planning.model import Chain, ModelCost, NodeOffer
+from pxd.planning.model import ModelCost, NodeOffer, Placement
 from pxd.planning.spares import stand_by
 from tests.planning.clusters import GIB, inputs_of, model_of, offer
 
 EIGHT = model_of(8)
-PAIR: Chain = (("a", 0, 4), ("b", 4, 8))
+PAIR: Placement = (("a", 0, 4), ("b", 4, 8))
 HELD: LoadedRanges = {}
 
 
 def standing(
-    chains: Sequence[Chain],
+    placements: Sequence[Placement],
     spares: Sequence[NodeOffer],
     held: LoadedRanges = HELD,
     model: ModelCost = EIGHT,
 ) -> dict[str, tuple[int, int]]:
     """What the spares hold beside pipelines of cards that hold five layers each."""
-    used = [offer(node, "rtx4090") for chain in chains for node, _, _ in chain]
+    used = [offer(node, "rtx4090") for placement in placements for node, _, _ in placement]
     problem = Problem(inputs_of(model, (*used, *spares)))
-    cuts = [as_cut(problem, chain) for chain in chains]
+    cuts = [as_cut(problem, placement) for placement in placements]
     found = stand_by(problem, cuts, [spare.id for spare in spares], held)
     return {spare.node: (spare.start, spare.end) for spare in found}
 
@@ -44,7 +44,7 @@ def test_the_stage_with_most_bytes_comes_first() -> None:
 
 
 def test_a_pipeline_with_more_tokens_per_second_comes_first() -> None:
-    uneven: Chain = (("c", 0, 5), ("d", 5, 8))
+    uneven: Placement = (("c", 0, 5), ("d", 5, 8))
     assert standing([uneven, PAIR], [card("x")]) == {"x": (0, 4)}
 
 
@@ -59,7 +59,7 @@ def test_who_holds_what_is_no_longer_of_use_stands_by_as_others_do() -> None:
 
 
 def test_small_nodes_stand_by_for_stages_that_they_can_hold() -> None:
-    short: Chain = (("a", 0, 5), ("b", 5, 7), ("c", 7, 8))
+    short: Placement = (("a", 0, 5), ("b", 5, 7), ("c", 7, 8))
     small = NodeOffer("small", 6 * GIB, 50.0, 500.0)
     tiny = NodeOffer("tiny", GIB, 50.0, 500.0)
     assert standing([short], [small, tiny]) == {"small": (7, 8), "tiny": (0, 0)}

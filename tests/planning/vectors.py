@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from pxd.planning.cost.reference import read_cost_fields, to_model_cost
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
 
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parent / "data" / "allocation_vectors.json").read_text()
@@ -49,11 +49,11 @@ def gpus_of(case: dict[str, Any]) -> list[str]:
     return counted(case["counts(a100-80g,a100-40g,rtx5090,rtx4090)"])
 
 
-def spans(chains: Iterable[Chain]) -> list[list[int]]:
+def spans(placements: Iterable[Placement]) -> list[list[int]]:
     """All ranges, sorted."""
-    return sorted([start, end] for chain in chains for _, start, end in chain)
+    return sorted([start, end] for placement in placements for _, start, end in placement)
 
 
-def by_kind(chains: Iterable[Chain]) -> list[list[tuple[str, int, int]]]:
-    """Chains with GPU names for nodes, sorted: equal GPUs are interchangeable."""
-    return sorted([(n.partition(".")[0], start, end) for n, start, end in c] for c in chains)
+def by_kind(placements: Iterable[Placement]) -> list[list[tuple[str, int, int]]]:
+    """Placements with GPU names for nodes, sorted: equal GPUs are interchangeable."""
+    return sorted([(n.partition(".")[0], start, end) for n, start, end in c] for c in placements)

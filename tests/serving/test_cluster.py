@@ -5,10 +5,12 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from .views import view
 
 
-def plan(*chains: str) -> Plan:
+def plan(*placements: str) -> Plan:
     pipelines = tuple(
-        PipelinePlan(chain, tuple(StagePlan(node, i, i + 1) for i, node in enumerate(chain)))
-        for chain in chains
+        PipelinePlan(
+            placement, tuple(StagePlan(node, i, i + 1) for i, node in enumerate(placement))
+        )
+        for placement in placements
     )
     return Plan(Epoch(1, "a", 1), (ModelPlan(name="m", pipelines=pipelines),))
 

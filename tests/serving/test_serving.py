@@ -277,7 +277,7 @@ async def test_a_plan_that_keeps_a_pipeline_leaves_its_requests_alone(
         assert all(len(node.executors) == 1 for node in cluster.nodes.values())
 
 
-async def test_a_new_chain_keeps_executors_whose_layers_stay(clock: MockClock) -> None:
+async def test_a_new_placement_keeps_executors_whose_layers_stay(clock: MockClock) -> None:
     async with ServingCluster(*NAMES, "d").running() as cluster:
         await cluster.ready(cluster.publish("a", "b", "c"))
         await cluster.ready(cluster.publish("a", "d", "c"))

@@ -214,4 +214,6 @@ class History:
     def can_answer(self, model: str) -> bool:
         """Whether running machines have loaded all stages of one of the model's pipelines."""
         planned, ready = self._cluster.planned(model), set(self.stages(model, "ready"))
-        return planned is not None and any({*line.chain} <= ready for line in planned.all_pipelines)
+        return planned is not None and any(
+            {*line.placement} <= ready for line in planned.all_pipelines
+        )

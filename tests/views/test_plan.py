@@ -21,7 +21,7 @@ from pxd.planning.model import (
 )
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
 from pxd.views.formats import GIB, rate, short_time
-from pxd.views.groups import group_words
+from pxd.views.groups import format_group
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, PlanReport
@@ -125,8 +125,11 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
 
 def test_of_a_live_cluster_only_measured_speeds_are_shown() -> None:
     report = fitting()
-    chain, speed = report.plan.pipelines[0].chain, SpeedMetrics(token_ms=50, context_tokens=90)
-    for measured, speeds in (({}, []), ({chain: speed}, ["20 tokens/s"])):
+    placement, speed = (
+        report.plan.pipelines[0].placement,
+        SpeedMetrics(token_ms=50, context_tokens=90),
+    )
+    for measured, speeds in (({}, []), ({placement: speed}, ["20 tokens/s"])):
         text = draw(replace(report, query=replace(report.query, measured=measured)), 80)
         assert re.findall(r"[\d.]+ (?:tokens/s|m?s\b)", text) == speeds
         assert "+100%, 2 pipelines" in text
@@ -197,5 +200,5 @@ def test_rates_have_as_many_digits_as_they_deserve() -> None:
 
 
 def test_the_all_reduces_of_a_backend_are_marked_as_estimated() -> None:
-    words = group_words([("anna", 1), ("ben", 1)], "ring", 1e-4)
+    words = format_group([("anna", 1), ("ben", 1)], "ring", 1e-4)
     assert words.endswith("all-reduces take 100 µs over MLX's ring (estimated)")

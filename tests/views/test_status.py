@@ -50,13 +50,13 @@ def troubled_status() -> ClusterStatus:
             since=5000.0,
         ),
     ]
-    chain = [
+    placement = [
         *pipeline(("anna", 0, 3)),
         *pipeline(("ben", 3, 6), state="loading"),
         *pipeline(("carl", 6, 8), state="restarting"),
     ]
     model = ModelView(
-        name="demo", state="loading", reason="ben is loading", layers=8, pipelines=[chain]
+        name="demo", state="loading", reason="ben is loading", layers=8, pipelines=[placement]
     )
     return msgspec.structs.replace(serving_status(), nodes=nodes, models=[model])
 
@@ -268,8 +268,8 @@ def test_only_fast_paths_that_are_off_are_shown() -> None:
 
 def test_a_node_that_computes_for_another_head_is_not_idle() -> None:
     nodes = [node("anna", stage(0, 4), running=2), node("ben", stage(4, 8)), node("carl")]
-    chain = pipeline(("anna", 0, 4), ("ben", 4, 8))
-    model = ModelView(name="demo", state="serving", reason="", layers=8, pipelines=[chain])
+    placement = pipeline(("anna", 0, 4), ("ben", 4, 8))
+    model = ModelView(name="demo", state="serving", reason="", layers=8, pipelines=[placement])
     rows = draw(msgspec.structs.replace(serving_status(), nodes=nodes, models=[model])).splitlines()
     for name, requests in {"anna": "2 running", "ben": "see anna", "carl": "idle"}.items():
         assert any(row.strip().startswith(name) and requests in row for row in rows), rows

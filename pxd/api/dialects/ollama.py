@@ -303,6 +303,6 @@ class OllamaFormatter(ResponseFormatter):
 
 def error_body(error: ApiError) -> dict[str, Any]:
     if over := error.overflow:
-        words = f"exceeded max context length by {over.tokens - over.context + 1} tokens"
-        return {"error": f"prompt too long; {words}.{over.advice}"}
+        text = f"exceeded max context length by {over.tokens - over.context + 1} tokens"
+        return {"error": f"prompt too long; {text}.{over.advice}"}
     return {"error": error.message}

@@ -31,15 +31,15 @@ def _positive(value: float | None) -> float | None:
     return value
 
 
-def _count(words: str, *aliases: str, most: int = MAX_CONTEXT) -> typer.models.OptionInfo:
+def _count(text: str, *aliases: str, most: int = MAX_CONTEXT) -> typer.models.OptionInfo:
     option: typer.models.OptionInfo = typer.Option(
-        *aliases, metavar="N", min=1, max=most, help=words
+        *aliases, metavar="N", min=1, max=most, help=text
     )
     return option
 
 
-def _number(metavar: str, words: str) -> typer.models.OptionInfo:
-    option: typer.models.OptionInfo = typer.Option(metavar=metavar, callback=_positive, help=words)
+def _number(metavar: str, text: str) -> typer.models.OptionInfo:
+    option: typer.models.OptionInfo = typer.Option(metavar=metavar, callback=_positive, help=text)
     return option
 
 

@@ -31,7 +31,7 @@ def measure(
     """Yield each load's result, while no progress is on the screen."""
     show: progress.Show
     if options.names_a_load:
-        loads = _named_load(warm, options, conversations, lambda words: show(words))
+        loads = _named_load(warm, options, conversations, lambda text: show(text))
     else:
         loads = run_standard_loads(warm, options.timeout, lambda run: show(_progress(run)))
     while True:
@@ -89,6 +89,6 @@ def _progress(run: LoadRun) -> str:
     sending = pattern.duration_s and passed < pattern.duration_s and pattern.requests != 1
     of_duration = f" of {pattern.duration_s:g}" if sending else ""
     return (
-        f"{wording.pattern_words(pattern.streams, pattern.rate)}: {states['completed']}{of_all} "
+        f"{wording.format_pattern(pattern.streams, pattern.rate)}: {states['completed']}{of_all} "
         f"completed, {states['running']} running{failed}, {passed:.0f}{of_duration} s"
     )

@@ -7,7 +7,6 @@ from rich.console import RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
-from pxd import openfiles
 from pxd.bench import wording
 from pxd.bench.chat_stream import ChatServer
 from pxd.bench.conversations import BadConversations, read_conversations
@@ -22,12 +21,13 @@ from pxd.cli.bench.options import (
 from pxd.cli.bench.report import print_report
 from pxd.cli.bench.server import find_server, wait_until_warm
 from pxd.cli.options import UsageError, print_json
+from pxd.process import open_files
 from pxd.views.tables import AMBER, GREY, RED, Column, table
 
 
 def run_bench(options: BenchOptions) -> int:
     """Returns the exit code. Raises `CommandError`."""
-    openfiles.raise_limit()
+    open_files.raise_limit()
     try:
         conversations = _conversations(options)
         server = find_server(options)

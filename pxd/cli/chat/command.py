@@ -75,14 +75,14 @@ def read_piped() -> str:
 
 
 def first_message(
-    words: Sequence[str] | None, images: Sequence[str] | None, piped: str
+    parts: Sequence[str] | None, images: Sequence[str] | None, piped: str
 ) -> UserMessage | list[AttachedImage]:
     """The question of a command line or, if it has none, the images with which a conversation
     begins. `piped` may be anybody's text, so no path in it is read. Raises `UsageError`."""
     attached = [read_image(each) for each in images or ()]
     for image in attached:
         _note(f"Attached {image}")
-    typed = " ".join(words or ())
+    typed = " ".join(parts or ())
     if not typed and not piped:
         if sys.stdin.isatty():
             return attached
@@ -92,8 +92,8 @@ def first_message(
     return message._replace(text="\n\n".join(filter(None, (message.text, piped))))
 
 
-def _note(words: str) -> None:
-    Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(words, style=GREY)
+def _note(text: str) -> None:
+    Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(text, style=GREY)
 
 
 def talk(

@@ -210,16 +210,16 @@ class CompletionView:
 
     def _fold_reasoning(self) -> None:
         if self._reasoning_since:
-            words = f"reasoned for {seconds(time.monotonic() - self._reasoning_since)}"
+            text = f"reasoned for {seconds(time.monotonic() - self._reasoning_since)}"
             self._reasoning_since, self._reasoning = 0.0, ""
-            self._console.print(words, style=f"{GREY} italic")
+            self._console.print(text, style=f"{GREY} italic")
 
     def _changing(self) -> RenderableType:
-        words = Text(self._words or ("thinking" if self._reasoning else ""), GREY)
+        text = Text(self._words or ("thinking" if self._reasoning else ""), GREY)
         if self._text:
             # One line, for which `_max_lines` leaves room.
-            words.truncate(self._console.width - 2, overflow="ellipsis")
-        self._spinner.update(text=words)
+            text.truncate(self._console.width - 2, overflow="ellipsis")
+        self._spinner.update(text=text)
         if self._text:
             end = SegmentLines(self._end, new_lines=True)
             return Group(end, self._spinner) if self._words else end

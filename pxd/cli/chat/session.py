@@ -52,8 +52,8 @@ def _history(data_dir: Path | None) -> History:
     return FileHistory(path)
 
 
-def _note(words: str, style: str = GREY) -> None:
-    Console(highlight=False, markup=False).print(words, style=style)
+def _note(text: str, style: str = GREY) -> None:
+    Console(highlight=False, markup=False).print(text, style=style)
 
 
 def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
@@ -147,11 +147,11 @@ class ChatSession:
     def _check_vision(self) -> None:
         """Raise `CommandError` if the model is known not to see, before anything is loaded."""
         status = self._conversation.client.status()
-        asked, seeing = self._model(status), vision_models(status)
-        if asked in chat_models(status) and asked not in seeing:
+        asked, with_vision = self._model(status), vision_models(status)
+        if asked in chat_models(status) and asked not in with_vision:
             remedy = (
-                f"`/model {seeing[0]}` switches to one that can"
-                if seeing
+                f"`/model {with_vision[0]}` switches to one that can"
+                if with_vision
                 else "`pxd models` recommends some that can"
             )
             undo = "`/image` removes the attached ones" if self._images else AS_TEXT
@@ -217,7 +217,7 @@ class ChatSession:
         if name:
             options["model"] = client.model(name).id
         status = client.status()
-        asked, seeing = self._model(status), vision_models(status)
+        asked, with_vision = self._model(status), vision_models(status)
         for each, state in chat_models(status).items():
-            vision = ", vision" if each in seeing else ""
+            vision = ", vision" if each in with_vision else ""
             _note(f"{'●' if each == asked else ' '} {clean(each)} ({state}{vision})")

@@ -26,8 +26,8 @@ class AttachedImage(NamedTuple):
 
     def __str__(self) -> str:
         size = len(self.data)
-        words = f"{size / (1 << 20):.1f} MiB" if size >> 20 else f"{max(1, size >> 10)} KiB"
-        return f"{self.name} ({words})"
+        text = f"{size / (1 << 20):.1f} MiB" if size >> 20 else f"{max(1, size >> 10)} KiB"
+        return f"{self.name} ({text})"
 
     @property
     def name(self) -> str:

@@ -59,8 +59,8 @@ def add(
     result = fetch(Client(node, data_dir), body, wait=not no_wait, quiet=as_json)
     state = "on this node" if result.state == "here" else "on its way to this node"
     model = clean(result.name)
-    words = f"{model} is {state}. Requests load it; `pxd models use {shlex.quote(model)}` pins it."
-    say(result, words, as_json=as_json)
+    text = f"{model} is {state}. Requests load it; `pxd models use {shlex.quote(model)}` pins it."
+    say(result, text, as_json=as_json)
 
 
 def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
@@ -76,8 +76,8 @@ def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView
 
 def remove(name: Model, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     client, body = Client(node, data_dir), {"model": known_model(name)}
-    words = f"removing {clean(name)}; answers that are running end first"
-    with progress.while_waiting(client, lambda _: words, quiet=as_json):
+    text = f"removing {clean(name)}; answers that are running end first"
+    with progress.while_waiting(client, lambda _: text, quiet=as_json):
         result = client.control("models/remove", Removed, body, no_timeout=True)
     say(result, "\n".join(removal_sentences(result)), as_json=as_json)
     if any(each.error for each in result.copies):

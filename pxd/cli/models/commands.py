@@ -38,7 +38,7 @@ from pxd.cluster.model_choice import AUTO, OFF
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
-from pxd.views.status_text import StatusText, context_words, model_sentence
+from pxd.views.status_text import StatusText, format_context, model_sentence
 from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.views.stored import download_lines
 from pxd.wire import KvBits
@@ -170,7 +170,7 @@ def _print_served(model: ModelView) -> None:
             f"{'Warning' if model.context_warning else 'Note'}: {clean(model.context_note)}"
         )
     but = f", but {clean(model.warning)}" if model.warning else ""
-    print_wrapped(f"{clean(model.name)} is loaded with {context_words(model)}{but}.")
+    print_wrapped(f"{clean(model.name)} is loaded with {format_context(model)}{but}.")
 
 
 @app.command("stop", help=STOP_HELP, short_help="Unload a model and unpin it.")
@@ -240,11 +240,11 @@ def _kv_bits(bits: int | None) -> int | None:
 def _chosen(result: ModelChoiceResult) -> str:
     names = ", ".join(map(clean, result.names))
     ending = ", ".join(map(clean, result.outgoing))
-    words = f"Pinned: {names}" + (f", in place of {ending}." if ending else ".")
-    words = words if names else "No model is pinned."
+    text = f"Pinned: {names}" + (f", in place of {ending}." if ending else ".")
+    text = text if names else "No model is pinned."
     if left_out := ", ".join(map(clean, result.left_out)):
-        words += f"\n{clean(result.model)} has settings that pxd ignores: {left_out}."
-    return "\n".join((*map(clean, result.notes), words))
+        text += f"\n{clean(result.model)} has settings that pxd ignores: {left_out}."
+    return "\n".join((*map(clean, result.notes), text))
 
 
 def _until_ended(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
@@ -284,7 +284,7 @@ def _until_served(
         return progress.loading(status, download_rate) if starting else ""
     if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
-        still = [f"it stays loaded with {context_words(model)}"] if model.context else []
+        still = [f"it stays loaded with {format_context(model)}"] if model.context else []
         reason = "; ".join((model.reason, *model.lacks, *still))
         raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
     return (

@@ -25,11 +25,11 @@ from pxd.views.status_text import StatusText
 from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.views.stored import (
     ListedModel,
-    copy_words,
     disk_notes,
     disk_size,
     download_lines,
-    free_words,
+    format_copy,
+    format_free,
     listed_models,
     machine_names,
     online,
@@ -98,15 +98,15 @@ def list_models(
 def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
     names, width = machine_names(status), screen_width()
     copies = [
-        "\n".join(copy_words(names, copy) for copy in each.stored.copies) or "-" for each in models
+        "\n".join(format_copy(names, copy) for copy in each.stored.copies) or "-" for each in models
     ]
     columns = [
         Column("state", [each.label for each in models]),
         Column("size", [disk_size(each.size) if each.size else "-" for each in models], right=True),
         Column("stored on", copies, min_width=20),
     ]
-    if seeing := vision_models(status):
-        sees = ["images" if each.name in seeing else "-" for each in models]
+    if with_vision := vision_models(status):
+        sees = ["images" if each.name in with_vision else "-" for each in models]
         columns.insert(2, Column("sees", sees))
     show(_with_names([each.name for each in models], columns, width))
 
@@ -129,8 +129,8 @@ def _with_names(names: list[str], columns: list[Column], width: int) -> Renderab
 def _fact(column: Column, row: int) -> str:
     """A cell that is understood without its table's header."""
     cell = str(column.cells[row]).replace("\n", ", ")
-    words = {"context": "{} context", "on": "on {}", "stored on": "on {}", "sees": "sees {}"}
-    return cell if cell == "-" else words.get(column.header, "{}").format(cell)
+    text = {"context": "{} context", "on": "on {}", "stored on": "on {}", "sees": "sees {}"}
+    return cell if cell == "-" else text.get(column.header, "{}").format(cell)
 
 
 def _show_machines(status: ClusterStatus) -> None:
@@ -139,7 +139,7 @@ def _show_machines(status: ClusterStatus) -> None:
     columns = (
         Column("machine", [names[each.id] for each in live], min_width=12),
         Column("models", [disk_size(stored_on(status, each)) for each in live], right=True),
-        Column("free disk", [free_words(each) for each in live]),
+        Column("free disk", [format_free(each) for each in live]),
     )
     show("", table(*columns, width=screen_width()))
     for note in disk_notes(status):
@@ -157,8 +157,8 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         return
 
     def machines(model: ModelView) -> str:
-        chains = (*model.pipelines, *model.retiring)
-        nodes = (node for chain in chains for stage in chain for node in stage.nodes)
+        placements = (*model.pipelines, *model.retiring)
+        nodes = (node for placement in placements for stage in placement for node in stage.nodes)
         return listed(dict.fromkeys(names.get(node, "?") for node in nodes), 3) or "-"
 
     columns = [

@@ -1,4 +1,4 @@
-"""Defines how the ranks of a group add up their partial results.
+"""Defines the all-reduce and the other collectives of a tensor-parallel (TP) group.
 
 Each rank holds some attention heads and some columns of the MLP of every layer, so a layer needs
 two all-reduces (Megatron-LM, arXiv:1909.08053, section 3).

@@ -1,4 +1,4 @@
-"""Adds up the ranks' arrays over a full mesh of sockets, and carries their messages.
+"""Runs all-reduces over a full mesh of sockets, and carries the ranks' messages.
 
 In an all-reduce every rank sends its whole array to every other one. That takes one trip, where a
 ring takes 2(N-1), and for a token's few kilobytes only trips count.

@@ -6,13 +6,6 @@ import mlx.core as mx
 import mlx.nn as nn
 import msgspec
 
-from pxd.executors.checkpoints import (
-    context_of,
-    describe_with,
-    open_checkpoint,
-    splits_with_images,
-    vision_to_run,
-)
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cut_values import columns
 from pxd.executors.mlx.image_effects import ImageEffects
@@ -26,8 +19,15 @@ from pxd.executors.mlx.split import MlxSplitPlan, plan_split
 from pxd.executors.mlx.stage import Caches, MlxStage, vocab_size_of
 from pxd.executors.mlx.state import sizes_of
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
+from pxd.executors.model_files import (
+    context_of,
+    describe_with,
+    open_files,
+    splits_with_images,
+    vision_to_run,
+)
 from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
@@ -37,24 +37,24 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
 
     Raises `ExecutorError` if mlx-lm could not load it at all.
     """
-    checkpoint = open_checkpoint(path, variant)
-    model = make_skeleton(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+    model_files = open_files(path, variant)
+    model = make_skeleton(path, tied=model_files.tied, yarn=model_files.yarn)
     why_whole = ""
     try:
-        if not checkpoint.missing and not checkpoint.absent:
-            check_weights(path, checkpoint)
+        if not model_files.missing and not model_files.absent:
+            check_weights(path, model_files)
         try:
-            plan = plan_split(model, checkpoint.layers)
+            plan = plan_split(model, model_files.layers)
         except CannotSplit as error:
             why_whole = str(error)
             plan = MlxSplitPlan(
-                checkpoint.layers, checkpoint.hidden_size or 0, vocab_size_of(model)
+                model_files.layers, model_files.hidden_size or 0, vocab_size_of(model)
             )
     except (RuntimeError, ValueError, TypeError, KeyError, NotImplementedError) as error:
         raise ExecutorError(
-            f"{checkpoint.architecture} models do not run on this machine: {error}"
+            f"{model_files.architecture} models do not run on this machine: {error}"
         ) from error
-    dtype: mx.Dtype = getattr(mx, checkpoint.dtype)
+    dtype: mx.Dtype = getattr(mx, model_files.dtype)
     model.set_dtype(dtype)
     stage = MlxStage(model, plan.hidden_size, plan.vocab_size)
     if variant.kv_bits == 8:
@@ -67,31 +67,31 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         by_layer[min(users, default=0)].append(cache)
     kv_bytes, state_bytes = zip(*map(sizes_of, by_layer), strict=True)
     vision = vision_to_run(path, variant)
-    why_no_images = _why_no_images(path, checkpoint, model, vision) if vision else ""
+    why_no_images = _why_no_images(path, model_files, model, vision) if vision else ""
     description = describe_with(
-        checkpoint,
+        model_files,
         hidden_size=plan.hidden_size
         + max((columns(carried, dtype) for carried in plan.carried.values()), default=0),
-        context=checkpoint.context
+        context=model_files.context
         or context_of(*(getattr(module, "args", None) for module in model.modules())),
         kv_bytes_per_token=kv_bytes,
         state_bytes=state_bytes,
         splits=splits_with_images(plan.splits, None if why_no_images else vision),
         why_whole=why_whole,
     )
-    config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+    config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     return msgspec.structs.replace(
         description,
         why_no_images=why_no_images[:MAX_REASON],
-        sharding=describe_sharding(model, checkpoint, config),
+        sharding=describe_sharding(model, model_files, config),
     )
 
 
-def _why_no_images(path: Path, checkpoint: Checkpoint, model: nn.Module, vision: Vision) -> str:
-    config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+def _why_no_images(path: Path, model_files: ModelFiles, model: nn.Module, vision: Vision) -> str:
+    config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     try:
-        effects = ImageEffects(model, range(checkpoint.layers), vision, config, mx.float32)
-        MlxVisionEncoder(config, effects).check(path, checkpoint)
+        effects = ImageEffects(model, range(model_files.layers), vision, config, mx.float32)
+        MlxVisionEncoder(config, effects).check(path, model_files)
     except ExecutorError as refusal:
         return str(refusal)
     return ""

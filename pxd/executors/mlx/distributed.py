@@ -39,7 +39,7 @@ while True:
 
 
 class MlxCollective:
-    """A `Collective` that can also add up arrays on the device, without evaluating them."""
+    """A `Collective` that can also all-reduce arrays on the device, without evaluating them."""
 
     def __init__(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> None:
         """See `NativeCollectiveRunner.open_collective`."""
@@ -53,7 +53,7 @@ class MlxCollective:
         self._latest: mx.array | None = None
         total = self.all_reduce(np.full(1024, 1 << spec.rank, np.float32))
         if (total != (2 << len(spec.peers)) - 1).any():
-            raise ExecutorError(f"MLX's {kind} adds up wrongly")
+            raise ExecutorError(f"the all-reduce of MLX's {kind} is wrong")
 
     def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
         with self.evaluated():

@@ -9,17 +9,17 @@ import numpy as np
 from mlx import nn
 from mlx.utils import tree_flatten
 
-from pxd.executors.checkpoints import UNREADABLE, check_tensors
 from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, read_weights
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.attention_pieces import attend_in_pieces
 from pxd.executors.mlx.measure import check_device, free_memory
 from pxd.executors.mlx.vlm import import_vlm
+from pxd.executors.model_files import UNREADABLE, check_tensors
 from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.models.config import Config, ModelConfig
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.cost.encoders import encoder_task
 
 _ACTIVATIONS = {"gelu": nn.GELU, "silu": nn.SiLU}
@@ -42,7 +42,7 @@ def check_encoder(path: Path) -> None:
     _skeleton(ModelConfig.read(path).raw)
 
 
-def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderModel:
+def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderModel:
     """See `LoadEncoder`."""
     check_device()
     check_fits(size, free_memory(), ADVICE)
@@ -51,12 +51,12 @@ def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderMo
     config = ModelConfig.read(path).raw
     model, reranks = _skeleton(config), encoder_task(config) == "rerank"
     patches.replace_encoder_attention(_package_of(config), partial(_attend, spec.scratch_bytes))
-    stored = read_weights(path, checkpoint, reranks=reranks)
+    stored = read_weights(path, model_files, reranks=reranks)
     weights = model.sanitize({name: mx.array(values) for name, values in stored})
     wanted: dict[str, mx.array] = dict(tree_flatten(model.parameters()))
     check_tensors(
         "mlx-vlm",
-        checkpoint,
+        model_files,
         misshapen=[k for k, each in weights.items() if wanted.get(k, each).shape != each.shape],
         lacking=wanted.keys() - weights.keys(),
         unused=weights.keys() - wanted.keys(),

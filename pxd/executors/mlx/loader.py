@@ -22,15 +22,6 @@ from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
 from pxd.engine.capabilities import Capabilities
-from pxd.executors.checkpoints import (
-    check_cuts,
-    check_tensors,
-    explained,
-    listed,
-    read_checkpoint,
-    splits_with_images,
-    vision_to_run,
-)
 from pxd.executors.fast_paths import record_fast_path
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
@@ -51,10 +42,19 @@ from pxd.executors.mlx.state import layout_of, sizes_of
 from pxd.executors.mlx.tensors import upcast
 from pxd.executors.mlx.validation import supports_batches, supports_speculation
 from pxd.executors.mlx.vision_encoder import MlxVisionEncoder
+from pxd.executors.model_files import (
+    check_cuts,
+    check_tensors,
+    explained,
+    listed,
+    read_files,
+    splits_with_images,
+    vision_to_run,
+)
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import CacheSpec
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
 from pxd.weights.safetensors import TensorInfo, read_header
 
@@ -73,7 +73,7 @@ class LoadedStage(NamedTuple):
 def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     """Load a stage, and find out what its caches can do. Raises `ExecutorError`."""
     check_device()
-    checkpoint = read_checkpoint(spec)
+    model_files = read_files(spec)
     maybe_set_recommended_wired_limit()
     if spec.memory_limit:
         # At this limit, MLX waits for its pending operations, and frees what it has cached.
@@ -84,20 +84,20 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     with explained():
         stage, dtype = load_stage(
             Path(spec.path),
-            checkpoint,
+            model_files,
             spec.start,
             spec.end,
             progress,
             lambda needed: check_fits(needed, free_memory(), _advice()),
             group,
         )
-        images, encoder = _load_vision(spec, checkpoint, stage, dtype)
+        images, encoder = _load_vision(spec, model_files, stage, dtype)
     batch_decodes = supports_batches(stage, dtype)
     can_rollback = layout_of(stage, dtype) is not None and supports_speculation(stage, dtype)
     mx.clear_cache()
     if spec.variant.kv_bits == 8:
         quantize_kv(stage, dtype)  # after validation, which would take its rounding for errors
-    cache_spec = _cache_spec(stage, dtype, spec, checkpoint.context, can_rollback)
+    cache_spec = _cache_spec(stage, dtype, spec, model_files.context, can_rollback)
     kv_cache = MlxKVCache(stage, dtype, cache_spec, limited=spec.kv_bytes > 0)
     mx.clear_cache()
     runner = MlxRunner if group is None else partial(MlxShardedRunner, group)
@@ -113,25 +113,25 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
 
 
 def _load_vision(
-    spec: LoadSpec, checkpoint: Checkpoint, stage: MlxStage, dtype: mx.Dtype
+    spec: LoadSpec, model_files: ModelFiles, stage: MlxStage, dtype: mx.Dtype
 ) -> tuple[ImageEffects | None, MlxVisionEncoder | None]:
     """Load what the stage needs for images. Where that cannot be, it still serves text."""
     path = Path(spec.path)
     vision = vision_to_run(path, spec.variant)
     if vision is None or 0 < spec.start < vision.deepstack_layers:
         return None, None  # Only a plan without images cuts there.
-    config = read_config(path, tied=checkpoint.tied, yarn=checkpoint.yarn)
+    config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     try:
         images = ImageEffects(stage.model, range(spec.start, spec.end), vision, config, dtype)
         if not stage.first or (spec.shard and spec.shard.rank):
             return images, None
         encoder = MlxVisionEncoder(config, images)
-        encoder.assign(path, checkpoint)
+        encoder.assign(path, model_files)
     except ExecutorError as refusal:
         record_fast_path(VISION_ENCODER, str(refusal))
         return None, None
     check_cuts(
-        checkpoint, splits_with_images(tuple(range(1, checkpoint.layers)), vision), 0, spec.end
+        model_files, splits_with_images(tuple(range(1, model_files.layers)), vision), 0, spec.end
     )
     check_fits(sum(each.nbytes for each in encoder.weights.values()), free_memory(), _advice())
     encoder.load(spec.scratch_bytes)
@@ -173,7 +173,7 @@ def _advice() -> str:
 
 def load_stage(
     directory: Path,
-    checkpoint: Checkpoint,
+    model_files: ModelFiles,
     start: int,
     end: int,
     progress: Progress,
@@ -188,10 +188,10 @@ def load_stage(
     """
     # Garbage must not take memory during loading.
     gc.collect()
-    loading = _Loading(directory, checkpoint, start, end, group.own_rank if group else 0)
+    loading = _Loading(directory, model_files, start, end, group.own_rank if group else 0)
     model = loading.run()
     if group is not None:
-        shard_layers(model, checkpoint, range(start, end), group)
+        shard_layers(model, model_files, range(start, end), group)
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
     elif loading.mixed:
@@ -200,9 +200,9 @@ def load_stage(
     ends = 0
     if isinstance(stage, PartialMlxStage):
         stage.tap()
-        ends = stage_bytes(checkpoint, start, end) - sum(checkpoint.layer_bytes[start:end])
+        ends = stage_bytes(model_files, start, end) - sum(model_files.layer_bytes[start:end])
         if not stage.last:
-            ends = checkpoint.embedding_bytes * stage.first
+            ends = model_files.embedding_bytes * stage.first
     if stage.last:
         stage.watch_norm()
     own = [layer.parameters() for layer in stage.own_layers]
@@ -223,18 +223,18 @@ def load_stage(
     return LoadedStage(stage, loading.dtype)
 
 
-def check_weights(directory: Path, checkpoint: Checkpoint) -> nn.Module:
+def check_weights(directory: Path, model_files: ModelFiles) -> nn.Module:
     """Check that the files, which must all be present, fit the model's code. Reads only headers,
     and returns the model. Raises `ExecutorError`."""
-    return _Loading(directory, checkpoint, 0, checkpoint.layers).run()
+    return _Loading(directory, model_files, 0, model_files.layers).run()
 
 
 def first_values(
-    directory: Path, checkpoint: Checkpoint, names: Collection[str], count: int
+    directory: Path, model_files: ModelFiles, names: Collection[str], count: int
 ) -> dict[str, np.ndarray]:
     """Up to `count` first values of each parameter in `names`, as float32 ``(values,)``, as mlx-lm
     computes with them. Reads one whole parameter at a time. Raises `ExecutorError`."""
-    parameters = dict(tree_flatten(check_weights(directory, checkpoint).parameters()))
+    parameters = dict(tree_flatten(check_weights(directory, model_files).parameters()))
     if unknown := {*names} - parameters.keys():
         raise ExecutorError(f"mlx-lm's model has no {listed(unknown)}")
     gc.collect()  # Or the model would keep what is read.
@@ -253,13 +253,13 @@ class _Loading:
     mixed = False  # float16 beside bfloat16, as in copies of GGUF files; config.json then decides
 
     def __init__(
-        self, directory: Path, checkpoint: Checkpoint, start: int, end: int, rank: int = 0
+        self, directory: Path, model_files: ModelFiles, start: int, end: int, rank: int = 0
     ) -> None:
         self.directory, self.rank = directory, rank
-        self.checkpoint, self.start, self.end = checkpoint, start, end
-        self.config = read_config(directory, tied=checkpoint.tied, yarn=checkpoint.yarn)
+        self.model_files, self.start, self.end = model_files, start, end
+        self.config = read_config(directory, tied=model_files.tied, yarn=model_files.yarn)
         self.other = format_of(self.config)
-        self.dtype: mx.Dtype = getattr(mx, checkpoint.dtype)
+        self.dtype: mx.Dtype = getattr(mx, model_files.dtype)
 
     def run(self) -> nn.Module:
         """Return the model with its weights, none of them read yet."""
@@ -288,19 +288,19 @@ class _Loading:
         return make, args_class
 
     def _prepare(self, model: nn.Module, twin: nn.Module) -> None:
-        checkpoint, start, end = self.checkpoint, self.start, self.end
+        model_files, start, end = self.model_files, self.start, self.end
         self._layer_prefix = ""
         self._own_prefixes: tuple[str, ...] = ("",)
-        if end - start == checkpoint.layers and not self.rank:
-            self.stage = MlxStage(model, checkpoint.hidden_size or 0, vocab_size_of(twin))
+        if end - start == model_files.layers and not self.rank:
+            self.stage = MlxStage(model, model_files.hidden_size or 0, vocab_size_of(twin))
         else:
             try:
-                plan = plan_split(twin, checkpoint.layers)
+                plan = plan_split(twin, model_files.layers)
             except CannotSplit as error:
                 raise ExecutorError(
-                    f"{checkpoint.architecture} cannot be split: {error}"
+                    f"{model_files.architecture} cannot be split: {error}"
                 ) from error
-            check_cuts(checkpoint, plan.splits, start, end)
+            check_cuts(model_files, plan.splits, start, end)
             self.stage = stage = PartialMlxStage(model, plan, start, end, self.rank)
             self._layer_prefix = stage.layer_prefix
             self._own_prefixes = tuple(f"{self._layer_prefix}{i}." for i in range(start, end))
@@ -314,7 +314,7 @@ class _Loading:
             kept = {name: value for name, value in weights.items() if not self._is_partial(name)}
             lay_out = sanitize or dict
             if self.other is None:
-                made = lay_out(upcast(kept) if self.checkpoint.upcast else kept)
+                made = lay_out(upcast(kept) if self.model_files.upcast else kept)
             else:
                 leaves = model.leaf_modules()
                 packable = tree_flatten(leaves, is_leaf=lambda m: hasattr(m, "to_quantized"))
@@ -336,7 +336,7 @@ class _Loading:
 
     def _stored(self) -> dict[str, TensorInfo]:
         """The tensors in the files; MLX cannot tell one-byte types apart."""
-        names = {*self.checkpoint.shards.values()} - {*self.checkpoint.missing}
+        names = {*self.model_files.shards.values()} - {*self.model_files.missing}
         headers = [read_header(self.directory / name) for name in names]
         return {name: info for header in headers for name, info in header.items()}
 
@@ -347,10 +347,10 @@ class _Loading:
         With all files there, other stages' layers stay until sanitizing has run, because it looks
         at some layers to see how all are stored. Their data is never read.
         """
-        layer = self.checkpoint.layer_of(name)
+        layer = self.model_files.layer_of(name)
         if layer is not None and not self.start <= layer < self.end:
-            return bool(self.checkpoint.missing)
-        return name in self.checkpoint.absent
+            return bool(self.model_files.missing)
+        return name in self.model_files.absent
 
     def _check(self, model: nn.Module, weights: Weights) -> list[tuple[str, mx.array]]:
         """Compare the checkpoint with the model; returns fillers for what the checkpoint lacks.
@@ -368,14 +368,14 @@ class _Loading:
         self.absent = expected.keys() - weights.keys()
         check_tensors(
             "mlx-lm",
-            self.checkpoint,
+            self.model_files,
             misshapen=[name for name in both if weights[name].shape != expected[name].shape],
             lacking=[name for name in self.absent if name.startswith(self._own_prefixes)],
             unused=[
                 name
                 for name in weights.keys() - expected.keys()
                 # To compare copies reads them whole.
-                if self.checkpoint.is_left_out(name) or not _is_copy(name, weights)
+                if self.model_files.is_left_out(name) or not _is_copy(name, weights)
             ],
         )
         # Some models keep most of their small tensors in float32.

@@ -25,15 +25,15 @@ from mlx_lm.utils import (
 )
 
 from pxd.chat.tokenizer_settings import safe_options
-from pxd.executors.checkpoints import vision_to_run
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.multimodal_models import Weights, mlx_lm_classes
+from pxd.executors.model_files import vision_to_run
 from pxd.executors.protocol import ExecutorError
 from pxd.models.convert.copy_tasks import (
     Admit,
 )
-from pxd.models.describe import INDEX_NAME, Checkpoint, describe_checkpoint
+from pxd.models.describe import INDEX_NAME, ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.model_store import make_empty
 from pxd.models.template_files import JINJA, PROCESSOR_TEMPLATE, read_templates, write_templates
@@ -75,18 +75,18 @@ def _prepare(source: Path, target: Path, bits: int) -> tuple[list[Weights], int]
     """Write all but the weights. Returns those of each file, not computed yet, and the bytes of the
     largest parameter before it is quantised."""
     try:
-        checkpoint = describe_checkpoint(source)
-        check_weights(source, checkpoint)
+        model_files = describe_files(source)
+        check_weights(source, model_files)
         templates = read_templates(source)
         model, settings = load_model(
             source,
             lazy=True,
-            model_config=read_config(source, tied=checkpoint.tied),
+            model_config=read_config(source, tied=model_files.tied),
             get_model_classes=mlx_lm_classes,
         )
         options = {"trust_remote_code": False, **safe_options(source)}
         tokenizer = load_tokenizer(source, options, settings.get("eos_token_id"))
-        vision = _vision_weights(source, checkpoint)
+        vision = _vision_weights(source, model_files)
     except (ValueError, KeyError, TypeError, ModelError, ExecutorError) as error:
         raise ModelError(f"mlx-lm cannot convert {source}: {error}") from error
     largest_parameter = max(weight.nbytes for weight in _flat(model).values())
@@ -110,14 +110,14 @@ def _prepare(source: Path, target: Path, bits: int) -> tuple[list[Weights], int]
     return make_shards(_flat(model) | vision, SHARD_GIB), largest_parameter
 
 
-def _vision_weights(source: Path, checkpoint: Checkpoint) -> Weights:
+def _vision_weights(source: Path, model_files: ModelFiles) -> Weights:
     """A vision encoder that pxd can run is copied as it is. mlx-vlm does not quantise it either."""
     if vision_to_run(source, DEFAULT_VARIANT) is None:
         return {}
     files: dict[str, Any] = {
-        file: mx.load(str(source / file)) for file in {*checkpoint.shards.values()}
+        file: mx.load(str(source / file)) for file in {*model_files.shards.values()}
     }
-    shards = sorted(checkpoint.shards.items())
+    shards = sorted(model_files.shards.items())
     return {name: files[file][name] for name, file in shards if is_vision_tensor(name)}
 
 

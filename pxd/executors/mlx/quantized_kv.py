@@ -11,9 +11,9 @@ from typing import Any
 
 import mlx.core as mx
 
-from pxd.executors.checkpoints import check_kv_dims, refuse_kv_bits
 from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.mlx.state import kv_of, layout_of
+from pxd.executors.model_files import check_kv_dims, refuse_kv_bits
 
 
 def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:

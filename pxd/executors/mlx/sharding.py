@@ -19,7 +19,7 @@ from pxd.executors.mlx.repack import format_of
 from pxd.executors.mlx.shard_group import ShardGroup
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.model import Sharding
 from pxd.weights.quant_config import mlx_config
 from pxd.weights.quantized_weight import MLX_GROUP_SIZES
@@ -37,12 +37,12 @@ CHECKED = frozenset(
 """The modules of mlx-lm whose shards compute what the whole model does (`test_mlx_shards.py`)."""
 
 
-def shard_layers(model: nn.Module, checkpoint: Checkpoint, own: range, group: ShardGroup) -> None:
+def shard_layers(model: nn.Module, model_files: ModelFiles, own: range, group: ShardGroup) -> None:
     """Narrow the `own` layers of a model whose weights are not read yet. Raises `ModelRefused`."""
     try:
-        _shard(model, checkpoint, own, group, group.own_part)
+        _shard(model, model_files, own, group, group.own_part)
     except ValueError as error:
-        raise ModelRefused(f"{checkpoint.architecture} cannot have this share: {error}") from error
+        raise ModelRefused(f"{model_files.architecture} cannot have this share: {error}") from error
     for layer in model.layers[own.start : own.stop]:
         # A slice would keep the whole tensor in memory.
         layer.update(tree_map(mx.contiguous, layer.parameters()))
@@ -60,7 +60,7 @@ def _uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
         mx.enable_compile()
 
 
-def describe_sharding(skeleton: nn.Module, checkpoint: Checkpoint, config: Config) -> Sharding:
+def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Config) -> Sharding:
     """How the model can be divided. The `skeleton` is of no further use."""
     group, group_sizes = ShardGroup(), _group_sizes(config)
     counts = group.size().divided
@@ -74,17 +74,17 @@ def describe_sharding(skeleton: nn.Module, checkpoint: Checkpoint, config: Confi
 
     before = [tree_flatten(layer.parameters()) for layer in skeleton.layers]
     try:
-        _shard(skeleton, checkpoint, range(checkpoint.layers), group, note_cut)
+        _shard(skeleton, model_files, range(model_files.layers), group, note_cut)
     except ModelRefused as refusal:
         return Sharding(refusal=str(refusal))
     except Exception:
         # Some do not expect all settings that their models allow, as having no shared experts.
         log.exception("the dry run of shard() failed")
-        return Sharding(refusal=f"mlx-lm cannot shard this variant of {checkpoint.architecture}")
+        return Sharding(refusal=f"mlx-lm cannot shard this variant of {model_files.architecture}")
     if (units := math.gcd(*counts)) < 2:
         columns = "groups of quantised weights" if group_sizes else "MLP columns"
         return Sharding(refusal=f"its KV heads and its {columns} have no common divisor")
-    layers = zip(before, skeleton.layers, checkpoint.layer_bytes, strict=True)
+    layers = zip(before, skeleton.layers, model_files.layer_bytes, strict=True)
     return Sharding(
         units=units,
         replicated_bytes=tuple(_replicated_bytes(*each) for each in layers),
@@ -116,12 +116,12 @@ def _group_sizes(config: Config) -> set[int]:
 
 def _shard(
     model: nn.Module,
-    checkpoint: Checkpoint,
+    model_files: ModelFiles,
     own: range,
     group: ShardGroup,
     cut: Callable[[mx.array, int], mx.array],
 ) -> None:
-    owner = _language_model(model, checkpoint.architecture)
+    owner = _language_model(model, model_files.architecture)
     layers = find_layers(model).layers
     every = list(layers)
 

@@ -16,7 +16,6 @@ import mlx.core as mx
 import mlx.nn as nn
 from mlx_lm.models.cache import make_prompt_cache
 
-from pxd.executors.checkpoints import check_skip
 from pxd.executors.mlx.cut_values import (
     CarriedValue,
     Path,
@@ -29,6 +28,7 @@ from pxd.executors.mlx.cut_values import (
 )
 from pxd.executors.mlx.layers import CannotSplit, Standin, find_layers
 from pxd.executors.mlx.split import MlxSplitPlan
+from pxd.executors.model_files import check_skip
 
 Caches = list[Any]
 

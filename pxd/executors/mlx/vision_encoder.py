@@ -14,16 +14,16 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import infer_quant_config
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.checkpoints import UNREADABLE, listed
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.image_effects import ImageEffects
 from pxd.executors.mlx.repack import convert, format_of
 from pxd.executors.mlx.tensors import upcast
 from pxd.executors.mlx.vlm import import_vlm
+from pxd.executors.model_files import UNREADABLE, listed
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.image_inputs import ImageInputs
 from pxd.models.vision import is_vision_tensor
 from pxd.weights.safetensors import read_header
@@ -58,23 +58,23 @@ class MlxVisionEncoder:
     def weights(self) -> Weights:
         return dict(tree_flatten(self._model.parameters()))
 
-    def check(self, directory: Path, checkpoint: Checkpoint) -> None:
+    def check(self, directory: Path, model_files: ModelFiles) -> None:
         """Raises `ExecutorError` if the tensors do not fit, as far as the files at hand tell."""
-        if not _absent(checkpoint):
-            self.assign(directory, checkpoint)
+        if not _absent(model_files):
+            self.assign(directory, model_files)
             return
         # By their modules, since the parts of quantised weights have other names.
-        stored = {_short(name).rpartition(".")[0] for name in _files(checkpoint)}
+        stored = {_short(name).rpartition(".")[0] for name in _files(model_files)}
         names = [*map(_short, self.weights)]
         if lacking := [name for name in names if name.rpartition(".")[0] not in stored]:
             raise ModelRefused(f"its vision encoder lacks {listed(lacking)}")
 
-    def assign(self, directory: Path, checkpoint: Checkpoint) -> None:
+    def assign(self, directory: Path, model_files: ModelFiles) -> None:
         """Give it its weights, none of them read yet. Raises `ExecutorError`."""
-        if absent := _absent(checkpoint):
+        if absent := _absent(model_files):
             raise ModelRefused(f"this node's copy of it lacks {listed(absent)}")
         try:
-            _assign(self._model, _read(directory, checkpoint, self._config))
+            _assign(self._model, _read(directory, model_files, self._config))
         except UNREADABLE as error:
             raise ModelRefused(f"its vision encoder cannot be read: {error!r:.300}") from error
 
@@ -131,25 +131,27 @@ def _short(name: str) -> str:
     return _WRAPPERS.sub("", name)
 
 
-def _files(checkpoint: Checkpoint) -> dict[str, str]:
+def _files(model_files: ModelFiles) -> dict[str, str]:
     """The file of each of the encoder's tensors."""
-    return {name: file for name, file in checkpoint.shards.items() if is_vision_tensor(name)}
+    return {name: file for name, file in model_files.shards.items() if is_vision_tensor(name)}
 
 
-def _absent(checkpoint: Checkpoint) -> list[str]:
-    files = _files(checkpoint).items()
-    return [name for name, file in files if name in checkpoint.absent or file in checkpoint.missing]
+def _absent(model_files: ModelFiles) -> list[str]:
+    files = _files(model_files).items()
+    return [
+        name for name, file in files if name in model_files.absent or file in model_files.missing
+    ]
 
 
-def _read(directory: Path, checkpoint: Checkpoint, config: Config) -> Weights:
+def _read(directory: Path, model_files: ModelFiles, config: Config) -> Weights:
     """The encoder's tensors, lazily, by their short names."""
-    files = _files(checkpoint)
+    files = _files(model_files)
     loaded: dict[str, Any] = {file: mx.load(str(directory / file)) for file in {*files.values()}}
     weights = {name: loaded[file][name] for name, file in files.items()}
     if (other := format_of(config)) is not None:
         infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
-        weights = convert(weights, infos, other, getattr(mx, checkpoint.dtype), dict, ())
-    elif checkpoint.upcast:
+        weights = convert(weights, infos, other, getattr(mx, model_files.dtype), dict, ())
+    elif model_files.upcast:
         weights = upcast(weights)
     return {_short(name): value for name, value in weights.items()}
 

@@ -6,14 +6,14 @@ import json
 import os
 from pathlib import Path
 
-from pxd.executors.checkpoints import as_executor_error
+from pxd.executors.model_files import as_executor_error
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.required_release import check_version
-from pxd.lean_imports import import_quickly
 from pxd.models.config import Config, read_json
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.families.table import FAMILIES, family_of
+from pxd.process.lean_imports import import_quickly
 from pxd.wire import ModelVariant
 
 ARCHITECTURES = {one.text_type or name: one.sglang for name, one in FAMILIES.items() if one.sglang}
@@ -27,26 +27,26 @@ DISABLED = "SGLANG_DISABLED_MODEL_ARCHS"
 
 
 @as_executor_error()
-def read_config(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> Config:
+def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) -> Config:
     """The configuration that SGLang gets for the model in `source`: that of its language model.
     Raises `ModelRefused`, and `ExecutorError` for a damaged one."""
     if variant.kv_bits != 16:
         raise ModelRefused("--kv-bits 8 is not possible on SGLang")
-    if checkpoint.yarn is not None:
+    if model_files.yarn is not None:
         raise ModelRefused("on SGLang, --context cannot exceed the model's own")
-    if checkpoint.dtype == "float32" and os.environ.get(CPU_ENGINE) != "1":
+    if model_files.dtype == "float32" and os.environ.get(CPU_ENGINE) != "1":
         raise ModelRefused("its weights are in float32, for which SGLang has no kernels")
     whole = read_json(source / "config.json")
     if isinstance(whole.get("quantization"), dict):
         raise ModelRefused("it is quantised in MLX's format, which SGLang cannot read")
-    config = _language_model(whole, checkpoint.tied)
+    config = _language_model(whole, model_files.tied)
     kind = str(config.get("model_type"))
     if kind not in ARCHITECTURES:
         raise ModelRefused(f"{kind} does not run on SGLang: {family_of(kind).not_on_sglang}")
     slides = config.get("sliding_window") and config.get("use_sliding_window", True)
     if slides and not ARCHITECTURES[kind].has_windows:
         raise ModelRefused(f"SGLang's {kind} ignores its sliding window")
-    if language_model_name(checkpoint.layer_prefix or "").rstrip(".") != "model.layers":
+    if language_model_name(model_files.layer_prefix or "").rstrip(".") != "model.layers":
         raise ModelRefused("SGLang reads only the tensors of a model that generates text")
     if isinstance(quantization := config.get("quantization_config"), dict):
         if (method := quantization.get("quant_method")) not in QUANT_METHODS:

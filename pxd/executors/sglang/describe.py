@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import torch
 
-from pxd.executors.checkpoints import context_of, describe_with, open_checkpoint
+from pxd.executors.model_files import context_of, describe_with, open_files
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.images import accepted_vision
 from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import quantization_of
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.model import Sharding
 from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, MAX_RANKS, ModelVariant
@@ -35,27 +35,27 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     Raises `ExecutorError` if pxd does not run it on SGLang.
     """
     check_version()
-    checkpoint = open_checkpoint(path, variant)
-    read_config(path, checkpoint, variant)
-    accepted_vision(path, checkpoint, variant)
-    return describe_accepted(path, checkpoint)
+    model_files = open_files(path, variant)
+    read_config(path, model_files, variant)
+    accepted_vision(path, model_files, variant)
+    return describe_accepted(path, model_files)
 
 
-def describe_accepted(path: Path, checkpoint: Checkpoint) -> ModelDescription:
+def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
     """Describe a model that `read_config` has accepted. Raises `ExecutorError` if transformers
     cannot read it, with which every stage is compared."""
     config = skeleton.read_config(path)
     quantization, text = quantization_of(config), config.get_text_config()
-    itemsize = getattr(torch, checkpoint.dtype).itemsize
-    kinds = getattr(text, "layer_types", None) or [""] * checkpoint.layers
+    itemsize = getattr(torch, model_files.dtype).itemsize
+    kinds = getattr(text, "layer_types", None) or [""] * model_files.layers
     linear = [kind == "linear_attention" for kind in kinds]
     description = describe_with(
-        checkpoint,
+        model_files,
         hidden_size=text.hidden_size,
-        context=checkpoint.context or context_of(text),
+        context=model_files.context or context_of(text),
         kv_bytes_per_token=tuple(0 if each else _kv_values(text) * itemsize for each in linear),
         state_bytes=tuple(_state_bytes(text, itemsize) if each else 0 for each in linear),
-        splits=tuple(range(1, checkpoint.layers)),
+        splits=tuple(range(1, model_files.layers)),
     )
     growth = 1.0
     if quantization is not None and quantization.method == "mxfp4":
@@ -66,11 +66,11 @@ def describe_accepted(path: Path, checkpoint: Checkpoint) -> ModelDescription:
         description,
         layer_bytes=layer_bytes,
         separable_experts=False,
-        sharding=_sharding(config, quantization, checkpoint),
+        sharding=_sharding(config, quantization, model_files),
     )
 
 
-def _sharding(config: Any, quantization: QuantConfig | None, checkpoint: Checkpoint) -> Sharding:
+def _sharding(config: Any, quantization: QuantConfig | None, model_files: ModelFiles) -> Sharding:
     """SGLang cuts all heads and MLPs into equal parts, which must have whole blocks of scales."""
     text = config.get_text_config()
     latent = bool(getattr(text, "kv_lora_rank", None))
@@ -86,11 +86,11 @@ def _sharding(config: Any, quantization: QuantConfig | None, checkpoint: Checkpo
     units = math.gcd(*heads, *(width // block for width in widths))
     if units < 2:
         return Sharding(refusal="SGLang cannot cut its heads and MLPs into equal parts")
-    replicated = [0] * checkpoint.layers
-    itemsize = getattr(torch, checkpoint.dtype).itemsize
+    replicated = [0] * model_files.layers
+    itemsize = getattr(torch, model_files.dtype).itemsize
     for name, weight in skeleton.make_skeleton(config).named_parameters():
         found = _REPLICATED.search(name) or (0 < kv_heads < units and _KV_PROJECTION.search(name))
-        if found and int(found[1]) < checkpoint.layers:
+        if found and int(found[1]) < model_files.layers:
             replicated[int(found[1])] += weight.numel() * itemsize
     return Sharding(
         units=units,

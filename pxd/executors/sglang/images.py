@@ -5,24 +5,24 @@ SGLang runs only the language model. The vision encoder is the PyTorch executor'
 
 from pathlib import Path
 
-from pxd.executors.checkpoints import vision_to_run
+from pxd.executors.model_files import vision_to_run
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
 from pxd.models.config import Config
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
 from pxd.wire import ModelVariant
 
 
-def accepted_vision(source: Path, checkpoint: Checkpoint, variant: ModelVariant) -> Vision | None:
+def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant) -> Vision | None:
     """None if the model is to get no images. Raises `ModelRefused` if it could not take them here,
     so that PyTorch runs it, whose release of transformers may be newer."""
     if (vision := vision_to_run(source, variant)) is None:
         return None
     if not vision.traits.on_sglang:
         raise ModelRefused(f"{vision.architecture} takes no images on SGLang")
-    if why := why_no_vision_encoder(source, checkpoint):
+    if why := why_no_vision_encoder(source, model_files):
         raise ModelRefused(why)
     return vision
 

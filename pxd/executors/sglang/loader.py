@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.checkpoints import explained, read_checkpoint
+from pxd.executors.model_files import explained, read_files
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
@@ -34,11 +34,11 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     SGLang does not report its progress, so `progress` gets only a few steps.
     """
     progress(0.0)
-    source, checkpoint = Path(spec.path), read_checkpoint(spec)
+    source, model_files = Path(spec.path), read_files(spec)
     rank, size = (spec.shard.rank, len(spec.shard.shares)) if spec.shard else (0, 1)
-    config = read_config(source, checkpoint, spec.variant)
-    description = describe_accepted(source, checkpoint)
-    vision = accepted_vision(source, checkpoint, spec.variant)
+    config = read_config(source, model_files, spec.variant)
+    description = describe_accepted(source, model_files)
+    vision = accepted_vision(source, model_files, spec.variant)
     if vision is not None and vision.mrope:
         config = with_mrope(config, source, vision)
     own = slice(spec.start, spec.end)
@@ -55,17 +55,17 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         raise ModelRefused("SGLang cannot keep experts in the host's memory")
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
-    share = -(-stage_bytes(checkpoint, spec.start, spec.end) // size)
+    share = -(-stage_bytes(model_files, spec.start, spec.end) // size)
     with explained(), tempfile.TemporaryDirectory(dir=own_directory()) as view:
         encoder, encoding_bytes = None, 0
         if vision is not None and spec.start == 0 and rank == 0:
             # Before SGLang's pools, which then leave room for it.
-            encoder = TorchVisionEncoder(source, checkpoint, device)
+            encoder = TorchVisionEncoder(source, model_files, device)
             encoding_bytes = read_vision_cost(source, vision).working_bytes
         check_fits(share, free_memory(device), ADVICE)
-        check_headers(source, checkpoint, spec.start, spec.end)
-        make_view(source, Path(view), checkpoint, spec.start, spec.end, config)
-        reference = None if rank else compute_reference(spec, checkpoint)
+        check_headers(source, model_files, spec.start, spec.end)
+        make_view(source, Path(view), model_files, spec.start, spec.end, config)
+        reference = None if rank else compute_reference(spec, model_files)
         progress(0.1)
         stage = runtime.SglangStageSpec(
             source=spec.path,
@@ -73,8 +73,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             model_type=config["model_type"],
             start=spec.start,
             end=spec.end,
-            layers=checkpoint.layers,
-            dtype=checkpoint.dtype,
+            layers=model_files.layers,
+            dtype=model_files.dtype,
             context=description.context,
             sizes=sizes,
             kv_bytes=spec.kv_bytes,

@@ -13,36 +13,36 @@ from safetensors.torch import save_file
 
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
-from pxd.models.describe import INDEX_NAME, Checkpoint
+from pxd.models.describe import INDEX_NAME, ModelFiles
 
 TIED_LM_HEAD = "model-tied-head.safetensors"
 
 
 def make_view(
-    source: Path, target: Path, checkpoint: Checkpoint, start: int, end: int, config: Config
+    source: Path, target: Path, model_files: ModelFiles, start: int, end: int, config: Config
 ) -> None:
     """Make a view of layers [start, end) of the model in `source` in the empty directory `target`.
 
     A last stage that is not the first has no embedding to share, so it gets a copy of a tied one
     as its `lm_head`. Raises `ExecutorError`, and `OSError` if there is no disk space for that.
     """
-    files = checkpoint.files_for(start, end)
-    index = {tensor: file for tensor, file in checkpoint.shards.items() if file in files}
+    files = model_files.files_for(start, end)
+    index = {tensor: file for tensor, file in model_files.shards.items() if file in files}
     for file in files:
         (target / file).symlink_to((source / file).resolve())
-    if end - start < checkpoint.layers:
-        if checkpoint.tied and end == checkpoint.layers:
-            _copy_lm_head(target, checkpoint, index)
+    if end - start < model_files.layers:
+        if model_files.tied and end == model_files.layers:
+            _copy_lm_head(target, model_files, index)
             index["lm_head.weight"] = TIED_LM_HEAD
         config = {**config, "tie_word_embeddings": False}
     (target / INDEX_NAME).write_text(json.dumps({"metadata": {}, "weight_map": index}))
     (target / "config.json").write_text(json.dumps(config))
 
 
-def _copy_lm_head(target: Path, checkpoint: Checkpoint, index: dict[str, str]) -> None:
+def _copy_lm_head(target: Path, model_files: ModelFiles, index: dict[str, str]) -> None:
     """Write the embedding to a separate file, as `lm_head`."""
     # Multi-token prediction layers may have embeddings too.
-    own = (tensor for tensor in index if not checkpoint.is_left_out(tensor))
+    own = (tensor for tensor in index if not model_files.is_left_out(tensor))
     name = next((tensor for tensor in own if tensor.endswith("embed_tokens.weight")), None)
     if name is None:
         raise ExecutorError("the checkpoint lacks lm_head.weight and model.embed_tokens.weight")

@@ -1,4 +1,4 @@
-"""Makes SGLang load one rank's shard of a stage, and add up through the group's collective.
+"""Makes SGLang load one rank's shard of a stage, and all-reduce through the TP group's collective.
 
 SGLang's layers cut their weights by the rank and size of its tensor-parallel group. That group gets
 both from the shard, and no process group: a rank loads alone, and joins the others later.

@@ -38,7 +38,7 @@ from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
 from pxd.executors.torch.nccl import NcclCollective
 from pxd.executors.validate import Outputs, Span, Validator, judge
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.process import memory
 from pxd.wire import (
     ImageSpan,
@@ -65,13 +65,13 @@ ROTATION_TOLERANCE = 0.05
 """Rounding to bf16 causes 0.003. One of 32 frequencies on the wrong axis causes about 0.2."""
 
 
-def compute_reference(spec: LoadSpec, checkpoint: Checkpoint) -> Reference | None:
+def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | None:
     """Run a stage's first layers with the PyTorch executor on the CPU: up to one of each kind, or
     only one if the host lacks memory; None if that is too much, too. Raises `ExecutorError`."""
     # Layers of one kind have the same tensors.
-    kinds: list[set[str]] = [set() for _ in range(checkpoint.layers)]
-    for name in checkpoint.shards:
-        if (layer := checkpoint.layer_of(name)) is not None:
+    kinds: list[set[str]] = [set() for _ in range(model_files.layers)]
+    for name in model_files.shards:
+        if (layer := model_files.layer_of(name)) is not None:
             kinds[layer].add(re.sub(r"\d+", "", name))
     all_kinds = 1 + max(kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end])
     for end in dict.fromkeys((all_kinds, spec.start + 1)):

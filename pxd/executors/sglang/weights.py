@@ -10,13 +10,13 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from pxd.executors.checkpoints import check_tensors, listed, open_checkpoint
+from pxd.executors.model_files import check_tensors, listed, open_files
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import language_model_name
 from pxd.executors.torch.repack import quantization_of
 from pxd.executors.torch.skeleton import make_skeleton, read_config
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.cost.tensors import EMBEDDING
 from pxd.weights.safetensors import read_header
 
@@ -24,27 +24,27 @@ MAX_ROWS_LOST = 0.01
 """The share of a parameter's rows that may be missing. Some are composed of several tensors."""
 
 
-def check_headers(source: Path, checkpoint: Checkpoint, start: int, end: int) -> None:
+def check_headers(source: Path, model_files: ModelFiles, start: int, end: int) -> None:
     """Raises `ModelRefused` if plain tensors of layers [start, end) have other shapes than in
     transformers' model. SGLang would cut its share out of a tensor that is too large. The same
     if norms are missing, which it would leave as they were initialised."""
     config = read_config(source)
     quantization_of(config)
-    known, needed = make_skeleton(config).state_dict(), checkpoint.tensors_for(start, end)
+    known, needed = make_skeleton(config).state_dict(), model_files.tensors_for(start, end)
     misshapen = [
         name
-        for file in checkpoint.files_for(start, end)
+        for file in model_files.files_for(start, end)
         for name, info in read_header(source / file).items()
         if name in needed and info.dtype in ("F32", "BF16", "F16")
         if (own := known.get(language_model_name(name))) is not None and own.shape != info.shape
     ]
     prefixes = [f"model.layers.{layer}." for layer in range(start, end)]
-    prefixes += ["model.norm."] * (end == checkpoint.layers)
+    prefixes += ["model.norm."] * (end == model_files.layers)
     norms = {name for name in known if "norm" in name and name.startswith(tuple(prefixes))}
     names = {language_model_name(name) for name in needed}
     lacking = norms - names
     instead = {name for name in names - known.keys() if lacking and "experts" not in name}
-    check_tensors("SGLang", checkpoint, misshapen=misshapen, lacking=lacking, unused=instead)
+    check_tensors("SGLang", model_files, misshapen=misshapen, lacking=lacking, unused=instead)
 
 
 def check_written(model: nn.Module) -> None:
@@ -66,27 +66,27 @@ def _is_lacking(value: torch.Tensor) -> bool:
 @contextmanager
 def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
     """Watch SGLang load layers [start, end). Raises `ExecutorError` if it skips their tensors."""
-    checkpoint = open_checkpoint(source)
+    model_files = open_files(source)
 
     def matters(name: str) -> bool:
-        if checkpoint.layer_of(name) is not None:
+        if model_files.layer_of(name) is not None:
             return True
         # A tied `lm_head` is skipped with reason, and the embedding by all stages but the first.
         known = name.endswith("lm_head.weight") or EMBEDDING.search(name)
-        return end == checkpoint.layers and not known
+        return end == model_files.layers and not known
 
-    with _untouched(checkpoint, range(start, end)) as names:
+    with _untouched(model_files, range(start, end)) as names:
         try:
             yield
         except ExecutorError as error:
             if skipped := listed([*filter(matters, names)]):
                 raise ExecutorError(f"{error}; it has {skipped}, which SGLang skips") from error
             raise
-    check_tensors("SGLang", checkpoint, misshapen=(), lacking=(), unused=[*filter(matters, names)])
+    check_tensors("SGLang", model_files, misshapen=(), lacking=(), unused=[*filter(matters, names)])
 
 
 @contextmanager
-def _untouched(checkpoint: Checkpoint, layers: range) -> Iterator[set[str]]:
+def _untouched(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
     """Give SGLang only the language model's tensors, without other layers, on which its loader of
     MXFP4 fails. Yields a set that ends up with the names of those that nothing has touched."""
     unused: set[str] = set()
@@ -104,7 +104,7 @@ def _untouched(checkpoint: Checkpoint, layers: range) -> Iterator[set[str]]:
 
     def watched(tensors: Iterator[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in tensors:
-            left_out, layer = checkpoint.is_left_out(name), checkpoint.layer_of(name)
+            left_out, layer = model_files.is_left_out(name), model_files.layer_of(name)
             if layer is not None and layer not in layers:
                 continue
             # Kernels that round their inputs need the scales of activations.

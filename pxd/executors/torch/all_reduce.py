@@ -1,4 +1,4 @@
-"""Adds up the partial results of a stage's layers with those of the other ranks, and gathers their
+"""Runs the all-reduces of a stage's layers with the other ranks, and gathers their
 logits."""
 
 from collections.abc import Sequence

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 import torch
 
-from pxd.executors.checkpoints import (
+from pxd.executors.model_files import (
     context_of,
     describe_with,
-    open_checkpoint,
+    open_files,
     splits_with_images,
     vision_to_run,
 )
@@ -24,7 +24,7 @@ from pxd.executors.torch.sharding import ShardingPlan
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import TorchSplitPlan, dry_run_each_kind, plan_stages
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.model import MAX_REFUSAL, Sharding
 from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant, Shard
@@ -37,20 +37,20 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
 
     Raises `ExecutorError` if transformers cannot load it or this executor cannot run it.
     """
-    checkpoint = open_checkpoint(path, variant)
-    config = read_config(path, checkpoint.yarn, tied=checkpoint.tied)
+    model_files = open_files(path, variant)
+    config = read_config(path, model_files.yarn, tied=model_files.tied)
     quantization = quantization_of(config)  # refuses what could not be loaded
     skeleton = make_skeleton(config)
-    plan = whole = plan_stages(skeleton, checkpoint)
-    dtype, layers = getattr(torch, checkpoint.dtype), range(checkpoint.layers)
+    plan = whole = plan_stages(skeleton, model_files)
+    dtype, layers = getattr(torch, model_files.dtype), range(model_files.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
     vision = vision_to_run(path, variant)
-    why_no_images = why_no_vision_encoder(path, checkpoint) if vision else ""
+    why_no_images = why_no_vision_encoder(path, model_files) if vision else ""
     description = describe_with(
-        checkpoint,
+        model_files,
         hidden_size=plan.hidden_size,
-        context=checkpoint.context or context_of(config.get_text_config()),
+        context=model_files.context or context_of(config.get_text_config()),
         kv_bytes_per_token=tuple(
             elements_per_token(plan.kv_shapes(layer, layer + 1)) * dtype.itemsize
             for layer in layers
@@ -60,15 +60,15 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         ),
         splits=splits_with_images(plan.splits, None if why_no_images else vision),
     )
-    separable = bool(routed_experts(skeleton, checkpoint.layers, layers))
+    separable = bool(routed_experts(skeleton, model_files.layers, layers))
     try:
-        sharding = _sharding(skeleton, checkpoint, quantization, whole)
+        sharding = _sharding(skeleton, model_files, quantization, whole)
     except ModelRefused as error:
         sharding = Sharding(refusal=str(error)[:MAX_REFUSAL])
     except Exception:
         # The model's own code may raise anything with narrow layers, and it still runs whole.
         log.exception("the dry run of a shard failed")
-        refusal = f"transformers' plan to shard {checkpoint.architecture} is incomplete"
+        refusal = f"transformers' plan to shard {model_files.architecture} is incomplete"
         sharding = Sharding(refusal=refusal)
     return msgspec.structs.replace(
         description,
@@ -79,20 +79,20 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
 
 
 def _sharding(
-    skeleton: Any, checkpoint: Checkpoint, quantization: QuantConfig | None, whole: TorchSplitPlan
+    skeleton: Any, model_files: ModelFiles, quantization: QuantConfig | None, whole: TorchSplitPlan
 ) -> Sharding:
     """Narrows the skeleton. A dry run of that finds what the plan has left out, such as a norm over
     all heads. Raises `ModelRefused`, and whatever the model does."""
-    plan = ShardingPlan(skeleton, checkpoint.layers, quantization)
+    plan = ShardingPlan(skeleton, model_files.layers, quantization)
     layout = plan.layout(Shard(0, (plan.units - 1, 1)))
     replicated = []
-    for number, nbytes in enumerate(checkpoint.layer_bytes):
+    for number, nbytes in enumerate(model_files.layer_bytes):
         name = f"{plan.prefix}.{number}"
         sizes = {key: w.numel() for key, w in skeleton.get_submodule(name).named_parameters(name)}
         kept = sum(size for key, size in sizes.items() if key not in layout.cuts)
         replicated.append(nbytes * kept // sum(sizes.values()))
     layout.narrow(skeleton)
-    narrow = dry_run_each_kind(skeleton, checkpoint.layers)
+    narrow = dry_run_each_kind(skeleton, model_files.layers)
     # If some layers divide theirs and others do not, plans count on more memory than is needed.
     return Sharding(
         units=plan.units,

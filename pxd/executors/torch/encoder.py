@@ -7,14 +7,14 @@ from typing import Any
 import torch
 from transformers import AutoModel, AutoModelForSequenceClassification
 
-from pxd.executors.checkpoints import check_tensors
 from pxd.executors.encoder_engine import EncoderModel, Integers
 from pxd.executors.encoder_files import Floats, is_needed, read_weights
+from pxd.executors.model_files import check_tensors
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.skeleton import read_config
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.encoders import task_of
 
 
@@ -40,7 +40,7 @@ def check_encoder(path: Path) -> None:
     read_config(path)
 
 
-def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderModel:
+def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderModel:
     """See `LoadEncoder`."""
     path, device = Path(spec.path), choose_device()
     limit_memory(device, spec.memory_limit)
@@ -48,7 +48,7 @@ def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderMo
     config, reranks = read_config(path), task_of(path) == "rerank"
     config.update({"return_dict": True, "output_hidden_states": False, "output_attentions": False})
     made = (AutoModelForSequenceClassification if reranks else AutoModel)._model_mapping
-    weights = read_weights(path, checkpoint, reranks=reranks)
+    weights = read_weights(path, model_files, reranks=reranks)
     model, found = made[type(config)].from_pretrained(
         None,
         config=config,
@@ -61,7 +61,7 @@ def load_encoder(spec: LoadSpec, checkpoint: Checkpoint, size: int) -> EncoderMo
     )
     check_tensors(
         "transformers",
-        checkpoint,
+        model_files,
         misshapen=[name for name, *_ in found["mismatched_keys"]],
         lacking=[name for name in found["missing_keys"] if is_needed(name, reranks=reranks)],
         unused=found["unexpected_keys"],

@@ -16,15 +16,15 @@ from pxd import hardware
 from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
-from pxd.executors.checkpoints import (
+from pxd.executors.fast_paths import record_fast_path
+from pxd.executors.model_files import (
     check_cuts,
     check_tensors,
     explained,
-    read_checkpoint,
+    read_files,
     splits_with_images,
     vision_to_run,
 )
-from pxd.executors.fast_paths import record_fast_path
 from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
@@ -55,7 +55,7 @@ from pxd.executors.torch.stage import TorchStage, stage_class
 from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
 from pxd.executors.torch.validation import validate
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
 from pxd.wire import Shard
 
@@ -66,7 +66,7 @@ def load_runner(
     spec: LoadSpec, progress: Progress, device: torch.device | None = None
 ) -> TorchRunner:
     """Load a stage, and allocate its KV cache. Raises `ExecutorError`."""
-    checkpoint = read_checkpoint(spec)
+    model_files = read_files(spec)
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
     with explained():
@@ -74,17 +74,17 @@ def load_runner(
         vision = vision_to_run(directory, spec.variant)
         if vision is not None and spec.start == 0 and not (spec.shard and spec.shard.rank):
             try:
-                encoder = TorchVisionEncoder(directory, checkpoint, device)
+                encoder = TorchVisionEncoder(directory, model_files, device)
             except ModelRefused as refusal:
                 record_fast_path(VISION_ENCODER, str(refusal))
                 vision = None
         elif vision is not None and 0 < spec.start < vision.deepstack_layers:
             vision = None  # Only a plan without images cuts there.
         stage = load_stage(
-            directory, checkpoint, spec.start, spec.end, device, progress,
+            directory, model_files, spec.start, spec.end, device, progress,
             spec.host_layers, spec.scratch_bytes, vision, spec.shard,
         )  # fmt: skip
-        kv_cache = _allocate_cache(stage, spec, checkpoint.context)
+        kv_cache = _allocate_cache(stage, spec, model_files.context)
         runner = TorchRunner if spec.shard is None else TorchShardedRunner
         return runner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
 
@@ -119,7 +119,7 @@ def _is_elsewhere(unused: str, known: Collection[str]) -> bool:
 
 def load_stage(
     directory: Path,
-    checkpoint: Checkpoint,
+    model_files: ModelFiles,
     start: int,
     end: int,
     device: torch.device,
@@ -131,24 +131,24 @@ def load_stage(
 ) -> TorchStage:
     """Load layers [start, end), the first `host_layers` with their routed experts on the host.
     Raises `ExecutorError`, also for a range that is not allowed."""
-    config = read_config(directory, checkpoint.yarn, tied=checkpoint.tied)
+    config = read_config(directory, model_files.yarn, tied=model_files.tied)
     quantization = quantization_of(config)
     skeleton = make_skeleton(config)
     known = skeleton.state_dict().keys()
-    tensors = StageTensors(directory, checkpoint, start, end, quantization, progress)
+    tensors = StageTensors(directory, model_files, start, end, quantization, progress)
     tensors.named = language_model_names(tensors.named, known)
-    tensors.named = from_mlx(tensors.named, skeleton, checkpoint.shards)
+    tensors.named = from_mlx(tensors.named, skeleton, model_files.shards)
     layout, tied = None, skeleton.get_expanded_tied_weights_keys(all_submodels=True)
     if shard is not None:
         # A rank needs the whole embedding, but only its own rows of `lm_head`.
         named = {f"model.{name}": one for name, one in tensors.named.items()} | {**tensors.named}
         untied = {name: named[source] for name, source in tied.items() if source in named}
         tensors.named, tied = untied | tensors.named, {}
-        layout = ShardingPlan(skeleton, checkpoint.layers, quantization).layout(shard)
+        layout = ShardingPlan(skeleton, model_files.layers, quantization).layout(shard)
         tensors.named = cut_tensors(tensors.named, layout, skeleton)
         layout.narrow(skeleton)
-    plan = plan_stages(skeleton, checkpoint)
-    check_cuts(checkpoint, splits_with_images(plan.splits, vision), start, end)
+    plan = plan_stages(skeleton, model_files)
+    check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
     packer = Packer(tensors.dtype, device, scratch_bytes)
     packed = packer.packable(skeleton, tensors.named, tied.values())
     on_host = routed_experts(skeleton, plan.layers, range(start, min(start + host_layers, end)))
@@ -169,7 +169,7 @@ def load_stage(
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
     kept = packed | shared | experts
     made: Any = stage_class(model_class(config), plan, start, end, kept, layout)
-    needed = stage_bytes(checkpoint, start, end)
+    needed = stage_bytes(model_files, start, end)
     if quantization is not None or on_host or layout:
         # Dequantised weights take more memory than the files.
         with torch.device("meta"):
@@ -196,7 +196,7 @@ def load_stage(
     )
     check_tensors(
         "transformers",
-        checkpoint,
+        model_files,
         misshapen=[name for name, *_ in found["mismatched_keys"]],
         lacking=found["missing_keys"],
         unused=[name for name in found["unexpected_keys"] if not _is_elsewhere(name, known)],

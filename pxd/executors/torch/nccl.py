@@ -1,4 +1,4 @@
-"""Adds up the ranks' tensors on their GPUs with NCCL; on CPUs, with Gloo, which has the same API.
+"""Runs all-reduces on the ranks' GPUs with NCCL; on CPUs, with Gloo, which has the same API.
 
 Neither encrypts or authenticates, so they listen only on loopback or on a trusted link. What the
 ranks need to find each other, such as NCCL's secret id, travels only over their own link.
@@ -53,7 +53,7 @@ class NcclCollective:
         except (OSError, RuntimeError, AttributeError) as error:
             raise ExecutorError(f"NCCL cannot be set up: {error}") from error
         if total != size * (size + 1) / 2:
-            raise ExecutorError("NCCL adds up wrongly")
+            raise ExecutorError("NCCL's all-reduce is wrong")
 
     def all_reduce(self, own: NDArray[np.float32]) -> NDArray[np.float32]:
         return self.all_reduce_tensor(torch.from_numpy(own).to(self._device)).cpu().numpy()

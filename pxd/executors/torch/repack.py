@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from pxd.executors.checkpoints import as_executor_error
+from pxd.executors.model_files import as_executor_error
 from pxd.executors.protocol import ModelRefused
 from pxd.weights.quant_config import QuantConfig, hub_config, mlx_config
 from pxd.weights.quantized_weight import QuantizedWeight, mlx_group_size, pack, unpack

@@ -21,7 +21,7 @@ from pxd.executors.torch.attention import UncachedAttention, attention_backend
 from pxd.executors.torch.recurrent import State, route_mixers
 from pxd.executors.torch.sparse import extra_key, layer_of, route_indexers
 from pxd.executors.torch.windows import RING, window_key
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 
 DRY_RUN_TOKENS = 3
 FEED_FORWARD = ("dummy", "mlp", "moe")
@@ -89,10 +89,10 @@ def find_layers(model: nn.Module, count: int) -> tuple[str, nn.ModuleList]:
     return found[0]
 
 
-def plan_stages(model: Any, checkpoint: Checkpoint) -> TorchSplitPlan:
+def plan_stages(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
     """Dry-run a model's skeleton. Raises `ExecutorError` if this executor cannot run it."""
     try:
-        plan = plan_split(model, checkpoint.layers)
+        plan = plan_split(model, model_files.layers)
         kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
         feed_forward = {layer for layer, kind in enumerate(kinds) if kind in FEED_FORWARD}
         sharing = (m.layer_idx for m in model.modules() if getattr(m, "is_kv_shared_layer", False))
@@ -101,7 +101,7 @@ def plan_stages(model: Any, checkpoint: Checkpoint) -> TorchSplitPlan:
             raise ValueError("some of its layers have neither attention nor recurrent state")
     except Exception as error:
         raise ExecutorError(
-            f"the torch executor cannot run {checkpoint.architecture} models: {error}"
+            f"the torch executor cannot run {model_files.architecture} models: {error}"
         ) from error
     return plan
 

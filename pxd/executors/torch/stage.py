@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.checkpoints import check_skip
+from pxd.executors.model_files import check_skip
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.gpu.attention import LayerKernel

@@ -19,7 +19,7 @@ from pxd.executors.torch.repack import (
     with_quantized,
 )
 from pxd.models.chunks import journal_path
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.vision import is_vision_tensor
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.safetensors import data_offset, read_header
@@ -48,7 +48,7 @@ class StageTensors:
     def __init__(
         self,
         directory: Path,
-        checkpoint: Checkpoint,
+        model_files: ModelFiles,
         start: int,
         end: int,
         quantization: QuantConfig | None,
@@ -59,23 +59,23 @@ class StageTensors:
         """With `vision`, they include those of the vision encoder. Raises `ExecutorError` if
         quantised weights do not match the configuration."""
         self._progress = progress
-        self._done, self._total = 0, sum(checkpoint.layer_bytes[start:end]) or 1
+        self._done, self._total = 0, sum(model_files.layer_bytes[start:end]) or 1
         stored: dict[str, LazyTensor] = {}
         kinds: Counter[str] = Counter()
-        for name in sorted({*checkpoint.shards.values()} - {*checkpoint.missing}):
+        for name in sorted({*model_files.shards.values()} - {*model_files.missing}):
             file = _File(directory / name)
             for tensor in sorted(file.header):
                 if is_vision_tensor(tensor) and not vision:
                     continue
-                layer = checkpoint.layer_of(tensor)
+                layer = model_files.layer_of(tensor)
                 if layer is None or start <= layer < end:
                     stored[tensor] = lazy = _FileTensor(file, tensor, self._read)
                     kinds[lazy.get_dtype()] += layer is not None
         common = next((kind for kind, _ in kinds.most_common() if kind in DTYPES), None)
         mixed = kinds["F16"] and kinds["BF16"]  # as in copies of GGUF files
         is_foreign = quantization and (mixed or quantization.method != "mlx")
-        if common is None or checkpoint.upcast or is_foreign:
-            self.dtype: torch.dtype = getattr(torch, checkpoint.dtype)
+        if common is None or model_files.upcast or is_foreign:
+            self.dtype: torch.dtype = getattr(torch, model_files.dtype)
         else:
             self.dtype = DTYPES[common]
         if quantization is not None:

@@ -20,7 +20,7 @@ from transformers import AutoModelForImageTextToText
 from transformers.initialization import no_init_weights
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.checkpoints import UNREADABLE, check_tensors, listed
+from pxd.executors.model_files import UNREADABLE, check_tensors, listed
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.stage_memory import ADVICE, check_fits
 from pxd.executors.torch.cpu.linear import is_slow, linear
@@ -31,7 +31,7 @@ from pxd.executors.torch.packed import weight_bytes
 from pxd.executors.torch.repack import LazyTensor, QuantizedTensor, quantization_of
 from pxd.executors.torch.skeleton import read_whole_config
 from pxd.executors.torch.stage_tensors import StageTensors
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.models.image_inputs import ImageInputs
 from pxd.models.vision import is_vision_tensor
 
@@ -45,12 +45,12 @@ class _ReachedDecoder(Exception):
 class TorchVisionEncoder:
     """The vision encoder of the model in `directory`. `encode` is an `EncodeImage`."""
 
-    def __init__(self, directory: Path, checkpoint: Checkpoint, device: torch.device) -> None:
+    def __init__(self, directory: Path, model_files: ModelFiles, device: torch.device) -> None:
         """Load it in the dtype of the model's layers, dequantised. Raises `ModelRefused` if the
         files do not match transformers' model, else `ExecutorError`."""
         config = _config(directory)
         tensors = StageTensors(
-            directory, checkpoint, 0, 1, quantization_of(config), lambda _: None, vision=True
+            directory, model_files, 0, 1, quantization_of(config), lambda _: None, vision=True
         )
         self._device, self._dtype = device, tensors.dtype
         skeleton = _skeleton(config, tensors.dtype)
@@ -60,7 +60,7 @@ class TorchVisionEncoder:
             for name, tensor in tensors.named.items()
             if is_vision_tensor(name)
         }
-        if absent := [*filter(is_vision_tensor, checkpoint.absent)]:
+        if absent := [*filter(is_vision_tensor, model_files.absent)]:
             raise ModelRefused(f"this node has not fetched {listed(absent)}")
         check_fits(weight_bytes(skeleton), free_memory(device), ADVICE)
         self.model, found = type(skeleton).from_pretrained(
@@ -74,7 +74,7 @@ class TorchVisionEncoder:
         )
         misshapen = [name for name, *_ in found["mismatched_keys"]]
         lacking = found["missing_keys"]
-        check_tensors("transformers", checkpoint, misshapen=misshapen, lacking=lacking, unused=())
+        check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
         # `check_tensors` would take them for tensors that the language model leaves out.
         if unused := [name for name in found["unexpected_keys"] if "inv_freq" not in name]:
             raise ModelRefused(f"transformers' vision encoder has no use for {listed(unused)}")
@@ -83,7 +83,7 @@ class TorchVisionEncoder:
         [self._token_embedding] = (
             tensor
             for name, tensor in tensors.named.items()
-            if name.endswith("embed_tokens.weight") and not checkpoint.is_left_out(name)
+            if name.endswith("embed_tokens.weight") and not model_files.is_left_out(name)
         )
         decoder = self.model.get_decoder()
         decoder.embed_tokens.register_forward_pre_hook(self._read_rows)
@@ -130,7 +130,7 @@ class TorchVisionEncoder:
         return rows.to(self._device)
 
 
-def why_no_vision_encoder(directory: Path, checkpoint: Checkpoint) -> str:
+def why_no_vision_encoder(directory: Path, model_files: ModelFiles) -> str:
     """Why it could not be loaded, as far as the configuration and the tensors' names tell; else
     empty."""
     try:
@@ -138,7 +138,7 @@ def why_no_vision_encoder(directory: Path, checkpoint: Checkpoint) -> str:
     except ModelRefused as refusal:
         return str(refusal)
     # By their modules, since the parts of quantised weights have other names.
-    stored = {_own_name(name, known) for name in checkpoint.shards if is_vision_tensor(name)}
+    stored = {_own_name(name, known) for name in model_files.shards if is_vision_tensor(name)}
     modules = {name.rpartition(".")[0] for name in stored}
     lacking = [name for name in known if name.rpartition(".")[0] not in modules]
     return f"this copy of it lacks {lacking[0]}" if lacking else ""

@@ -22,7 +22,7 @@ from pxd.models.adapter_files import BESIDE, CONFIG, MLX, PEFT, files_of
 from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.containment import check_directory
 from pxd.models.convert.copy_tasks import Admit, Task, row_slices, run_tasks, write_rows
-from pxd.models.describe import Checkpoint, describe_checkpoint
+from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.manifest import TOKENIZERS, metadata_files
 from pxd.models.model_store import make_empty
@@ -53,7 +53,7 @@ _PLAIN_INITS = (None, True, False, "gaussian", "eva", "orthogonal", "mica", "nor
 
 StoredArray = np.ndarray[Any, Any]
 """An array of one of `NUMPY_DTYPES`."""
-MlxLoader = Callable[[Path, Checkpoint, Collection[str], int], Mapping[str, np.ndarray]]
+MlxLoader = Callable[[Path, ModelFiles, Collection[str], int], Mapping[str, np.ndarray]]
 """Returns the first values of some of a model's parameters, as mlx-lm loads them."""
 
 
@@ -108,7 +108,7 @@ def merge(
     """Write the model with the adapter to the new directory `target`. Yields the fraction done.
     Raises `ModelError`, and whatever a damaged adapter leads to."""
     check_directory(adapter)
-    config, checkpoint = read_json(adapter / CONFIG), describe_checkpoint(model)
+    config, model_files = read_json(adapter / CONFIG), describe_files(model)
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
             "the model's weights are quantised, which would blur the adapter: use the original "
@@ -116,16 +116,16 @@ def merge(
         )
     peft = "peft_type" in config
     changes = (_read_peft if peft else _read_mlx)(config, adapter)
-    files = sorted({*checkpoint.shards.values()})
+    files = sorted({*model_files.shards.values()})
     headers = {file: read_header(model / file) for file in files}
     stored = {name: info for header in headers.values() for name, info in header.items()}
-    fitted = _fitted(changes, checkpoint, stored, config)
+    fitted = _fitted(changes, model_files, stored, config)
     total = sum((model / file).stat().st_size for file in files)
     threads = admit(total, 0 if peft else _loading_bytes(fitted, stored))
     if peft:
-        _check_tied(fitted, checkpoint)
+        _check_tied(fitted, model_files)
     else:
-        _check_loaded(model, changes, fitted, checkpoint, load)
+        _check_loaded(model, changes, fitted, model_files, load)
     make_empty(target)
     _copy_metadata(model, adapter, target)
     tasks = (
@@ -275,12 +275,12 @@ def _check(module: str, change: WeightDelta, rank: int, *, is_dora: bool) -> Non
 
 
 def _fitted(
-    changes: Deltas, checkpoint: Checkpoint, stored: Mapping[str, TensorInfo], config: Config
+    changes: Deltas, model_files: ModelFiles, stored: Mapping[str, TensorInfo], config: Config
 ) -> Deltas:
     """The changes by the names in the model's files. Raises `ModelError` for those that do not fit
     the model."""
     keys: defaultdict[str, list[str]] = defaultdict(list)
-    for name in checkpoint.shards:
+    for name in model_files.shards:
         keys[_short(name)].append(name)
     fitted: Deltas = {}
     odd = []
@@ -324,10 +324,10 @@ def _per_expert(
         yield own, change._replace(left=own_left, right=own_right)
 
 
-def _check_tied(fitted: Deltas, checkpoint: Checkpoint) -> None:
+def _check_tied(fitted: Deltas, model_files: ModelFiles) -> None:
     """Raises `ModelError` if `lm_head` is tied to a changed embedding: PEFT changes only one of the
     two."""
-    if checkpoint.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
+    if model_files.tied and (odd := [name for name in fitted if EMBEDDING.search(name)]):
         raise ModelError(f"the model also projects with {_listed(odd)}, which it changes")
 
 
@@ -340,18 +340,18 @@ def _loading_bytes(fitted: Deltas, stored: Mapping[str, TensorInfo]) -> int:
 
 
 def _check_loaded(
-    model: Path, changes: Deltas, fitted: Deltas, checkpoint: Checkpoint, load: MlxLoader
+    model: Path, changes: Deltas, fitted: Deltas, model_files: ModelFiles, load: MlxLoader
 ) -> None:
     """Raises `ModelError` if mlx-lm computes with other weights than those in the files: for some
     architectures it scales or transposes them."""
     # Layers are alike.
     kinds = {re.sub(r"\d+", "", name): name for name in changes}
-    loaded = load(model, checkpoint, [*kinds.values()], SAMPLE)
+    loaded = load(model, model_files, [*kinds.values()], SAMPLE)
     keys = {_short(name): name for name in fitted}
     for name in kinds.values():
         short, values = _short(name), loaded[name]
         key = keys.get(short) or keys[short.replace(".switch_mlp.", ".experts.0.")]
-        tensor = map_tensors(model / checkpoint.shards[key])[key]
+        tensor = map_tensors(model / model_files.shards[key])[key]
         found = to_float32(tensor.reshape(-1)[:SAMPLE])
         if not np.array_equal(found, values[: found.size]):
             raise ModelError(f"mlx-lm changes {key} when it loads the model")

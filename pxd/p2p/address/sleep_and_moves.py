@@ -20,12 +20,12 @@ class NetworkChange(msgspec.Struct, frozen=True):
     """IP addresses, with their zones, that are new."""
 
     def __str__(self) -> str:
-        words = [f"slept for {self.slept:.0f} s"] if self.slept else []
+        parts = [f"slept for {self.slept:.0f} s"] if self.slept else []
         if self.lost:
-            words.append(f"lost {', '.join(sorted(self.lost))}")
+            parts.append(f"lost {', '.join(sorted(self.lost))}")
         if self.gained:
-            words.append(f"now has {', '.join(sorted(self.gained))}")
-        return "; ".join(words)
+            parts.append(f"now has {', '.join(sorted(self.gained))}")
+        return "; ".join(parts)
 
 
 class NetworkMonitor:

@@ -12,7 +12,6 @@ from typing import Literal, NamedTuple
 import trio
 from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
 
-from pxd.openfiles import connections_allowed
 from pxd.p2p.address.multiaddrs import Address, host_in
 from pxd.p2p.connect import key_proof
 from pxd.p2p.connect.invitation import Invitation
@@ -24,6 +23,7 @@ from pxd.p2p.transport.multistream import accept_protocol, select
 from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream, Transport
 from pxd.p2p.transport.tcp import cause_of
 from pxd.p2p.transport.yamux import WINDOW, StreamClosed, Yamux, YamuxStream
+from pxd.process.open_files import connections_allowed
 
 log = logging.getLogger("pxd.p2p")
 

@@ -75,10 +75,10 @@ class _Search:
             stream.reset()
 
     def why_not(self, multicast: str) -> str:
-        for reason, words in _REASONS.items():
+        for reason, text in _REASONS.items():
             hosts = [host for host, given in self.refused.items() if given == reason]
             if hosts:
-                return words.format(" and ".join(hosts))
+                return text.format(" and ".join(hosts))
         at = "give its address with --at HOST"
         if self.refused:
             asked = ", ".join(self.refused)

@@ -17,7 +17,7 @@ const views = new WeakMap() // What shows each turn, so that nothing is drawn tw
 
 let chat = begin()
 let autoScroll = true // Whether the end of the reply stays in view.
-let seeing = [], textOnly = [] // The models on offer that see images, and the others.
+let withVision = [], textOnly = [] // The models on offer that see images, and the others.
 
 export function openChats() {
   open(latest()[0] ?? begin())
@@ -106,14 +106,14 @@ function offerModels() {
   const { served, vision } = find('#badge').dataset
   const states = new Map(JSON.parse(served))
   const offered = usable([...states.keys()], offerModels)
-  seeing = JSON.parse(vision).filter(name => offered.includes(name))
-  textOnly = offered.filter(name => !seeing.includes(name))
+  withVision = JSON.parse(vision).filter(name => offered.includes(name))
+  textOnly = offered.filter(name => !withVision.includes(name))
   // The order changes as models are loaded. A conversation must not move to another one by that.
   const spoke = chat.turns.findLast(turn => offered.includes(turn.model))?.model
   const chosen = chat.model || spoke || offered[0]
   const names = [...new Set([...offered, chosen].filter(Boolean))]
   const state = name => offered.includes(name) ? states.get(name) : 'not available'
-  const facts = name => [seeing.includes(name) && 'vision', state(name) !== 'loaded' && state(name)].filter(Boolean).join(', ')
+  const facts = name => [withVision.includes(name) && 'vision', state(name) !== 'loaded' && state(name)].filter(Boolean).join(', ')
   const labels = names.map(name => facts(name) ? `${name} (${facts(name)})` : name)
   if (labels.join('\n') !== [...models.options].slice(0, -1).map(option => option.text).join('\n'))
     models.replaceChildren(...names.map((name, index) => make('option', { value: name }, labels[index])),
@@ -127,7 +127,7 @@ const cannotSee = () => `${models.value} cannot see images.`
 
 // Say so before a message is sent, and offer a model that can see.
 function warnOfImages() {
-  const notice = find('#no-vision'), [other] = seeing
+  const notice = find('#no-vision'), [other] = withVision
   const inHistory = path(chat).some(number => chat.turns[number].images)
   const applies = textOnly.includes(models.value) && (tray.images.length || inHistory)
   const remedy = other
@@ -139,7 +139,7 @@ function warnOfImages() {
 
 function refuses(images) {
   if (!images.length || !textOnly.includes(models.value)) return false
-  toast(`Not sent: ${cannotSee()} Remove them, or choose ${seeing[0] ?? 'a model that can'}.`)
+  toast(`Not sent: ${cannotSee()} Remove them, or choose ${withVision[0] ?? 'a model that can'}.`)
   return true
 }
 

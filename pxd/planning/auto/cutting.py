@@ -15,7 +15,7 @@ import numpy as np
 from pxd.planning.auto.estimate import Cut, loads, score
 from pxd.planning.auto.node_orders import Order
 from pxd.planning.auto.problem import Bools, Floats, Problem, Tables
-from pxd.planning.model import Chain
+from pxd.planning.model import Placement
 
 Load = tuple[int, int, int]
 LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
@@ -32,7 +32,7 @@ _ELEMENTS = 1 << 20
 """The maximum elements of one array in a batch of orders, which bounds memory."""
 
 
-def as_chain(problem: Problem, cut: Cut) -> Chain:
+def as_placement(problem: Problem, cut: Cut) -> Placement:
     """The names of the nodes and their layers."""
     layers = problem.cuts
     starts = (0, *cut.ends[:-1])
@@ -42,10 +42,10 @@ def as_chain(problem: Problem, cut: Cut) -> Chain:
     )
 
 
-def as_cut(problem: Problem, chain: Chain) -> Cut:
-    """The reverse of `as_chain`. Every node must be usable."""
-    order = tuple(problem.index_of[node] for node, _, _ in chain)
-    ends = tuple(problem.cut_at[end] for _, _, end in chain)
+def as_cut(problem: Problem, placement: Placement) -> Cut:
+    """The reverse of `as_placement`. Every node must be usable."""
+    order = tuple(problem.index_of[node] for node, _, _ in placement)
+    ends = tuple(problem.cut_at[end] for _, _, end in placement)
     return score(problem, order, ends)
 
 
@@ -53,7 +53,7 @@ def renamed(problem: Problem, cut: Cut, left: list[int], held: LoadedRanges) -> 
     """Move a cut to equivalent nodes, which are removed from `left`. It prefers the node that has
     most of the layers loaded already, then the first."""
     order = []
-    for node, (_, start, end) in zip(cut.order, as_chain(problem, cut), strict=True):
+    for node, (_, start, end) in zip(cut.order, as_placement(problem, cut), strict=True):
         overlaps = {}
         for other in left:
             if problem.alike[other] == problem.alike[node]:

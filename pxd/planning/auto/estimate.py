@@ -1,11 +1,11 @@
-"""Estimates a chain of stages: time to first token, time per token, peak tokens/s, bottleneck.
+"""Estimates a placement: time to first token, time per token, peak tokens/s, bottleneck.
 
-Chains are compared by `Problem.balanced`, in which `lm_head` counts for less than in the peak.
+Placements are compared by `Problem.balanced`, in which `lm_head` counts for less than in the peak.
 
 With M micro-batches in flight, one round of a pipeline takes as long as the slowest stage needs for
 all of them, or as one of them needs for a round trip, whichever is longer.
 
-A chain is given as the nodes in `order`, whose stages end at the cuts `ends`.
+A placement is given as the nodes in `order`, whose stages end at the cuts `ends`.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """Finds the best division of few nodes into pipelines: every possible set of nodes is tried.
 
 Interchangeable nodes are only counted, so many nodes of few kinds stay cheap to search. The
-best plan for a set of nodes is that without one of them, or the best chain of some of them beside
-the best plan for the rest (dynamic programming over multisets).
+best plan for a set of nodes is that without one of them, or the best placement of some of them
+beside the best plan for the rest (dynamic programming over multisets).
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,12 +22,12 @@ MAX_DIVISIONS = 60_000
 """The maximum number of ways to split a set into a part and a rest, over all sets."""
 THRIFTY_ABOVE = 3
 MAX_STAGES = 8
-"""Longer chains are left to the search."""
+"""Longer placements are left to the search."""
 
 Counts = tuple[int, ...]
 """A set of nodes: how many there are of each group that are alike."""
 Division = tuple[float, tuple[Counts, ...]]
-"""The sum of values, and the chains."""
+"""The sum of values, and the placements."""
 
 
 def _groups(problem: Problem, nodes: Sequence[int]) -> list[list[int]]:
@@ -57,29 +57,29 @@ def effort_of(problem: Problem, nodes: Sequence[int], *, thrifty: bool = False) 
 def best_partitions(
     problem: Problem, nodes: Sequence[int], *, thrifty: bool = False
 ) -> list[list[Cut]]:
-    """The chains of some of `nodes` with the greatest sum of values; and where these are not
-    redundant, also the best that are, if there are any. Each has its best chain first.
+    """The placements of some of `nodes` with the greatest sum of values; and where these are not
+    redundant, also the best that are, if there are any. Each has its best placement first.
 
-    With `thrifty` long chains are tried in their most likely orders only.
+    With `thrifty` long placements are tried in their most likely orders only.
     """
     groups = _groups(problem, nodes)
     whole = tuple(len(group) for group in groups)
-    chains = _best_chains(problem, groups, whole, thrifty=thrifty)
+    placements = _best_placements(problem, groups, whole, thrifty=thrifty)
     best: dict[Counts, Division] = {(0,) * len(whole): (0.0, ())}
     for counts in _subsets(whole):
-        best[counts] = max(_divisions(counts, chains, best), key=_rank)
+        best[counts] = max(_divisions(counts, placements, best), key=_rank)
     found = [best[whole]]
 
     def survives(division: Division) -> bool:
-        return is_redundant([chains[part] for part in division[1]])
+        return is_redundant([placements[part] for part in division[1]])
 
     if best[whole][1] and not survives(best[whole]):
-        several = [*filter(survives, _divisions(whole, chains, best))]
+        several = [*filter(survives, _divisions(whole, placements, best))]
         found += [max(several, key=_rank)] if several else []
     plans = []
     for _, parts in found:
         left = list(nodes)
-        cuts = sorted((chains[part] for part in parts), key=lambda cut: (-cut.value, cut.order))
+        cuts = sorted((placements[part] for part in parts), key=lambda cut: (-cut.value, cut.order))
         plans.append([renamed(problem, cut, left, {}) for cut in cuts])
     return plans
 
@@ -96,22 +96,23 @@ def _subsets(whole: Counts) -> Iterator[Counts]:
 
 
 def _divisions(
-    counts: Counts, chains: dict[Counts, Cut], best: dict[Counts, Division]
+    counts: Counts, placements: dict[Counts, Cut], best: dict[Counts, Division]
 ) -> Iterator[Division]:
-    """The best plan without one of the nodes, and each chain beside the best plan for the rest."""
+    """The best plan without one of the nodes, and each placement beside the best plan for the
+    rest."""
     for index, count in enumerate(counts):
         if count:
             yield best[(*counts[:index], count - 1, *counts[index + 1 :])]
     for part in _subsets(counts):
-        if part in chains:
+        if part in placements:
             value, others = best[tuple(a - b for a, b in zip(counts, part, strict=True))]
-            yield value + chains[part].value, (*others, part)
+            yield value + placements[part].value, (*others, part)
 
 
-def _best_chains(
+def _best_placements(
     problem: Problem, groups: list[list[int]], whole: Counts, *, thrifty: bool
 ) -> dict[Counts, Cut]:
-    """The best chain of exactly these nodes, wherever there is one."""
+    """The best placement of exactly these nodes, wherever there is one."""
     found: dict[Counts, Cut] = {}
     sets = {
         counts: [n for group, count in zip(groups, counts, strict=True) for n in group[:count]]

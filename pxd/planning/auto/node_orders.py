@@ -1,7 +1,7 @@
-"""Lists the orders in which a set of nodes is worth trying as a chain.
+"""Lists the orders in which a set of nodes is worth trying as a placement.
 
-Only the ends of a chain carry more than layers, and only links tell its neighbours apart. So what
-is tried is which kinds of node stand at the ends, and where links differ, short round trips.
+Only the ends of a pipeline carry more than layers, and only links tell its neighbours apart. So
+what is tried is which kinds of node stand at the ends, and where links differ, short round trips.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,33 +20,33 @@ ALL_ORDERS = 4
 
 def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """Distinct orders of `nodes`, at least one, the same for any order of the input."""
-    chain = tuple(sorted(nodes))
-    if len(chain) <= 1:
-        return [chain]
+    placement = tuple(sorted(nodes))
+    if len(placement) <= 1:
+        return [placement]
     if not problem.links.uniform:
-        short = len(chain) <= ALL_ORDERS
-        return list(permutations(chain)) if short else _round_trips(problem, chain)
-    ends = list({problem.kinds[node]: node for node in reversed(chain)}.values())
-    last_ones = chain[::-1]
-    if len(chain) > ALL_ENDS:
-        ends, last_ones = sorted({ends[0], ends[-1], chain[0]}), (chain[-1], chain[1])
+        short = len(placement) <= ALL_ORDERS
+        return list(permutations(placement)) if short else _round_trips(problem, placement)
+    ends = list({problem.kinds[node]: node for node in reversed(placement)}.values())
+    last_ones = placement[::-1]
+    if len(placement) > ALL_ENDS:
+        ends, last_ones = sorted({ends[0], ends[-1], placement[0]}), (placement[-1], placement[1])
     found: dict[Order, Order] = {}
     for first in ends:
         for last in last_ones:
             if last != first:
-                order = _with_ends(chain, first, last)
+                order = _with_ends(placement, first, last)
                 found.setdefault(tuple(problem.kinds[node] for node in order), order)
     return list(found.values())
 
 
 def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """The two or so of `orders` that are most likely to be best, at little cost."""
-    chain = tuple(sorted(nodes))
-    if len(chain) <= 2:
-        return orders(problem, chain)
+    placement = tuple(sorted(nodes))
+    if len(placement) <= 2:
+        return orders(problem, placement)
     if not problem.links.uniform:
-        return _round_trips(problem, chain)
-    return [_with_ends(chain, chain[0], chain[1]), chain]
+        return _round_trips(problem, placement)
+    return [_with_ends(placement, placement[0], placement[1]), placement]
 
 
 def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
@@ -58,12 +58,12 @@ def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
     return max(1, stages * (stages - 1)) if stages <= ALL_ENDS else 6
 
 
-def _with_ends(chain: Order, first: int, last: int) -> Order:
-    inner = tuple(node for node in chain if node not in (first, last))
+def _with_ends(placement: Order, first: int, last: int) -> Order:
+    inner = tuple(node for node in placement if node not in (first, last))
     return (first, *inner, last)
 
 
-def _round_trips(problem: Problem, chain: Order) -> list[Order]:
+def _round_trips(problem: Problem, placement: Order) -> list[Order]:
     """A short round trip, cut open beside its largest node, which bears an end of the model best.
 
     Nearest neighbours from the first node, then 2-opt until nothing improves.
@@ -72,7 +72,7 @@ def _round_trips(problem: Problem, chain: Order) -> list[Order]:
     def length(way: Sequence[int]) -> float:
         return sum(problem.hops(step)[0] for step in pairwise(way))
 
-    left, ring = list(chain[1:]), [chain[0]]
+    left, ring = list(placement[1:]), [placement[0]]
     while left:
         nearest = min(left, key=lambda node: (length((ring[-1], node)), node))
         left.remove(nearest)

@@ -8,7 +8,7 @@ from pxd.planning.capacity import StageSizes, budget_of
 from pxd.planning.grouping.goal import NoGroup
 from pxd.planning.groups import Group, Rank, ranks_of, sent_bytes
 from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
-from pxd.planning.model import Chain, NodeOffer
+from pxd.planning.model import NodeOffer, Placement
 from pxd.planning.result import PlanInputs
 from pxd.wire import CollectiveKind, Shard
 
@@ -114,9 +114,9 @@ class Candidates:
         seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
         return Group(tuple(ranks), min(seconds, 1e3), bandwidth, collective)
 
-    def groups_of(self, chain: Chain) -> tuple[Group, ...] | None:
+    def groups_of(self, placement: Placement) -> tuple[Group, ...] | None:
         """The groups of a pipeline over their present links; None if one of them cannot be."""
-        ranks = [found for name, _, _ in chain if len(found := ranks_of(name)) > 1]
+        ranks = [found for name, _, _ in placement if len(found := ranks_of(name)) > 1]
         groups = tuple(filter(None, map(self.linked, ranks)))
         return groups if len(groups) == len(ranks) else None
 

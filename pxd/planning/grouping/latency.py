@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.planning.auto.problem import with_rated_speeds
-from pxd.planning.context import BASE_CONTEXT, context_of_chain, for_tokens
+from pxd.planning.context import BASE_CONTEXT, context_of_placement, for_tokens
 from pxd.planning.fallbacks import holds_model
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.grouping.candidates import Candidates
@@ -18,7 +18,7 @@ from pxd.planning.grouping.goal import GroupingChoice, GroupingGoal, NoGroup
 from pxd.planning.grouping.prompts import prompt_seconds
 from pxd.planning.grouping.search import LatencySearch, token_seconds
 from pxd.planning.groups import Group, devices_of, has_group, ranks_of
-from pxd.planning.model import Chain
+from pxd.planning.model import Placement
 from pxd.planning.replan import CONTEXT_GAIN, INSERT_GAIN, is_served, with_kept_context
 from pxd.planning.result import Basis
 
@@ -32,7 +32,7 @@ class _Option(NamedTuple):
     """A pipeline that fits, with its expected time per token."""
 
     seconds: float
-    chain: Chain
+    placement: Placement
     groups: tuple[Group, ...]
 
 
@@ -96,24 +96,24 @@ class _Chooser:
             self._searches[tokens] = search, candidates
         return self._searches[tokens]
 
-    def _options(self, chains: Iterable[Chain], tokens: int) -> Iterator[_Option]:
-        """Those of `chains` that can serve with so much context."""
+    def _options(self, placements: Iterable[Placement], tokens: int) -> Iterator[_Option]:
+        """Those of `placements` that can serve with so much context."""
         search, candidates = self._at(tokens)
-        for chain in dict.fromkeys(chains):
-            groups, devices = candidates.groups_of(chain), devices_of(chain)
-            ranks = sum(len(ranks_of(name)) for name, _, _ in chain)
+        for placement in dict.fromkeys(placements):
+            groups, devices = candidates.groups_of(placement), devices_of(placement)
+            ranks = sum(len(ranks_of(name)) for name, _, _ in placement)
             if groups is None or len(devices) < ranks or any(map(self._goal.has_failed, groups)):
                 continue
-            if is_served(problem := search.problem(devices, groups), chain):
-                yield _Option(token_seconds(problem, chain), chain, groups)
+            if is_served(problem := search.problem(devices, groups), placement):
+                yield _Option(token_seconds(problem, placement), placement, groups)
 
     def _fastest_alone(self) -> _Option | None:
         """The fastest pipeline without a group. One that runs is preferred."""
-        running = [chain for chain in self._plain.previous if not has_group(chain)]
-        options = self._options([*running, *self._at(self._context)[0].chains()], self._context)
+        running = [placement for placement in self._plain.previous if not has_group(placement)]
+        options = self._options([*running, *self._at(self._context)[0].placements()], self._context)
 
         def seconds(option: _Option) -> float:
-            return option.seconds * (1 if option.chain in running else 1 + INSERT_GAIN)
+            return option.seconds * (1 if option.placement in running else 1 + INSERT_GAIN)
 
         return min(options, key=seconds, default=None)
 
@@ -123,7 +123,7 @@ class _Chooser:
         # Prompts lose more in larger groups, so the smaller ones get a search of their own.
         sizes = sorted({len(group.ranks) for group in groups})
         sets = ([group for group in groups if len(group.ranks) <= size] for size in sizes)
-        return list(self._options((c for each in sets for c in search.chains(each)), tokens))
+        return list(self._options((c for each in sets for c in search.placements(each)), tokens))
 
     def _beats(self, option: _Option, rival: _Option, alone: _Option | None) -> bool:
         gains = rival.seconds >= option.seconds * FORM_GAIN
@@ -134,7 +134,7 @@ class _Chooser:
         prompts are far longer, but mostly cached; `prompts.py` says what they lose."""
         inputs = for_tokens(self._inputs, self._settings.min_kv_tokens)
         seconds = [
-            prompt_seconds(replace(inputs, groups=o.groups), o.chain) for o in (option, alone)
+            prompt_seconds(replace(inputs, groups=o.groups), o.placement) for o in (option, alone)
         ]
         saved = (alone.seconds - option.seconds) * inputs.workload.output
         return seconds[0] - seconds[1] < min(saved, max(seconds[1] * MAX_PROMPT_LOSS, UNNOTICED_S))
@@ -142,11 +142,13 @@ class _Chooser:
     def _chosen(self, best: _Option, alone: _Option | None) -> GroupingChoice:
         inputs = replace(self._plain.inputs, groups=best.groups)
         shortest = for_tokens(inputs, self._settings.min_kv_tokens)
-        devices = devices_of(best.chain)
+        devices = devices_of(best.placement)
         others = (c for c in self._plain.previous if devices.isdisjoint(devices_of(c)))
         basis = Basis(
-            inputs=for_tokens(inputs, context_of_chain(shortest, best.chain, self._context)),
-            previous=(best.chain, *others),
+            inputs=for_tokens(
+                inputs, context_of_placement(shortest, best.placement, self._context)
+            ),
+            previous=(best.placement, *others),
             spares=self._plain.spares,
             max_pipelines=self._plain.max_pipelines,
         )

@@ -31,7 +31,7 @@ def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     # `--tp` is for equal devices, so only memory makes shares unequal.
     seconds = dict.fromkeys(asking, 1.0)
     candidates = Candidates(inputs, seconds, goal.without_backends, untimed=True)
-    before = (ranks_of(name) for chain in basis.previous for name, _, _ in chain)
+    before = (ranks_of(name) for placement in basis.previous for name, _, _ in placement)
     kept = (
         candidates.linked(ranks)
         for ranks in before
@@ -42,7 +42,7 @@ def with_requested_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     free = dict(asking)
     for group in filter(None, kept):
         _take(group, groups, free, goal)
-    serving = {offer for chain in basis.previous for offer, _, _ in chain}
+    serving = {offer for placement in basis.previous for offer, _, _ in placement}
     for alike in candidates.alike():
         for members in _sets([offer for offer in alike if offer.id in free], candidates):
             # A node that returns would have the others drop what they load, while nothing answers.

@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import as_chain, best_cuts, fastest_ends
+from pxd.planning.auto.cutting import as_placement, best_cuts, fastest_ends
 from pxd.planning.auto.estimate import stage_seconds
 from pxd.planning.auto.node_orders import few_orders
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import Budget, StageSizes, budget_of, group_budget
 from pxd.planning.groups import Group, has_group, work_of
 from pxd.planning.links import HOP_S, Links
-from pxd.planning.model import MAX_SIZE, Chain
+from pxd.planning.model import MAX_SIZE, Placement
 from pxd.planning.result import PlanInputs
 from pxd.wire import Shard
 
@@ -71,7 +71,7 @@ class LatencySearch:
         offers = tuple(offer for offer in self.inputs.offers if offer.id in ids)
         return Problem(replace(self.inputs, offers=offers, groups=tuple(groups)), self._links)
 
-    def chains(self, groups: Sequence[Group] = ()) -> Iterator[Chain]:
+    def placements(self, groups: Sequence[Group] = ()) -> Iterator[Placement]:
         """Fast pipelines, not in order. With `groups`, each has at least one of them."""
         by_id = {group.id: group for group in groups}
         devices = sorted(self.seconds, key=lambda id: (self.seconds[id], id))[:MAX_DEVICES]
@@ -82,16 +82,16 @@ class LatencySearch:
             if groups and not own:
                 continue
             if len(chosen) == 1:
-                chain: Chain = ((chosen[0].id, 0, layers),)
+                placement: Placement = ((chosen[0].id, 0, layers),)
                 budget = self._budget(own[0]) if own else self._budgets[chosen[0].id]
                 if not self._sizes.fits(budget, 0, layers):
                     continue
             else:
                 members = frozenset().union(*(each.devices for each in chosen))
-                chain, tries = _fastest_cut(self.problem(members, own)), tries + 1
-            if chain and has_group(chain) == bool(groups):
+                placement, tries = _fastest_cut(self.problem(members, own)), tries + 1
+            if placement and has_group(placement) == bool(groups):
                 found += 1
-                yield chain
+                yield placement
             if found >= FINALISTS or tries >= MAX_TRIES:
                 return
 
@@ -139,26 +139,28 @@ def _covering_sets(holders: Sequence[_Holder]) -> list[tuple[_Holder, ...]]:
     return [chosen for _, chosen in sorted(whole, key=lambda each: each[0])]
 
 
-def _fastest_cut(problem: Problem) -> Chain:
+def _fastest_cut(problem: Problem) -> Placement:
     """The fastest pipeline through all nodes of the problem; empty if none fits."""
-    best: Chain = ()
+    best: Placement = ()
     nodes, least = range(len(problem.nodes)), math.inf
     if not nodes:
         return best
     for order in permutations(nodes) if len(nodes) <= ALL_ORDERS else few_orders(problem, nodes):
         if ends := fastest_ends(problem, order):
             layers = [0, *(problem.cuts[end] for end in ends)]
-            chain = tuple((problem.nodes[n], layers[i], layers[i + 1]) for i, n in enumerate(order))
-            if (seconds := token_seconds(problem, chain)) < least * (1 - 1e-9):
-                best, least = chain, seconds
+            placement = tuple(
+                (problem.nodes[n], layers[i], layers[i + 1]) for i, n in enumerate(order)
+            )
+            if (seconds := token_seconds(problem, placement)) < least * (1 - 1e-9):
+                best, least = placement, seconds
     # Equal devices take equally long however they are cut, and even stages serve more at once.
     [even] = best_cuts(problem, [few_orders(problem, nodes)]) if best else [None]
-    return as_chain(problem, even) if even and even.token_s <= least * TIE else best
+    return as_placement(problem, even) if even and even.token_s <= least * TIE else best
 
 
-def token_seconds(problem: Problem, chain: Chain) -> float:
+def token_seconds(problem: Problem, placement: Placement) -> float:
     """The estimated time per token of one request, in a pipeline that the problem can serve."""
-    order = [problem.index_of[node] for node, _, _ in chain]
-    ends = [problem.cut_at[end] for _, _, end in chain]
+    order = [problem.index_of[node] for node, _, _ in placement]
+    ends = [problem.cut_at[end] for _, _, end in placement]
     stages = stage_seconds(problem, problem.decode(1), order, ends)
     return float(stages.sum()) + sum(problem.hops(order))

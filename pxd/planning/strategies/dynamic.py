@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 from math import ceil
 
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
 from pxd.planning.strategies.greedy import greedy
 from pxd.planning.strategies.input_order import Capacity, SortedNodes
 from pxd.planning.strategies.packing import Groups, PipelinePacker, fit
@@ -23,17 +23,17 @@ _STEPS_BEYOND_A_WALK = 500
 
 def dynamic(
     model: ModelCost, offers: Sequence[NodeOffer], settings: PlanSettings
-) -> tuple[Chain, ...]:
+) -> tuple[Placement, ...]:
     """Node-disjoint pipelines with the largest k²/s that was found, never below that of `greedy`.
 
     The order of `offers` does not matter. Raises ValueError for two offers of one node.
     """
-    candidates: list[tuple[Chain, ...]] = []
+    candidates: list[tuple[Placement, ...]] = []
     for cautious in (False, True):
         inputs = SortedNodes(model, offers, settings, cautious=cautious)
         search = exact_groups if len(inputs.nodes) <= EXACT_NODES else bounded_groups
         cut = [inputs.cut(members) for members in search(inputs.capacities, inputs.pieces)]
-        candidates.append(tuple(chain for chain in cut if chain is not None))
+        candidates.append(tuple(placement for placement in cut if placement is not None))
         if None not in cut:
             break
     candidates.append(greedy(model, offers, settings))

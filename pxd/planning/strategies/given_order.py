@@ -2,7 +2,7 @@
 
 Layers are given out in proportion to compute, capped by capacity (water-filling, after the layer
 allocator of Parallax v0.1.2), and the boundaries then moved as little as exact sizes demand: fast
-by `clamp`, which may miss a cut that exists, and exactly by `cut_chain`.
+by `clamp`, which may miss a cut that exists, and exactly by `cut_placement`.
 """
 
 import math
@@ -56,7 +56,7 @@ def water_fill(
     return counts
 
 
-def cut_chain(
+def cut_placement(
     sizes: StageSizes, budgets: Sequence[Budget], compute: Sequence[float]
 ) -> Ranges | None:
     """Layer ranges for nodes in this order: all of [0, L), at least one layer each.

@@ -12,8 +12,8 @@ import msgspec
 
 from pxd.planning.auto.problem import known_speeds
 from pxd.planning.capacity import Budget, StageSizes, budget_of
-from pxd.planning.model import Chain, ModelCost, NodeOffer, PlanSettings
-from pxd.planning.strategies.given_order import clamp, cut_chain, water_fill
+from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.strategies.given_order import clamp, cut_placement, water_fill
 
 
 class Capacity(msgspec.Struct, frozen=True):
@@ -59,7 +59,7 @@ class SortedNodes:
         self._budgets = [budgets[node] for node in self.nodes]
         self._tflops = [tflops for tflops, _ in known_speeds(usable)]
 
-    def cut(self, members: Sequence[int]) -> Chain | None:
+    def cut(self, members: Sequence[int]) -> Placement | None:
         """The nodes with these indices as one pipeline in this order, water-filled by compute.
 
         None if no cut of the model fits them, each with at least one layer.
@@ -68,7 +68,7 @@ class SortedNodes:
         speeds = [self._tflops[index] for index in members]
         ranges = clamp(self._sizes, budgets, self._targets(members, speeds))
         if ranges is None:
-            ranges = cut_chain(self._sizes, budgets, speeds)
+            ranges = cut_placement(self._sizes, budgets, speeds)
         if ranges is None:
             return None
         return tuple((self.nodes[i], *span) for i, span in zip(members, ranges, strict=True))

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from pxd import hardware
-from pxd.cluster.plan_memory import all_claims, draft_claims, usable_bytes
+from pxd.cluster.plan_memory import all_reservations, draft_reservations, usable_bytes
 from pxd.models.convert.copy_jobs import (
     COMMAND,
     CopyJob,
@@ -44,8 +44,8 @@ class Converter:
     """Runs one process at a time, since each uses all cores.
 
     If the host's memory is `limited` by `--memory`, a process gets at most what the stages do not
-    claim, and is killed if it takes more. The node's record asks the KV caches for that memory, and
-    `shrunk` waits until they are as small as the plan in force says.
+    reserve, and is killed if it takes more. The node's record asks the KV caches for that memory,
+    and `shrunk` waits until they are as small as the plan in force says.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Converter:
         """Raises `ConversionError`, `DiskFull` and `OSError`, and may leave files."""
         async with self._lock:
             try:
-                await self._claim(START_BYTES)
+                await self._reserve(START_BYTES)
                 self._on_start()
                 await self._run(job, progress)
             except (ConversionError, ExceptionGroup) as caught:
@@ -91,7 +91,7 @@ class Converter:
         async with self._lock:
             try:
                 with trio.move_on_after(LEND_TIMEOUT_S):
-                    await self._claim(wanted)
+                    await self._reserve(wanted)
                 yield
             finally:
                 self._cluster.update(copy_bytes=0)
@@ -143,13 +143,13 @@ class Converter:
         cores = min(_cores(), MAX_THREADS)
         if not self._limited:
             return max(1, min(cores, (hardware.memory_available() - more) // THREAD_BYTES))
-        await self._claim(resident + more + (cores + 1) * THREAD_BYTES)
+        await self._reserve(resident + more + (cores + 1) * THREAD_BYTES)
         spare = self._cluster.record.copy_bytes - resident - more
         if spare < THREAD_BYTES:
             raise self._too_little(resident + more + THREAD_BYTES)
         return min(cores, spare // THREAD_BYTES)
 
-    async def _claim(self, wanted: int) -> None:
+    async def _reserve(self, wanted: int) -> None:
         """Take so many bytes from the KV caches, or as many as they can spare."""
         if not self._limited:
             return
@@ -163,10 +163,10 @@ class Converter:
         raise ConversionError("running requests still use the memory that it needs: ask again")
 
     def _free(self, *, whole_cache: bool) -> int:
-        """The bytes that the plan in force leaves; see `claims_of`."""
+        """The bytes that the plan in force leaves; see `reservations_of`."""
         record, plan = self._cluster.record, self._cluster.plan
-        claims = all_claims(plan.models if plan else (), whole_cache=whole_cache)
-        return (usable_bytes([record]) - claims - draft_claims([record]))[record.id]
+        reservations = all_reservations(plan.models if plan else (), whole_cache=whole_cache)
+        return (usable_bytes([record]) - reservations - draft_reservations([record]))[record.id]
 
     async def _watch(self, child: ChildProcess) -> None:
         while not child.ended:

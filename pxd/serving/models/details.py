@@ -7,32 +7,32 @@ from pathlib import Path
 
 from pxd.cluster.records import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
-from pxd.models.describe import Checkpoint
+from pxd.models.describe import ModelFiles
 from pxd.planning.cost.config import cost_from_config
 from pxd.weights.safetensors import read_header
 from pxd.wire import MAX_COUNT
 
 
-def read_details(directory: Path, checkpoint: Checkpoint) -> ModelDetails:
+def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
     """Raises `ModelError` and `OSError`."""
     config = ModelConfig.read(directory)
-    if config.quantization is None and checkpoint.exact:
-        parameters, precision = _from_headers(directory, checkpoint)
+    if config.quantization is None and model_files.exact:
+        parameters, precision = _from_headers(directory, model_files)
     else:
         parameters, precision = _from_config(config)
     return ModelDetails(
-        family=_word(checkpoint.architecture),
+        family=_word(model_files.architecture),
         parameters=min(parameters, MAX_COUNT),
         precision=_word(precision),
-        hidden_size=checkpoint.hidden_size or 0,
+        hidden_size=model_files.hidden_size or 0,
         modified=min(max(0, int((directory / "config.json").stat().st_mtime)), MAX_DATE),
     )
 
 
-def _from_headers(directory: Path, checkpoint: Checkpoint) -> tuple[int, str]:
+def _from_headers(directory: Path, model_files: ModelFiles) -> tuple[int, str]:
     """The number of weights, and the type that most of them have."""
     by_type: Counter[str] = Counter()
-    for file in set(checkpoint.shards.values()):
+    for file in set(model_files.shards.values()):
         for tensor in read_header(directory / file).values():
             by_type[tensor.dtype] += math.prod(tensor.shape)
     return by_type.total(), max(by_type, key=by_type.__getitem__, default="")

@@ -202,8 +202,8 @@ class Downloads:
     async def _fetch(self, name: str) -> float:
         """Fetch a model. Returns the seconds until the next try; 0 if it is complete."""
 
-        def progress(done: float, words: str = "") -> None:
-            self._show(name, state="fetching", progress=done, reason=words)
+        def progress(done: float, text: str = "") -> None:
+            self._show(name, state="fetching", progress=done, reason=text)
 
         try:
             if recipe := self._recipes.get(name):

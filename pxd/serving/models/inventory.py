@@ -13,7 +13,7 @@ from pxd.cluster.model_choice import AUTO
 from pxd.cluster.model_names import is_same_source, name_for, split_adapter
 from pxd.cluster.model_settings import RevisionEntry
 from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, HeldModel
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.disk_usage import free_bytes, freeable_bytes, used_bytes
 from pxd.models.errors import ModelError
 from pxd.models.files_digest import digest_files
@@ -210,17 +210,17 @@ class Inventory:
         directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
         if directory is None:
             return None
-        stamp, checkpoint = stamp_of(directory), describe_checkpoint(directory)
+        stamp, model_files = stamp_of(directory), describe_files(directory)
         held = HeldModel(
             name,
             digest_files(directory),
-            layers=checkpoint.layers,
-            runs=checkpoint.layers_here()[:MAX_LAYER_RUNS],
-            size=min(checkpoint.total_bytes + checkpoint.vision_bytes, MAX_COUNT),
-            context=checkpoint.context or 0,
+            layers=model_files.layers,
+            runs=model_files.layers_here()[:MAX_LAYER_RUNS],
+            size=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
+            context=model_files.context or 0,
             capabilities=_capabilities(directory),
-            details=read_details(directory, checkpoint),
-            lacks_vision=not checkpoint.has_data(checkpoint.vision_tensors),
+            details=read_details(directory, model_files),
+            lacks_vision=not model_files.has_data(model_files.vision_tensors),
         )
         return _Found(held, directory, stamp, directory == self._library.own(name))
 

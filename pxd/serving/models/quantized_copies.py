@@ -8,7 +8,7 @@ from typing import NamedTuple
 import trio
 
 from pxd.models.config import ModelConfig
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.disk_space import disk_error
 from pxd.models.encoders import task_of
 from pxd.models.errors import ModelError
@@ -92,13 +92,13 @@ class Quantizer:
         quantize = self._backend()
         source = await self._models.verified(recipe.source, "", 0, None, progress)
         await trio.to_thread.run_sync(check_unquantized, recipe.source, source)
-        made_of = (await trio.to_thread.run_sync(describe_checkpoint, source)).fingerprint
-        words = f"quantising to {recipe.bits} bits"
-        progress(0.0, words)
+        made_of = (await trio.to_thread.run_sync(describe_files, source)).fingerprint
+        text = f"quantising to {recipe.bits} bits"
+        progress(0.0, text)
         store = self._library.store
         try:
             async with new_copy(store, recipe.name, made_of) as target:
-                await quantize(source, target, recipe.bits, lambda done: progress(done, words))
+                await quantize(source, target, recipe.bits, lambda done: progress(done, text))
         except OSError as error:
             raise disk_error(recipe.name, error) from error
         log.info("%s is quantised", recipe.name)
@@ -109,7 +109,7 @@ class Quantizer:
         label = read_label(copy) if copy else None
         if source is None or label is None or not label.source:
             return
-        if label.source != describe_checkpoint(source).fingerprint:
+        if label.source != describe_files(source).fingerprint:
             raise ModelError(
                 f"{recipe.name} was made from other weights than {recipe.source} has now: "
                 f"`pxd models remove {recipe.name}`, then ask again"

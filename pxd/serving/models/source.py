@@ -20,7 +20,7 @@ from pxd.models.adapter_files import find_adapter
 from pxd.models.catalogue import asked_for, repository_of, unknown_model_advice
 from pxd.models.config import ModelConfig
 from pxd.models.convert.dry_run import why_unusable
-from pxd.models.describe import describe_checkpoint, revision_of
+from pxd.models.describe import describe_files, revision_of
 from pxd.models.errors import (
     ChecksumError,
     DiskFull,
@@ -492,7 +492,7 @@ def _lacks_small_files(directory: Path) -> bool:
 
 def _is_whole(directory: Path) -> bool:
     try:
-        describe_checkpoint(directory)
+        describe_files(directory)
     except ModelError as error:
         log.info("%s is not used: %s", directory, error)
         return False

@@ -13,7 +13,7 @@ import trio
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.rollout import is_replaced
-from pxd.notify import notify
+from pxd.process.notify import notify
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.requests.generation import NotReady
 
@@ -92,12 +92,12 @@ class GracefulShutdown:
         with self._wait_scope:
             while True:
                 event = cluster.changed.event
-                words = handing_over(cluster.me, cluster.plan, cluster.members)
-                if not words:
+                text = handing_over(cluster.me, cluster.plan, cluster.members)
+                if not text:
                     self._clients.refuse()
-                    words = _requests(self._clients.count)
-                self._say(words)
-                if not words:
+                    text = _requests(self._clients.count)
+                self._say(text)
+                if not text:
                     break
                 if not _stays(cluster.me, cluster.members):
                     grace = began + CLIENTS_GRACE_S
@@ -109,11 +109,11 @@ class GracefulShutdown:
         self._clients.refuse()
         self._clients.end()
 
-    def _say(self, words: str) -> None:
-        if words and words != self.waits_for:
-            log.info("leaving; waiting for %s, at most %g s in all", words, self._limit)
-            notify(f"STATUS=leaving; waiting for {words}")
-        self.waits_for = words
+    def _say(self, text: str) -> None:
+        if text and text != self.waits_for:
+            log.info("leaving; waiting for %s, at most %g s in all", text, self._limit)
+            notify(f"STATUS=leaving; waiting for {text}")
+        self.waits_for = text
 
 
 def handing_over(me: str, plan: Plan | None, members: Members) -> str:

@@ -5,8 +5,8 @@ from pathlib import Path
 import trio
 
 from pxd.cluster.token_bucket import TokenBucket
-from pxd.log_file import LogChunk, LogQuery, read_log
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
+from pxd.process.log_file import LogChunk, LogQuery, read_log
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
 

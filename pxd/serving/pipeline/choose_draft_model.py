@@ -10,7 +10,7 @@ import trio
 from pxd.cluster.model_choice import AUTO, OFF
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import head_report, pipeline_status
-from pxd.cluster.plan_memory import all_claims, claims_of, sizes_of, usable_bytes
+from pxd.cluster.plan_memory import all_reservations, reservations_of, sizes_of, usable_bytes
 from pxd.cluster.plans import DRAFT_PREFIX, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.control.inputs import inputs_of
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -148,7 +148,9 @@ class DraftModelChooser:
 
     def planned(self, plan: Plan) -> Iterator[tuple[ModelPlan, PipelinePlan]]:
         """The draft models for which `plan` leaves memory on this node."""
-        left = usable_bytes([self._cluster.record]) - all_claims(plan.models, whole_cache=True)
+        left = usable_bytes([self._cluster.record]) - all_reservations(
+            plan.models, whole_cache=True
+        )
         for draft, pipeline, size in self._stages_wanted(plan):
             if size <= left[offer := pipeline.stages[0].offer]:
                 left[offer] -= size
@@ -162,4 +164,4 @@ class DraftModelChooser:
                 offer = target.stages[0].offer
                 stage = StagePlan.on(offer, 0, draft.layers, sizes.min_kv(0, draft.layers))
                 pipeline = PipelinePlan(DRAFT_PREFIX + target.id, (stage,))
-                yield draft, pipeline, claims_of(draft, [pipeline])[offer]
+                yield draft, pipeline, reservations_of(draft, [pipeline])[offer]

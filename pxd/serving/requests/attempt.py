@@ -91,11 +91,11 @@ class RequestAttempt:
             output = Output(request=self.name, index=0, failure=failure)
             self._send.send_nowait((trio.current_time(), output))
 
-    def report_silence(self, words: str) -> None:
+    def report_silence(self, text: str) -> None:
         """Tell the client who does not answer; empty takes that back."""
-        if words or self.notice.text == self._silence:
-            self.notice.set(words)
-        self._silence = words
+        if text or self.notice.text == self._silence:
+            self.notice.set(text)
+        self._silence = text
 
     def _report_encoding(self, image: int) -> None:
         """Tell the client which image the request waits for; 0 restores the earlier notice."""

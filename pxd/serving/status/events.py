@@ -278,7 +278,9 @@ def _group_change(
         reason = "" if model.group_pending else model.why_no_group[:MAX_REASON]
         yield Event(at=now, kind="ungrouped", model=model.name, reason=reason)
         return
-    ranks = (rank.node for chain in model.pipelines for stage in chain for rank in stage.ranks)
+    ranks = (
+        rank.node for placement in model.pipelines for stage in placement for rank in stage.ranks
+    )
     nodes = {peer: names.get(peer, "") for peer in ranks}
     yield Event(at=now, kind="grouped", model=model.name, nodes=nodes)
 

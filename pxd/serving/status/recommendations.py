@@ -43,13 +43,13 @@ def _recommendation(
     refusals = tuple(ExecutorRefusal(kind) for kind in KINDS if kind not in repository.executors)
     cost = replace(known.cost(repository), refusals=refusals)
     inputs = inputs_of(repository.id, cost, members)
-    seeing = known.cost_with_vision(repository)
-    if seeing:
-        with_it = replace(inputs, model=replace(seeing, refusals=refusals))
+    with_vision = known.cost_with_vision(repository)
+    if with_vision:
+        with_it = replace(inputs, model=replace(with_vision, refusals=refusals))
         if holds_model(with_fallbacks(with_it)):
             inputs = with_it
         elif holds_model(with_fallbacks(inputs)):
-            seeing = None
+            with_vision = None
     plan = plan_cluster(inputs)
     # Some executors dequantise weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
@@ -64,8 +64,11 @@ def _recommendation(
         name=known.name,
         repository=repository.id,
         good_at=known.good_at,
-        size=cost.total_bytes + (seeing.vision.weight_bytes if seeing and seeing.vision else 0),
-        memory=int(cost.total_bytes * expansion) + kv + (seeing.vision_bytes if seeing else 0),
+        size=cost.total_bytes
+        + (with_vision.vision.weight_bytes if with_vision and with_vision.vision else 0),
+        memory=int(cost.total_bytes * expansion)
+        + kv
+        + (with_vision.vision_bytes if with_vision else 0),
         tokens_per_s=1 / fastest if fastest else 0.0,
         missing=max(1, plan.shortage.missing_bytes) if plan.shortage else 0,
         context=min(plan.context, cost.context),
@@ -73,5 +76,5 @@ def _recommendation(
         slow=not cost.encoder and (not fastest or 1 / fastest < READABLE),
         measured_tokens_per_s=0.0 if cost.encoder else max(measured, default=0.0),
         encoder=cost.encoder,
-        vision=seeing is not None,
+        vision=with_vision is not None,
     )

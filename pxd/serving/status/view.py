@@ -19,7 +19,7 @@ from pxd.cluster.plans import (
     PipelinePlan,
     Plan,
     StagePlan,
-    chain_of,
+    placement_of,
 )
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.control.inputs import (
@@ -33,7 +33,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed
 from pxd.planning.groups import devices_of
-from pxd.planning.model import AGENT_CONTEXT, Chain, encoder_of, offer_id
+from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
@@ -344,7 +344,9 @@ def _missing_features(model: ModelPlan, members: Members) -> list[str]:
 def _failed_backends(model: ModelPlan) -> list[str]:
     """Why a group uses TLS although its link is trusted."""
     groups = (stage for line in model.pipelines for stage in line.stages if stage.other_ranks)
-    over_tls = devices_of(chain_of(tuple(group for group in groups if group.collective == "tls")))
+    over_tls = devices_of(
+        placement_of(tuple(group for group in groups if group.collective == "tls"))
+    )
     return [
         f"its group uses TLS for some hours, as {COLLECTIVE_NAMES[each.collective]} failed: "
         f"{each.detail}"
@@ -369,7 +371,7 @@ def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
 
 
 def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStageView]:
-    words = pipeline_status(pipeline, members).states
+    text = pipeline_status(pipeline, members).states
     return [
         PipelineStageView(
             node=stage.node,
@@ -385,7 +387,7 @@ def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStage
             collective=stage.collective if stage.other_ranks else None,
             all_reduce_ms=_all_reduce_ms(stage, members),
         )
-        for stage, word in zip(pipeline.stages, words, strict=True)
+        for stage, word in zip(pipeline.stages, text, strict=True)
     ]
 
 
@@ -413,7 +415,7 @@ class Planning(msgspec.Struct, frozen=True):
     inputs: PlanInputs
     names: dict[str, str]
     labels: dict[str, str] = {}
-    measured: list[tuple[Chain, SpeedMetrics]] = []
+    measured: list[tuple[Placement, SpeedMetrics]] = []
     """The speeds of the model's pipelines that have any."""
     spec: ModelSpec = ModelSpec()
     why_no_images: Cause | None = None
@@ -432,7 +434,7 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     if has_fixed(model.basis.inputs):
         inputs = with_fixed_layers(inputs, members)
     lines = zip(model.pipelines, speeds(model, members), strict=True)
-    measured = [(line.chain, each.measured) for line, each in lines if each.measured]
+    measured = [(line.placement, each.measured) for line, each in lines if each.measured]
     names, labels = _names_and_labels(inputs, members)
     return Planning(
         model.name,

@@ -12,7 +12,7 @@ import openai
 import pytest
 from msgspec.structs import replace
 
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.hugging_face import DEMO_DIRECTORY
 from pxd.serving.models.details import read_details
 from pxd.views.status_types import StoredModel
@@ -58,7 +58,7 @@ def test_editors_learn_whether_a_model_takes_a_suffix(server: LiveServer, insert
 
 def test_ollamas_clients_get_digest_date_and_details(server: LiveServer, tmp_path: Path) -> None:
     os.utime(shutil.copytree(DEMO_DIRECTORY, tmp_path / "demo") / "config.json", (0, 86400))
-    details = read_details(tmp_path / "demo", describe_checkpoint(tmp_path / "demo"))
+    details = read_details(tmp_path / "demo", describe_files(tmp_path / "demo"))
     stored = StoredModel(name="demo", complete=True, details=details)
     server.daemon.cluster = replace(server.daemon.cluster, stored=[stored])
     client = ollama.Client(server.url)

@@ -15,7 +15,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine
 from tests.tiny_models import make_tiny_model
@@ -123,7 +123,7 @@ def test_a_hidden_state_that_is_off_by_a_hundredth_shows(kind: str, model: Path)
 
 def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     described = Backend(kind).describe(model)
-    checkpoint = describe_checkpoint(model)
+    checkpoint = describe_files(model)
     assert (described.layers, described.splits) == (LAYERS, (1, 2, 3, 4, 5))
     assert described.layer_bytes == checkpoint.layer_bytes
     # Two heads of 16 numbers, keys and values, in float32.

@@ -16,7 +16,7 @@ from pxd.engine.requests import history_of
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.wire import (
     History,
     NewBlocks,
@@ -408,7 +408,7 @@ def test_a_stage_loads_with_only_its_own_files(kind: str, sharded: Path, tmp_pat
     """As in the hub's cache on each node."""
     wanted = Pipeline.load(sharded, LAYERS, kinds=[kind]).generate(PROMPT, 4)
     whole = tmp_path / "whole" / "snapshots" / "c0ffee"
-    checkpoint = describe_checkpoint(shutil.copytree(sharded, whole))
+    checkpoint = describe_files(shutil.copytree(sharded, whole))
     engines = []
     for start, end in ((0, 2), (2, 4), (4, 6)):
         part = tmp_path / f"{start}" / "snapshots" / "c0ffee"
@@ -418,7 +418,7 @@ def test_a_stage_loads_with_only_its_own_files(kind: str, sharded: Path, tmp_pat
             if file.suffix != ".safetensors" or file.name in needed:
                 shutil.copy(file, part)
         assert len(list(part.glob("*.safetensors"))) < 8
-        assert describe_checkpoint(part).fingerprint == checkpoint.fingerprint
+        assert describe_files(part).fingerprint == checkpoint.fingerprint
         engines.append(load(kind, part, start, end, fingerprint=checkpoint.fingerprint))
     assert Pipeline(engines).generate(PROMPT, 4) == wanted
     with pytest.raises(ExecutorError, match=r"lacks model-0000.*fetch the model again"):

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 
-from pxd.executors.checkpoints import describe_with, open_checkpoint, refuse_kv_bits
+from pxd.executors.model_files import describe_with, open_files, refuse_kv_bits
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
@@ -12,7 +12,7 @@ from pxd.wire import DEFAULT_VARIANT, ModelVariant
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
     if variant.kv_bits != 16:
         raise refuse_kv_bits("the toy keeps float32")
-    checkpoint, hf = open_checkpoint(path, variant), read_config(path)
+    checkpoint, hf = open_files(path, variant), read_config(path)
     return describe_with(
         checkpoint,
         hidden_size=hf.hidden_size,

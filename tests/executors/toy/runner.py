@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from pxd.engine.blocks import BLOCK_TOKENS
-from pxd.executors.checkpoints import check_skip
+from pxd.executors.model_files import check_skip
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.wire import DType

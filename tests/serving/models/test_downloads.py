@@ -17,9 +17,9 @@ from pxd.cluster.model_names import name_for
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import StageReport
 from pxd.identity import NodeState
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ConversionError, ModelError
-from pxd.models.files_to_send import ModelFiles
+from pxd.models.files_to_send import SharedFiles
 from pxd.models.library import ModelLibrary
 from pxd.serving.models.downloads import MAX_ADDED, QUANTIZE_AGAIN_S, RETRY_S, Downloads
 from pxd.serving.models.inventory import Inventory
@@ -222,12 +222,12 @@ async def test_a_quantised_copy_is_made_kept_and_remembered(
     assert node.saved == ((COPY,), {COPY: ("source", 4)})
     directory = node.library.find_layers(COPY, "", 0, None)
     assert directory is not None
-    assert describe_checkpoint(directory).absent == frozenset()
+    assert describe_files(directory).absent == frozenset()
     # To other nodes it is a model like any.
-    files = ModelFiles(directory, tmp_path / "digests")
+    files = SharedFiles(directory, tmp_path / "digests")
     assert all(sum(count for _, count in file.held) > 1 for file in files.manifest.weights)
-    assert files.manifest.fingerprint == describe_checkpoint(directory).fingerprint
-    assert files.manifest.source == describe_checkpoint(node.source).fingerprint
+    assert files.manifest.fingerprint == describe_files(directory).fingerprint
+    assert files.manifest.source == describe_files(node.source).fingerprint
     await node.added.remove(COPY)
     assert (node.left(), node.saved) == ([], ((), {}))
 

@@ -17,7 +17,7 @@ from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.identity import NodeState
 from pxd.models import hugging_face
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import CodeRefused, DiskFull, ModelError
 from pxd.models.files_digest import digest_files
 from pxd.models.library import ModelLibrary
@@ -130,7 +130,7 @@ class Source:
 
     async def describe(self, path: Path, variant: object) -> ModelDescription:
         self.described.append(path)
-        fingerprint = describe_checkpoint(path).fingerprint
+        fingerprint = describe_files(path).fingerprint
         return msgspec.structs.replace(description(), fingerprint=fingerprint)
 
     async def directory(self, start: int, end: int, fingerprint: str = "") -> Path:
@@ -211,7 +211,7 @@ async def test_another_model_at_the_same_path_is_not_taken(
 ) -> None:
     hub.cached = write_model(tmp_path / "tiny/snapshots/another", model_shapes(tied=True))
     fetcher = FakeFetcher(there)
-    fingerprint = describe_checkpoint(there).fingerprint
+    fingerprint = describe_files(there).fingerprint
     assert await Source(nursery, tmp_path, fetcher).directory(0, 4, fingerprint) == there
     assert fetcher.asked == [(HUB, fingerprint, 0, 4)]
 
@@ -221,7 +221,7 @@ async def test_what_came_before_is_taken_again(
 ) -> None:
     fetcher = FakeFetcher(there)
     source = Source(nursery, tmp_path, fetcher)
-    checkpoint = describe_checkpoint(there)
+    checkpoint = describe_files(there)
     part = keep_part(HUB, there, tmp_path / "cache", checkpoint.tensors_for(1, 3))
     await source.specs.describe(HUB)
     assert source.described == [part]
@@ -399,7 +399,7 @@ def keep_old(tmp_path: Path, name: str) -> Path:
     """What came from another node before people replaced the files there."""
     old = write_random(tmp_path / "old", seed=1)
     save_tokenizer(old)
-    tensors = describe_checkpoint(old).tensors_for(0, 4)
+    tensors = describe_files(old).tensors_for(0, 4)
     return keep_part(name, old, tmp_path / "cache", tensors)
 
 
@@ -436,7 +436,7 @@ async def test_a_directory_with_other_weights_than_are_served_is_refused(
     nursery: trio.Nursery, tmp_path: Path, there: Path
 ) -> None:
     own = write_random(tmp_path / "own", seed=1)
-    served = describe_checkpoint(there).fingerprint
+    served = describe_files(there).fingerprint
     source = Source(nursery, tmp_path, FakeFetcher(None))
     with pytest.raises(ModelError, match="own has other weights than were last pulled"):
         await source.models.directory(str(own), served, 0, 2, lambda done, words="": None)
@@ -474,7 +474,7 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     made = await source.models.choose("sql")
     await source.specs.describe("sql")
     [_, copy] = source.described
-    assert made.fingerprint == describe_checkpoint(copy).fingerprint
+    assert made.fingerprint == describe_files(copy).fingerprint
     write_peft(adapter, names, lora_alpha=1)
     # A user who asks gets an error; a node that only restarts goes on with what it has.
     with pytest.raises(ModelError, match="pxd models remove sql"):

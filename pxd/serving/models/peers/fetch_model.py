@@ -12,7 +12,7 @@ import trio
 from pxd.cluster.records import HeldModel
 from pxd.models import model_store
 from pxd.models.chunks import Chunk, ChunkedFile, digest_of
-from pxd.models.describe import Checkpoint, describe_checkpoint
+from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.disk_space import disk_error, reserve_disk
 from pxd.models.errors import ModelError
 from pxd.models.integrity import damaged_metadata
@@ -92,7 +92,7 @@ class PeerFetcher:
         progress: Progress,
         vision: bool = False,
     ) -> Path:
-        """Return a directory with what a stage needs; see `Checkpoint.tensors_for`.
+        """Return a directory with what a stage needs; see `ModelFiles.tensors_for`.
 
         Fetches only what is missing here. Raises `ModelError`.
         """
@@ -147,7 +147,7 @@ class PeerFetcher:
             for file in files:
                 header_size = await self._fetch_header(name, sources, file)
                 await _in_thread(model_store.write_header, directory, file, header_size)
-        found = await _in_thread(describe_checkpoint, directory)
+        found = await _in_thread(describe_files, directory)
         if found.layout != manifest.fingerprint[: len(found.layout)]:
             names = ", ".join(map(self._cluster.name_of, sources))
             log.error("%s: the fetched files are not those that %s announced", name, names)
@@ -191,17 +191,17 @@ class PeerFetcher:
         vision: bool,
     ) -> Path:
         directory = await _in_thread(self._store.find, name, fingerprint)
-        checkpoint = await _in_thread(_describe, directory) if directory else None
-        if checkpoint is None or _lacking(checkpoint, start, end, vision):
+        model_files = await _in_thread(_describe, directory) if directory else None
+        if model_files is None or _lacking(model_files, start, end, vision):
             # No node had the headers of these files when the metadata was fetched.
             progress(0.0, "fetching configuration and tokenizer")
-            known = checkpoint.fingerprint if checkpoint else fingerprint
+            known = model_files.fingerprint if model_files else fingerprint
             directory = await self._metadata(name, known)
-            checkpoint = await _in_thread(describe_checkpoint, directory)
-            if lacking := _lacking(checkpoint, start, end, vision):
+            model_files = await _in_thread(describe_files, directory)
+            if lacking := _lacking(model_files, start, end, vision):
                 raise ModelError(f"no node that can be reached has {min(lacking)} of {name}")
         assert directory is not None
-        tensors = checkpoint.tensors_for(start, end, vision=vision)
+        tensors = model_files.tensors_for(start, end, vision=vision)
         await self._fill(name, directory, tensors, progress)
         self._inventory.invalidate(name)
         progress(1.0)
@@ -222,9 +222,9 @@ class PeerFetcher:
         async def find() -> dict[str, Manifest]:
             return one_revision(await self._manifests(name), label.fingerprint, label.files_digest)
 
-        def report(left: int, words: str) -> None:
+        def report(left: int, text: str) -> None:
             written(1 - left / len(wanted))
-            progress(1 - left / total, words)
+            progress(1 - left / total, text)
 
         run = ChunkTransfer(self._network, self._cluster, self.receiver, label, files, find, report)
         with reserve_disk(name, directory, size) as written:
@@ -232,10 +232,10 @@ class PeerFetcher:
         log.info("fetched %d bytes of %s; %d came", size, name, run.received)
 
 
-def _lacking(checkpoint: Checkpoint, start: int, end: int | None, vision: bool) -> set[str]:
+def _lacking(model_files: ModelFiles, start: int, end: int | None, vision: bool) -> set[str]:
     """Files with needed tensors of which nothing is here."""
-    tensors = checkpoint.tensors_for(start, end, vision=vision)
-    return {checkpoint.shards[tensor] for tensor in tensors} & {*checkpoint.missing}
+    tensors = model_files.tensors_for(start, end, vision=vision)
+    return {model_files.shards[tensor] for tensor in tensors} & {*model_files.missing}
 
 
 def _missing(files: list[ChunkedFile], tensors: frozenset[str]) -> tuple[list[Chunk], int, int]:
@@ -251,12 +251,12 @@ def _missing(files: list[ChunkedFile], tensors: frozenset[str]) -> tuple[list[Ch
     return wanted, size, total
 
 
-def _describe(directory: Path) -> Checkpoint | None:
+def _describe(directory: Path) -> ModelFiles | None:
     """None if the existing files cannot be used; their valid chunks stay."""
     if damaged_metadata(directory):
         return None
     try:
-        return describe_checkpoint(directory)
+        return describe_files(directory)
     except ModelError as error:
         log.warning("files of a model are damaged here and are fetched again: %s", error)
         return None

@@ -8,7 +8,7 @@ import trio
 
 from pxd.models.chunks import DamagedChunk, MissingData
 from pxd.models.errors import ModelError
-from pxd.models.files_to_send import ModelFiles, stamp_of
+from pxd.models.files_to_send import SharedFiles, stamp_of
 from pxd.models.library import ModelLibrary
 from pxd.models.manifest import Manifest
 from pxd.p2p.network import CallFailed, Network, NetworkError
@@ -42,7 +42,7 @@ class FileServer:
         self._network = network
         self._library = library
         self._cluster = cluster
-        self._opened: OrderedDict[str, ModelFiles] = OrderedDict()
+        self._opened: OrderedDict[str, SharedFiles] = OrderedDict()
         self._opening = trio.Lock()
         self._hashing = trio.Lock()
         self._reads = trio.CapacityLimiter(READS_AT_ONCE)
@@ -57,7 +57,7 @@ class FileServer:
     async def _on_open(self, _peer: str, request: ManifestRequest) -> Manifest:
         return (await self._files(request.model)).manifest
 
-    async def _files(self, name: str) -> ModelFiles:
+    async def _files(self, name: str) -> SharedFiles:
         """The model's current files. Raises `CallFailed`."""
         if not self._cluster.record.offers(name):
             raise CallFailed("not-here", "this node has no such model")
@@ -72,7 +72,7 @@ class FileServer:
                 self._opened.popitem(last=False)
             return files
 
-    def _open(self, name: str) -> ModelFiles:
+    def _open(self, name: str) -> SharedFiles:
         directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
         if directory is None:
             raise ModelError("this node does not have that model any more")
@@ -80,9 +80,9 @@ class FileServer:
         if known and known.directory == directory and known.stamp == stamp_of(directory):
             return known
         revision = self._library.revision(name, directory)
-        return ModelFiles(directory, self._library.digests, revision)
+        return SharedFiles(directory, self._library.digests, revision)
 
-    async def _of(self, ref: FileRef) -> ModelFiles:
+    async def _of(self, ref: FileRef) -> SharedFiles:
         """The files of the requested revision. Raises `CallFailed`."""
         files = self._opened.get(ref.model)
         if files is None or files.manifest.identity != (ref.fingerprint, ref.files_digest):

@@ -16,9 +16,9 @@ import trio
 from trio.testing import MockClock
 
 from pxd.models.chunks import CHUNK_BYTES, MissingData
-from pxd.models.describe import describe_checkpoint
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.files_to_send import ModelFiles
+from pxd.models.files_to_send import SharedFiles
 from pxd.models.manifest import Manifest
 from pxd.p2p.network import CallFailed, Method
 from pxd.serving.models.peers.fetch_chunks import STALL_TIMEOUT_S
@@ -62,12 +62,12 @@ def tensors(directory: Path) -> dict[str, bytes]:
 
 def check(fetched: Path, source: Path, start: int, end: int) -> None:
     """Exactly what a stage needs is there, and it is what the source has."""
-    checkpoint = describe_checkpoint(source)
+    checkpoint = describe_files(source)
     wanted = checkpoint.tensors_for(start, end)
     right, got = tensors(source), tensors(fetched)
     assert got.keys() == right.keys()
     assert {name: got[name] for name in wanted} == {name: right[name] for name in wanted}
-    kept = describe_checkpoint(fetched)
+    kept = describe_files(fetched)
     assert kept.fingerprint == checkpoint.fingerprint
     assert kept.absent == right.keys() - wanted
 
@@ -102,7 +102,7 @@ async def test_only_the_bytes_of_a_stage_travel(
     assert seen == sorted(seen)
     assert seen[-1] == 1.0
     for name, start, end in (("ben", 1, 3), ("carl", 3, 4)):
-        needed = describe_checkpoint(source).tensors_for(start, end)
+        needed = describe_files(source).tensors_for(start, end)
         size = sum(len(data) for key, data in tensors(source).items() if key in needed)
         assert size <= sum(cluster.nodes[name].received.values()) <= 1.05 * size
     for file in ("config.json", "tokenizer.json", "model.safetensors.index.json", pooling):
@@ -121,7 +121,7 @@ async def test_a_stage_that_becomes_the_first_fetches_the_vision_encoder(
         for start, vision, has_it in ((1, True, False), (0, False, False), (0, True, True)):
             fetch = cluster.nodes["ben"].files.layers
             fetched = await fetch(MODEL, "", start, 3, lambda _, __="": None, vision)
-            assert ("visual.blocks.0.weight" not in describe_checkpoint(fetched).absent) == has_it
+            assert ("visual.blocks.0.weight" not in describe_files(fetched).absent) == has_it
 
 
 async def test_several_sources_give_at_once(clock: MockClock, tmp_path: Path) -> None:
@@ -310,7 +310,7 @@ async def test_a_process_killed_at_half_resumes(
 
 def test_what_is_served_is_never_of_two_weights(tmp_path: Path) -> None:
     source = write_random(tmp_path / "source")
-    opened = ModelFiles(source, tmp_path / "digests")
+    opened = SharedFiles(source, tmp_path / "digests")
     [file, _] = [each.name for each in opened.manifest.weights]
     opened.digests(file, 0, 1)
     write_random(source, seed=1)
@@ -476,7 +476,7 @@ async def lie(
     lies: Lie | None, network: MemoryNetwork, honest: Path, scratch: Path, delay: float = 0
 ) -> None:
     """Serve `honest` as a source does, but for one thing. Digests take `delay` seconds."""
-    opened = ModelFiles(honest, scratch)
+    opened = SharedFiles(honest, scratch)
     manifest = opened.manifest
     if lies == "its name twice":
         manifest = msgspec.structs.replace(manifest, files=manifest.files * 2)

@@ -9,7 +9,7 @@ from huggingface_hub.errors import StrictDataclassError
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused
 from pxd.models.config import CONTEXT_NAMES, ModelConfig
-from pxd.models.describe import Checkpoint, describe_checkpoint
+from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.rope_scaling import yarn_for
 from pxd.models.vision import Vision, read_vision
@@ -38,13 +38,13 @@ def as_executor_error() -> Iterator[None]:
 
 
 @as_executor_error()
-def open_checkpoint(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> Checkpoint:
+def open_files(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelFiles:
     """Describe the files in `path`, for that variant of the model. Raises `ExecutorError`."""
-    checkpoint = describe_checkpoint(path)
+    model_files = describe_files(path)
     scaled = variant.scaled_context
     if scaled and (yarn := yarn_for(ModelConfig.read(path), scaled)):
-        return msgspec.structs.replace(checkpoint, context=scaled, yarn=yarn)
-    return checkpoint
+        return msgspec.structs.replace(model_files, context=scaled, yarn=yarn)
+    return model_files
 
 
 @as_executor_error()
@@ -71,30 +71,30 @@ def check_kv_dims(head_dims: Collection[int], *, whole_model: bool) -> None:
         raise refuse_kv_bits(f"this model's heads have {odd[0]} values, no multiple of {KV_GROUP}")
 
 
-def read_checkpoint(spec: LoadSpec) -> Checkpoint:
+def read_files(spec: LoadSpec) -> ModelFiles:
     """Describe the files to be loaded. Raises `ExecutorError` if they do not match `spec`."""
-    checkpoint = open_checkpoint(Path(spec.path), spec.variant)
-    if spec.fingerprint and spec.fingerprint != checkpoint.fingerprint:
+    model_files = open_files(Path(spec.path), spec.variant)
+    if spec.fingerprint and spec.fingerprint != model_files.fingerprint:
         raise ExecutorError(
             f"{spec.path} holds a different model from the plan's "
-            f"(fingerprint {checkpoint.fingerprint[:12]}, not {spec.fingerprint[:12]}); "
+            f"(fingerprint {model_files.fingerprint[:12]}, not {spec.fingerprint[:12]}); "
             "put the same model on every node"
         )
-    if not 0 <= spec.start < spec.end <= checkpoint.layers:
+    if not 0 <= spec.start < spec.end <= model_files.layers:
         raise ExecutorError(
-            f"no layers {layer_range(spec.start, spec.end)}: the model has {checkpoint.layers}"
+            f"no layers {layer_range(spec.start, spec.end)}: the model has {model_files.layers}"
         )
-    absent = set(checkpoint.files_for(spec.start, spec.end)) & set(checkpoint.missing)
+    absent = set(model_files.files_for(spec.start, spec.end)) & set(model_files.missing)
     if absent:
         raise ExecutorError(
             f"{spec.path} lacks {', '.join(sorted(absent))}, which its index lists; "
             "fetch the model again"
         )
-    return checkpoint
+    return model_files
 
 
 def describe_with(
-    checkpoint: Checkpoint,
+    model_files: ModelFiles,
     *,
     hidden_size: int,
     context: int,
@@ -106,21 +106,21 @@ def describe_with(
     """Describe a model by its files and the executor's findings. `why_whole` explains missing
     `splits`, unless every layer needs more than the hidden state."""
     unsupported = ""
-    if not splits and checkpoint.layers > 1:
+    if not splits and model_files.layers > 1:
         why_whole = why_whole or "more than the hidden state crosses every layer"
-        unsupported = f"{checkpoint.architecture} cannot be split: {why_whole}"
+        unsupported = f"{model_files.architecture} cannot be split: {why_whole}"
     return ModelDescription(
-        layers=checkpoint.layers,
+        layers=model_files.layers,
         hidden_size=hidden_size,
         context=context,
-        layer_bytes=checkpoint.layer_bytes,
-        embedding_bytes=checkpoint.embedding_bytes,
-        lm_head_bytes=checkpoint.lm_head_bytes,
-        tied=checkpoint.tied,
+        layer_bytes=model_files.layer_bytes,
+        embedding_bytes=model_files.embedding_bytes,
+        lm_head_bytes=model_files.lm_head_bytes,
+        tied=model_files.tied,
         kv_bytes_per_token=kv_bytes_per_token,
         state_bytes=state_bytes if any(state_bytes) else (),
         splits=splits,
-        fingerprint=checkpoint.fingerprint,
+        fingerprint=model_files.fingerprint,
         unsupported=unsupported,
     )
 
@@ -131,12 +131,12 @@ def context_of(*settings: object) -> int:
     return next((value for value in found if isinstance(value, int) and value > 0), DEFAULT_CONTEXT)
 
 
-def check_cuts(checkpoint: Checkpoint, splits: tuple[int, ...], start: int, end: int) -> None:
+def check_cuts(model_files: ModelFiles, splits: tuple[int, ...], start: int, end: int) -> None:
     """Raises `ModelRefused` if the model cannot be cut into a stage [start, end)."""
-    for cut in {start, end} - {0, checkpoint.layers, *splits}:
+    for cut in {start, end} - {0, model_files.layers, *splits}:
         allowed = ", ".join(map(str, splits)) or "nowhere"
         raise ModelRefused(
-            f"{checkpoint.architecture} cannot be cut after layer {cut}; allowed: {allowed}"
+            f"{model_files.architecture} cannot be cut after layer {cut}; allowed: {allowed}"
         )
 
 
@@ -150,7 +150,7 @@ def check_skip(splits: tuple[int, ...], start: int, end: int, layer: int) -> Non
 
 def check_tensors(
     library: str,
-    checkpoint: Checkpoint,
+    model_files: ModelFiles,
     *,
     misshapen: Collection[str],
     lacking: Collection[str],
@@ -159,14 +159,14 @@ def check_tensors(
     """Raises `ModelRefused` if the files' tensors do not match the library's model."""
     if misshapen:
         raise ModelRefused(f"tensors of the wrong shape: {listed(misshapen)}")
-    unused = [name for name in unused if not checkpoint.is_left_out(name)]
+    unused = [name for name in unused if not model_files.is_left_out(name)]
     if lacking:
         instead = f"; it has {listed(unused)} instead" if unused else ""
         raise ModelRefused(f"the checkpoint lacks {listed(lacking)}{instead}")
     if unused:
         # Ignoring tensors that belong to the weights would silently give wrong results.
         raise ModelRefused(
-            f"{library}'s {checkpoint.architecture} has no use for {listed(unused)}: "
+            f"{library}'s {model_files.architecture} has no use for {listed(unused)}: "
             "it would not compute what the model's makers intended"
         )
 

@@ -6,9 +6,9 @@ import secrets
 
 import pytest
 
-from pxd import log_output
 from pxd.identity import Ticket
-from pxd.log_output import BURST, LogRateLimiter, TextFormatter
+from pxd.process import log_output
+from pxd.process.log_output import BURST, LogRateLimiter, TextFormatter
 
 PEER = "12D3KooWEN8YruX7Ya8GZhR7dPgWEKxEE5JDqKRfCfcbMB8XjN8s"
 

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from pxd import openfiles
+from pxd.process import open_files
 
 _TELL = """
 import resource
-from pxd import openfiles
-openfiles.raise_limit()
-print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], openfiles.connections_allowed(1024))
+from pxd.process import open_files
+open_files.raise_limit()
+print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.connections_allowed(1024))
 """
 
 
@@ -24,17 +24,17 @@ def test_the_soft_limit_is_raised_to_the_hard_one(soft: int, hard: int, connecti
 
 
 def test_where_macos_takes_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    infinite = openfiles.resource.RLIM_INFINITY
+    infinite = open_files.resource.RLIM_INFINITY
     limits = [(256, infinite)]
 
     def set_limit(_: int, wanted: tuple[int, int]) -> None:
-        if wanted[0] > openfiles.MACOS_MAX:
+        if wanted[0] > open_files.MACOS_MAX:
             raise ValueError("current limit exceeds maximum limit")
         limits.append(wanted)
 
-    monkeypatch.setattr(openfiles.resource, "getrlimit", lambda _: limits[-1])
-    monkeypatch.setattr(openfiles.resource, "setrlimit", set_limit)
-    openfiles.raise_limit()
-    assert limits[-1] == (openfiles.MACOS_MAX, infinite)
-    openfiles.raise_limit()
+    monkeypatch.setattr(open_files.resource, "getrlimit", lambda _: limits[-1])
+    monkeypatch.setattr(open_files.resource, "setrlimit", set_limit)
+    open_files.raise_limit()
+    assert limits[-1] == (open_files.MACOS_MAX, infinite)
+    open_files.raise_limit()
     assert len(limits) == 2

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from pxd.cluster.token_bucket import TokenBucket
-from pxd.log_file import MAX_BYTES, LogFileHandler
+from pxd.process.log_file import MAX_BYTES, LogFileHandler
 from pxd.settings import LAUNCHD_LABEL, LogLevel
 
 BURST = 100.0

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from pxd import log_file
-from pxd.log_file import LogFileHandler, LogQuery, read_log
+from pxd.process import log_file
+from pxd.process.log_file import LogFileHandler, LogQuery, read_log
 
 
 @pytest.fixture

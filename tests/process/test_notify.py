@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.notify import notify
+from pxd.process.notify import notify
 
 
 def test_the_service_manager_hears_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
