@@ -368,7 +368,11 @@ def _run(settings: Settings) -> None:
         try:
             again = trio.run(partial(run_daemon.run, settings, started=partial(_started, settings)))
             if again:
-                self_restart.replace_process(settings)
+                from pxd.p2p.address.address_book import has_met_others
+
+                # Once it has joined, it remembers the cluster, which may have another key by now.
+                has_joined = has_met_others(settings.files.peers)
+                self_restart.replace_process(None if has_joined else settings.join)
         except (IdentityError, StartupError) as error:
             log_output.log_fatal(f"the node cannot start: {error}")
             fail(str(error))

@@ -79,7 +79,7 @@ class BroadcastQueue:
 
     def take(self, peer: str, others: Sequence[str]) -> Updates:
         """Updates for one message to `peer`. `others` are all members that updates should reach."""
-        # Reservations are small and urgent, so records get what they leave of the budget.
+        # Claims are small and urgent, so records get what they leave of the budget.
         claims, budget = _take(self._claims, peer, others, UPDATES_BUDGET)
         records, _ = _take(self._records, peer, others, budget)
         return Updates(tuple(records), tuple(claims))

@@ -9,7 +9,7 @@ import os
 import sys
 from typing import NoReturn
 
-from pxd.settings import Settings, StartupError
+from pxd.settings import StartupError
 
 PURPOSE = "PXD_RESTART"
 """The variable that tells `pxd start` that it is part of a restart."""
@@ -24,14 +24,10 @@ def command() -> list[str]:
     return [sys.executable, *sys.orig_argv[1:]]
 
 
-def replace_process(settings: Settings) -> NoReturn:
-    """Call it once the daemon has ended. Raises `StartupError`."""
-    from pxd.p2p.address.address_book import has_met_others
-
-    environment = {**os.environ, PURPOSE: "run"}
-    # Once it has joined, it remembers the cluster, which may have another key by now.
-    if settings.join and not has_met_others(settings.files.peers):
-        environment["PXD_JOIN"] = settings.join
+def replace_process(ticket: str | None) -> NoReturn:
+    """Call it once the daemon has ended, with the `ticket` of a cluster that it has yet to join.
+    Raises `StartupError`."""
+    environment = {**os.environ, PURPOSE: "run"} | ({"PXD_JOIN": ticket} if ticket else {})
     # They end and reap helper processes, which would otherwise stay as zombies.
     atexit._run_exitfuncs()
     sys.stdout.flush()

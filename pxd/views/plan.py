@@ -11,7 +11,7 @@ from pxd.planning.result import PipelineEstimate, Spare
 from pxd.units import layer_range
 from pxd.views.faster_cable import CableGain
 from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rate, short_time
-from pxd.views.groups import format_group, gain_notes, no_group_note
+from pxd.views.groups import explain_no_group, format_group, gain_notes, no_group_note
 from pxd.views.one_more_machine import WhatIfCandidate, tokens_per_s
 from pxd.views.plan_report import (
     PlanReport,
@@ -108,7 +108,7 @@ class PlanView:
         if choice:
             slowdown, has_group = self._report.prompt_slowdown, bool(choice.basis.inputs.groups)
             notes = gain_notes(choice.gain, slowdown)
-            if why := no_group_note(choice.why_no_group, self._query.names):
+            if why := explain_no_group(choice.why_no_group, self._query.names):
                 notes.append(no_group_note(why, has_group=has_group))
         is_apart = len({offer.node for offer in self._inputs.offers}) > 1
         if is_apart and cables is not None and not any(each.cable for each in cables):

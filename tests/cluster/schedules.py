@@ -95,7 +95,9 @@ class Schedule:
         epochs = {process.plans.epoch for process in running}
         if len(epochs) != 1 or None in epochs:
             return f"epochs are { ({p.name: p.plans.epoch for p in running}) }"
-        [plan] = {process.plans.plan for process in running}
+        plan, *others = (process.plans.plan for process in running)
+        if any(other != plan for other in others):
+            return f"plans of epoch {plan.epoch} differ"
         if plan.epoch.term == led and plan.epoch.leader != leaders[0]:
             return f"{leaders} leads in term {led}, in which {plan.epoch.leader} has planned"
         planned = {stage.node for stage in plan.models[0].pipelines[0].stages}

@@ -84,8 +84,8 @@ async def test_a_long_description_of_a_model_does_not_hold_up_what_a_death_calls
         assert leader.states() == {"sums": "planned", "slow": "waiting"}
         leader.obey()
         await trio.sleep(700)
-        assert models.calls > 2
-        assert "it is looked at once" not in leader.reason("slow")
+        assert leader.model("slow").spec.is_known
+        assert models.calls == 2
 
 
 def test_who_is_away_anyway_is_not_named() -> None:

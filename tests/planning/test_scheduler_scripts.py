@@ -43,26 +43,26 @@ class Cluster:
     def _follow(self) -> None:
         inputs = PlanInputs(model=self.model, offers=tuple(self.nodes.values()), settings=SHARES)
         if self.strategy == "auto":
-            self.plan = replanned(self.placements, inputs, spares=self.plan.spares)
+            self.plan = replanned(self.chains, inputs, spares=self.plan.spares)
         else:
             self.plan = plan_cluster(inputs, self.strategy)
         check_plan(inputs, self.plan)
 
     @property
-    def placements(self) -> tuple[Placement, ...]:
+    def chains(self) -> tuple[Placement, ...]:
         return placements_of(self.plan)
 
     @property
     def counts(self) -> tuple[int, int, int]:
         """Pipelines, nodes in them, nodes on standby."""
-        active = sum(len(placement) for placement in self.placements)
-        return len(self.placements), active, len(self.plan.spares)
+        active = sum(len(chain) for chain in self.chains)
+        return len(self.chains), active, len(self.plan.spares)
 
 
 def hosted(cluster: Cluster) -> LayerLoads:
     loads = LayerLoads(cluster.model, SHARES)
-    for placement in cluster.placements:
-        for node, start, end in placement:
+    for chain in cluster.chains:
+        for node, start, end in chain:
             loads.host(cluster.nodes[node], start, end)
     return loads
 
@@ -74,7 +74,7 @@ def test_initialize_and_dispatch(strategy: Strategy) -> None:
     script = SCRIPTS["initialize_and_dispatch"]
     cluster = Cluster(script, strategy)
     cluster.join(*(offer(*row[:3]) for row in script["nodes"]))
-    stages = [stage for placement in cluster.placements for stage in placement]
+    stages = [stage for chain in cluster.chains for stage in chain]
     assert sum(end - start for _, start, end in stages) >= script["L"]
     hosts = [Hosted(node, start, end, 0.001) for node, start, end in stages]
     path = shortest_path(hosts, script["L"], DecodeCost(Links(), 5760))
@@ -115,11 +115,11 @@ def test_a_single_node_leaves_and_comes_back(strategy: Strategy) -> None:
     script = SCRIPTS["single_node_leave_then_rejoin"]
     cluster, solo = Cluster(script, strategy), offer(*script["node"])
     cluster.join(solo)
-    assert cluster.placements == (((solo.id, 0, script["L"]),),)
+    assert cluster.chains == (((solo.id, 0, script["L"]),),)
     cluster.leave(solo.id)
     assert cluster.counts == (0, 0, 0)
     cluster.join(solo)
-    assert cluster.placements == (((solo.id, 0, script["L"]),),)
+    assert cluster.chains == (((solo.id, 0, script["L"]),),)
 
 
 def test_any_of_three_nodes_may_leave_and_come_back(strategy: Strategy) -> None:
@@ -174,6 +174,6 @@ def test_complicated_round_robin(strategy: Strategy) -> None:
     cluster.join(n3)
     assert cluster.counts == (2, 4, 0)
     # The script's n1 and n4 are of different pipelines.
-    one_of_each = [placement[0][0] for placement in cluster.placements]
+    one_of_each = [chain[0][0] for chain in cluster.chains]
     cluster.leave(*one_of_each)
     assert cluster.counts == (1, 2, 0)

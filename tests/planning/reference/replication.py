@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pxd.planning.capacity import StageSizes, budget_of
 from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
 from pxd.planning.strategies.input_order import SortedNodes
+from tests.planning.reference.chains import count_chains
 from tests.planning.reference.cost import Hosted
-from tests.planning.reference.placements import count_placements
 
 Range = tuple[int, int]
 Placed = tuple[str, int, int]
@@ -42,7 +42,7 @@ class LayerLoads:
     def covered(self) -> bool:
         """Whether some nodes' ranges follow one upon the other through the whole model."""
         hosted = [Hosted(node, start, end) for node, (start, end) in self.ranges.items()]
-        return count_placements(hosted, self._model.layers) > 0
+        return count_chains(hosted, self._model.layers) > 0
 
     @property
     def variation(self) -> float:
@@ -103,19 +103,19 @@ class LayerLoads:
 def place_left_over(
     model: ModelCost,
     offers: Sequence[NodeOffer],
-    placements: Sequence[Placement],
+    chains: Sequence[Placement],
     settings: PlanSettings,
 ) -> tuple[Placed, ...]:
-    """Ranges for the offers that are in no placement, joining one after the other, largest first.
+    """Ranges for the offers that are in no chain, joining one after the other, largest first.
 
     Nodes that can hold nothing are left out. Raises ValueError for two offers of one node and for
-    a placement with a node that is not offered.
+    a chain with a node that is not offered.
     """
     by_id = {offer.id: offer for offer in offers}
     canonical = SortedNodes(model, offers, settings).nodes
     too_small = sorted(by_id.keys() - set(canonical))
     loads = LayerLoads(model, settings)
-    for node, start, end in (stage for placement in placements for stage in placement):
+    for node, start, end in (stage for chain in chains for stage in chain):
         if node not in by_id:
             raise ValueError(f"there is no offer of node {node}")
         loads.host(by_id[node], start, end)

@@ -37,20 +37,18 @@ def no_rtt(hosts: list[Hosted]) -> ReferenceCost:
     return ReferenceCost({(a.node, b.node): 0.0 for a in hosts for b in hosts})
 
 
-def all_placements(
-    hosts: list[Hosted], layers: int, start: int = 0
-) -> Iterator[tuple[Hosted, ...]]:
-    """Every placement, by trying everything."""
+def all_chains(hosts: list[Hosted], layers: int, start: int = 0) -> Iterator[tuple[Hosted, ...]]:
+    """Every chain, by trying everything."""
     if start == layers:
         yield ()
     for host in hosts:
         if host.start == start:
-            yield from ((host, *rest) for rest in all_placements(hosts, layers, host.end))
+            yield from ((host, *rest) for rest in all_chains(hosts, layers, host.end))
 
 
-def placement_cost(placement: tuple[Hosted, ...], cost: RouteCost) -> float:
-    hops = sum(cost.hop(a, b) for a, b in pairwise(placement))
-    return sum(map(cost.stage, placement)) + hops + cost.home(placement[-1], placement[0])
+def chain_cost(chain: tuple[Hosted, ...], cost: RouteCost) -> float:
+    hops = sum(cost.hop(a, b) for a, b in pairwise(chain))
+    return sum(map(cost.stage, chain)) + hops + cost.home(chain[-1], chain[0])
 
 
 LAYERS = 5

@@ -2,7 +2,7 @@
 
 A range may follow another that ends where it starts, so ranges sorted by their start form a
 directed acyclic graph and one sweep over the layer boundaries finds all cheapest ways. The token's
-way home depends on both ends of a placement, so ways are kept apart by the node that they start on.
+way home depends on both ends of a chain, so ways are kept apart by the node that they start on.
 """
 
 import math
@@ -46,7 +46,7 @@ class _Boundary(NamedTuple):
 
 
 def useful_hosts(hosted: Iterable[Hosted], layers: int) -> list[Hosted]:
-    """Those that are part of a placement over [0, layers), sorted by where they start, then by id.
+    """Those that are part of a chain over [0, layers), sorted by where they start, then by id.
 
     Raises ValueError for a model without layers, a range that is not one of the model's, and a
     node with two ranges.
@@ -172,9 +172,9 @@ def _table(rows: Sequence[Hosted], columns: Sequence[Hosted], seconds: _Between)
 
 
 def shortest_path(hosted: Iterable[Hosted], layers: int, cost: RouteCost) -> Path:
-    """The cheapest placement over [0, layers); `NO_PATH` if there is none.
+    """The cheapest chain over [0, layers); `NO_PATH` if there is none.
 
-    Of placements that cost the same, the one with the smallest head. Raises ValueError as
+    Of chains that cost the same, the one with the smallest head. Raises ValueError as
     `useful_hosts` does.
     """
     graph = RouteGraph(hosted, layers, cost)

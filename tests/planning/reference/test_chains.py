@@ -7,21 +7,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.planning.links import Link, Links
+from tests.planning.reference.chains import candidate_chains, count_chains, disjoint_chains
 from tests.planning.reference.cost import DecodeCost, Hosted, ReferenceCost, RouteCost
-from tests.planning.reference.placements import (
-    candidate_placements,
-    count_placements,
-    disjoint_placements,
-)
 from tests.planning.reference.routing_cases import (
     LAYERS,
     MANAGEMENT,
-    all_placements,
+    all_chains,
     case,
+    chain_cost,
     costs,
     host_lists,
     no_rtt,
-    placement_cost,
     ranges,
 )
 from tests.planning.reference.shortest import shortest_path
@@ -40,7 +36,7 @@ def groups(text: str, latency_s: float) -> list[Hosted]:
 @pytest.mark.parametrize("test", ["num_full_pipelines", "num_full_pipelines_2"])
 def test_number_of_full_pipelines(test: str) -> None:
     vector = MANAGEMENT[test]
-    assert count_placements(ranges(vector["active"]), vector["L"]) == vector["expected"]
+    assert count_chains(ranges(vector["active"]), vector["L"]) == vector["expected"]
 
 
 def test_only_active_nodes_make_pipelines() -> None:
@@ -49,48 +45,46 @@ def test_only_active_nodes_make_pipelines() -> None:
     for step, expected in vector["expected"]:
         node = step.removeprefix("activate ")
         active[node] = vector["nodes"][node]
-        assert count_placements(ranges(active), vector["L"]) == expected
+        assert count_chains(ranges(active), vector["L"]) == expected
 
 
 def test_a_node_without_layers_is_ignored_and_one_with_impossible_layers_refused() -> None:
     vector = MANAGEMENT["invalid_range_raises"]
     allocated = {node: span for node, span in vector["active"].items() if span is not None}
     with pytest.raises(ValueError, match=r"'n3' has layers \[0, 999\)"):
-        count_placements(ranges(allocated), vector["L"])
+        count_chains(ranges(allocated), vector["L"])
     del allocated["n3"]
-    assert count_placements(ranges(allocated), vector["L"]) == 1
+    assert count_chains(ranges(allocated), vector["L"]) == 1
 
 
 def test_discovery_of_overlapping_pipelines() -> None:
     vector = case("round_robin", "pipeline_discovery_overlapping")
     hosts = ranges(vector["ranges"])
-    found = set(candidate_placements(hosts, vector["num_layers"]))
+    found = set(candidate_chains(hosts, vector["num_layers"]))
     assert found == {("h1", "m1", "t1"), ("h2", "m3", "t2")}
-    placements = disjoint_placements(hosts, vector["num_layers"], no_rtt(hosts))
-    assert {placement.nodes for placement in placements} == found
+    chains = disjoint_chains(hosts, vector["num_layers"], no_rtt(hosts))
+    assert {chain.nodes for chain in chains} == found
 
 
-def test_24_nodes_have_756_placements_and_6_disjoint_pipelines() -> None:
+def test_24_nodes_have_756_chains_and_6_disjoint_pipelines() -> None:
     vector = case("head_only", "rr_24_node_topology")
     hosts = groups(vector["nodes"], 0.010)
     assert len(hosts) == 24
-    found = list(candidate_placements(hosts, 36))
-    assert len(set(found)) == len(found) == count_placements(hosts, 36) == 756
-    placements = disjoint_placements(hosts, 36, no_rtt(hosts))
-    assert len(placements) == 6
-    assert {node for placement in placements for node in placement.nodes} == {
-        host.node for host in hosts
-    }
+    found = list(candidate_chains(hosts, 36))
+    assert len(set(found)) == len(found) == count_chains(hosts, 36) == 756
+    chains = disjoint_chains(hosts, 36, no_rtt(hosts))
+    assert len(chains) == 6
+    assert {node for chain in chains for node in chain.nodes} == {host.node for host in hosts}
 
 
 def test_9_candidates_give_3_pipelines_without_overlap() -> None:
     vector = case("head_only", "rr_no_overlap_three_pipelines")
     hosts = groups("3x[0,20) 3x[20,40)", 0.001)
     assert vector["nodes"].startswith("3x[0,20) h0..h2, 3x[20,40)")
-    assert len(list(candidate_placements(hosts, 40))) == count_placements(hosts, 40) == 9
-    placements = disjoint_placements(hosts, 40, no_rtt(hosts))
-    assert len(placements) == 3
-    assert len({node for placement in placements for node in placement.nodes}) == 6
+    assert len(list(candidate_chains(hosts, 40))) == count_chains(hosts, 40) == 9
+    chains = disjoint_chains(hosts, 40, no_rtt(hosts))
+    assert len(chains) == 3
+    assert len({node for chain in chains for node in chain.nodes}) == 6
 
 
 def diversity(*, roofline_s: dict[str, float] | None = None) -> list[Hosted]:
@@ -108,11 +102,11 @@ def diversity(*, roofline_s: dict[str, float] | None = None) -> list[Hosted]:
     return hosts
 
 
-def test_the_fastest_head_goes_first_and_takes_its_best_placement() -> None:
+def test_the_fastest_head_goes_first_and_takes_its_best_chain() -> None:
     hosts = diversity()
-    placements = disjoint_placements(hosts, 3, no_rtt(hosts))
-    assert [placement.nodes for placement in placements] == [("h2", "m1", "t1")]
-    assert placements[0].latency == pytest.approx(0.003)
+    chains = disjoint_chains(hosts, 3, no_rtt(hosts))
+    assert [chain.nodes for chain in chains] == [("h2", "m1", "t1")]
+    assert chains[0].latency == pytest.approx(0.003)
 
 
 @pytest.mark.parametrize(
@@ -127,89 +121,85 @@ def test_the_second_pipeline_makes_do_with_what_is_left(roofline_s: dict[str, fl
     hosts = diversity(roofline_s=roofline_s)
     rtts = {(a.node, b.node): 0.0 for a in hosts for b in hosts}
     rtts |= {("m2", "t2"): 0.004, ("t2", "m2"): 0.004}
-    placements = disjoint_placements(hosts, 3, ReferenceCost(rtts))
-    assert [placement.nodes for placement in placements] == [("h1", "m1", "t2"), ("h2", "m2", "t1")]
+    chains = disjoint_chains(hosts, 3, ReferenceCost(rtts))
+    assert [chain.nodes for chain in chains] == [("h1", "m1", "t2"), ("h2", "m2", "t1")]
 
 
 def test_neighbours_in_the_network_go_together() -> None:
     hosts = ranges({"a": [0, 1], "b": [0, 1], "c": [1, 2], "d": [1, 2]})
     links = Links([Link("a", "d", 0.001), Link("b", "c", 0.001), Link("a", "c", 0.1)])
-    placements = disjoint_placements(hosts, 2, DecodeCost(links, 0))
-    assert [placement.nodes for placement in placements] == [("a", "d"), ("b", "c")]
+    chains = disjoint_chains(hosts, 2, DecodeCost(links, 0))
+    assert [chain.nodes for chain in chains] == [("a", "d"), ("b", "c")]
 
 
 def test_candidates_stop_at_the_limit() -> None:
-    """A hundred stages with two nodes each have 2^100 placements."""
+    """A hundred stages with two nodes each have 2^100 chains."""
     hosts = [Hosted(f"{i:03}{side}", i, i + 1) for i in range(100) for side in "ab"]
-    assert count_placements(hosts, 100) == 2**100
-    assert len(set(candidate_placements(hosts, 100, limit=500))) == 500
-    assert len(disjoint_placements(hosts, 100, DecodeCost(Links(), 0))) == 2
+    assert count_chains(hosts, 100) == 2**100
+    assert len(set(candidate_chains(hosts, 100, limit=500))) == 500
+    assert len(disjoint_chains(hosts, 100, DecodeCost(Links(), 0))) == 2
 
 
 def test_dead_ends_cost_nothing() -> None:
     """As above, but the last layer is missing: walking on until there would never end."""
     hosts = [Hosted(f"{i:03}{side}", i, i + 1) for i in range(100) for side in "ab"]
-    assert list(candidate_placements(hosts, 101)) == []
-    assert disjoint_placements(hosts, 101, DecodeCost(Links(), 0)) == ()
+    assert list(candidate_chains(hosts, 101)) == []
+    assert disjoint_chains(hosts, 101, DecodeCost(Links(), 0)) == ()
 
 
 @given(host_lists())
-def test_candidates_are_all_placements(hosts: list[Hosted]) -> None:
-    expected = {
-        tuple(host.node for host in placement) for placement in all_placements(hosts, LAYERS)
-    }
-    found = list(candidate_placements(hosts, LAYERS))
+def test_candidates_are_all_chains(hosts: list[Hosted]) -> None:
+    expected = {tuple(host.node for host in chain) for chain in all_chains(hosts, LAYERS)}
+    found = list(candidate_chains(hosts, LAYERS))
     assert set(found) == expected
-    assert len(found) == len(expected) == count_placements(hosts, LAYERS)
-    assert list(candidate_placements(hosts, LAYERS, limit=2)) == found[:2]
+    assert len(found) == len(expected) == count_chains(hosts, LAYERS)
+    assert list(candidate_chains(hosts, LAYERS, limit=2)) == found[:2]
 
 
 @given(host_lists(), costs)
 def test_pipelines_are_disjoint_and_cover_the_model(hosts: list[Hosted], cost: RouteCost) -> None:
     by_id = {host.node: host for host in hosts}
-    placements = disjoint_placements(hosts, LAYERS, cost)
-    used = [node for placement in placements for node in placement.nodes]
+    chains = disjoint_chains(hosts, LAYERS, cost)
+    used = [node for chain in chains for node in chain.nodes]
     assert len(set(used)) == len(used)
-    for placement in placements:
-        stages = tuple(by_id[node] for node in placement.nodes)
+    for chain in chains:
+        stages = tuple(by_id[node] for node in chain.nodes)
         assert (stages[0].start, stages[-1].end) == (0, LAYERS)
         assert all(a.end == b.start for a, b in pairwise(stages))
-        assert placement.latency == pytest.approx(placement_cost(stages, cost))
+        assert chain.latency == pytest.approx(chain_cost(stages, cost))
 
 
 @given(host_lists(), costs)
 def test_the_first_pipeline_is_the_best_and_none_is_left_over(
     hosts: list[Hosted], cost: RouteCost
 ) -> None:
-    placements = disjoint_placements(hosts, LAYERS, cost)
-    assert placements[:1] == (shortest_path(hosts, LAYERS, cost),) or not placements
-    used = {node for placement in placements for node in placement.nodes}
+    chains = disjoint_chains(hosts, LAYERS, cost)
+    assert chains[:1] == (shortest_path(hosts, LAYERS, cost),) or not chains
+    used = {node for chain in chains for node in chain.nodes}
     rest = [host for host in hosts if host.node not in used]
     assert shortest_path(rest, LAYERS, cost).nodes == ()
 
 
 @given(host_lists(), st.permutations(range(9)))
-def test_each_head_in_turn_takes_its_cheapest_placement_of_what_is_left(
+def test_each_head_in_turn_takes_its_cheapest_chain_of_what_is_left(
     hosts: list[Hosted], order: list[int]
 ) -> None:
-    # Powers of two: no two placements cost the same.
+    # Powers of two: no two chains cost the same.
     hosts = [
         Hosted(host.node, host.start, host.end, 2.0**power)
         for host, power in zip(hosts, order, strict=False)
     ]
     cost = no_rtt(hosts)
-    placements = sorted(
-        all_placements(hosts, LAYERS), key=lambda placement: placement_cost(placement, cost)
-    )
+    chains = sorted(all_chains(hosts, LAYERS), key=lambda chain: chain_cost(chain, cost))
     expected: list[tuple[str, ...]] = []
-    for head in dict.fromkeys(placement[0] for placement in placements):
-        taken = {node for placement in expected for node in placement}
-        for placement in placements:
-            nodes = tuple(host.node for host in placement)
-            if placement[0] == head and taken.isdisjoint(nodes):
+    for head in dict.fromkeys(chain[0] for chain in chains):
+        taken = {node for chain in expected for node in chain}
+        for chain in chains:
+            nodes = tuple(host.node for host in chain)
+            if chain[0] == head and taken.isdisjoint(nodes):
                 expected.append(nodes)
                 break
-    assert [placement.nodes for placement in disjoint_placements(hosts, LAYERS, cost)] == expected
+    assert [chain.nodes for chain in disjoint_chains(hosts, LAYERS, cost)] == expected
 
 
 @given(host_lists(), costs, st.randoms(use_true_random=False))
@@ -218,4 +208,4 @@ def test_the_order_of_hosts_does_not_matter(
 ) -> None:
     shuffled = list(hosts)
     shuffler.shuffle(shuffled)
-    assert disjoint_placements(shuffled, LAYERS, cost) == disjoint_placements(hosts, LAYERS, cost)
+    assert disjoint_chains(shuffled, LAYERS, cost) == disjoint_chains(hosts, LAYERS, cost)

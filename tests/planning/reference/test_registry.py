@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.planning.reference.chains import disjoint_chains
 from tests.planning.reference.cost import NodeLoad
-from tests.planning.reference.placements import disjoint_placements
 from tests.planning.reference.registry import EpochPipelines, PipelineRoom, StaleEpoch
 from tests.planning.reference.routing_cases import (
     MANAGEMENT,
@@ -28,8 +28,8 @@ def idle(nodes: str) -> dict[str, NodeLoad]:
 def test_two_pipelines_alternate() -> None:
     vector = case("round_robin", "rr_cycle_two_pipelines")
     hosts = vector_hosts(vector["nodes"])
-    placements = disjoint_placements(hosts, vector["num_layers"], vector_cost(vector["nodes"]))
-    turns = EpochPipelines(1, placements)
+    chains = disjoint_chains(hosts, vector["num_layers"], vector_cost(vector["nodes"]))
+    turns = EpochPipelines(1, chains)
     handed_out = [turns.next(1, idle("abcd")) for _ in range(4)]
     assert [path.nodes for path in handed_out] == [("a", "b"), ("c", "d")] * 2
     rtt = 0.144350288
@@ -40,7 +40,7 @@ def test_two_pipelines_alternate() -> None:
 def test_overloaded_pipelines_are_skipped() -> None:
     vector = case("round_robin", "rr_skips_overloaded")
     hosts = ranges(vector["ranges"])
-    turns = EpochPipelines(1, disjoint_placements(hosts, vector["num_layers"], no_rtt(hosts)))
+    turns = EpochPipelines(1, disjoint_chains(hosts, vector["num_layers"], no_rtt(hosts)))
     loads = {host.node: NodeLoad(0, 16) for host in hosts}
     loads["p1b"] = NodeLoad(16, 16)
     assert [turns.next(1, loads).nodes for _ in range(3)] == [("p2a", "p2b")] * 3

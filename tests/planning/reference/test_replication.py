@@ -24,12 +24,12 @@ ALLOCATORS: dict[str, Allocator] = {"greedy": greedy, "dp": dynamic}
 @pytest.mark.parametrize("case", OTHER, ids=lambda case: f"{case['test']}-{case['strategy']}")
 def test_pipelines_and_left_overs(case: dict[str, Any]) -> None:
     cost, nodes = model(case["num_layers"]), vector_offers(gpus_of(case))
-    placements = ALLOCATORS[case["strategy"]](cost, nodes, SHARES)
-    placed = place_left_over(cost, nodes, placements, SHARES)
-    stages = [*joined(*placements), *placed]
+    chains = ALLOCATORS[case["strategy"]](cost, nodes, SHARES)
+    placed = place_left_over(cost, nodes, chains, SHARES)
+    stages = [*joined(*chains), *placed]
     names = [node for node, _, _ in stages]
     expected = case["expected"]
-    assert bool(placements) == expected["ok"]
+    assert bool(chains) == expected["ok"]
     assert len(set(names)) == len(names)
     if "ranges" in expected:
         assert sorted([start, end] for _, start, end in stages) == sorted(expected["ranges"])
@@ -37,8 +37,8 @@ def test_pipelines_and_left_overs(case: dict[str, Any]) -> None:
         assert len(names) == expected["node_list_len"]
     if "sum_of_layers" in expected:
         assert len(names) >= expected["min_assigned_nodes"]
-        layers = sum(end - start for _, start, end in joined(*placements))
-        assert layers == expected["sum_of_layers"] * len(placements)
+        layers = sum(end - start for _, start, end in joined(*chains))
+        assert layers == expected["sum_of_layers"] * len(chains)
 
 
 class Cluster:
@@ -52,11 +52,11 @@ class Cluster:
     def bootstrap(self, *nodes: NodeOffer) -> bool:
         self.nodes |= {node.id: node for node in nodes}
         everybody = list(self.nodes.values())
-        placements = self.allocate(self.model, everybody, SHARES)
+        chains = self.allocate(self.model, everybody, SHARES)
         self.loads = LayerLoads(self.model, SHARES)
-        if placements:
-            placed = place_left_over(self.model, everybody, placements, SHARES)
-            for node, start, end in [*joined(*placements), *placed]:
+        if chains:
+            placed = place_left_over(self.model, everybody, chains, SHARES)
+            for node, start, end in [*joined(*chains), *placed]:
                 self.loads.host(self.nodes[node], start, end)
         return self.loads.covered
 
@@ -231,9 +231,9 @@ def test_sums_are_a_recount_and_leaving_undoes_joining(
 def test_left_overs_do_not_depend_on_order(
     cost: ModelCost, nodes: list[NodeOffer], shuffler: Any
 ) -> None:
-    placements: tuple[Placement, ...] = greedy(cost, nodes, SETTINGS)
-    placed = place_left_over(cost, nodes, placements, SETTINGS)
-    assert not {node for node, _, _ in placed} & {node for node, _, _ in joined(*placements)}
+    chains: tuple[Placement, ...] = greedy(cost, nodes, SETTINGS)
+    placed = place_left_over(cost, nodes, chains, SETTINGS)
+    assert not {node for node, _, _ in placed} & {node for node, _, _ in joined(*chains)}
     shuffled = list(nodes)
     shuffler.shuffle(shuffled)
-    assert place_left_over(cost, shuffled, placements, SETTINGS) == placed
+    assert place_left_over(cost, shuffled, chains, SETTINGS) == placed

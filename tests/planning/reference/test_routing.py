@@ -11,12 +11,12 @@ from tests.planning.reference.cost import DecodeCost, Hosted, NodeLoad, Referenc
 from tests.planning.reference.routing_cases import (
     LAYERS,
     ROUTING,
-    all_placements,
+    all_chains,
     case,
+    chain_cost,
     costs,
     host_lists,
     no_rtt,
-    placement_cost,
     ranges,
     vector_cost,
     vector_hosts,
@@ -122,18 +122,16 @@ def test_latencies_must_be_times(seconds: tuple[float, float, float]) -> None:
 
 
 @given(host_lists(), costs)
-def test_shortest_is_the_cheapest_of_all_placements(hosts: list[Hosted], cost: RouteCost) -> None:
-    placements = list(all_placements(hosts, LAYERS))
+def test_shortest_is_the_cheapest_of_all_chains(hosts: list[Hosted], cost: RouteCost) -> None:
+    chains = list(all_chains(hosts, LAYERS))
     path = shortest_path(hosts, LAYERS, cost)
-    best = min((placement_cost(placement, cost) for placement in placements), default=math.inf)
+    best = min((chain_cost(chain, cost) for chain in chains), default=math.inf)
     assert path.latency == pytest.approx(best)
     if path == NO_PATH:
         assert best == math.inf
     else:
-        taken = {tuple(host.node for host in placement): placement for placement in placements}[
-            path.nodes
-        ]
-        assert placement_cost(taken, cost) == pytest.approx(best)
+        taken = {tuple(host.node for host in chain): chain for chain in chains}[path.nodes]
+        assert chain_cost(taken, cost) == pytest.approx(best)
 
 
 @given(host_lists(), costs, st.sets(st.integers(0, 8).map("n{}".format)))
@@ -142,12 +140,12 @@ def test_each_heads_best_path_past_taken_nodes(
 ) -> None:
     graph = RouteGraph(hosts, LAYERS, cost)
     for head, path in zip(graph.heads, graph.cheapest(graph.heads, taken), strict=True):
-        placements = [
-            placement
-            for placement in all_placements(hosts, LAYERS)
-            if placement[0].node == head and taken.isdisjoint(host.node for host in placement)
+        chains = [
+            chain
+            for chain in all_chains(hosts, LAYERS)
+            if chain[0].node == head and taken.isdisjoint(host.node for host in chain)
         ]
-        best = min((placement_cost(placement, cost) for placement in placements), default=math.inf)
+        best = min((chain_cost(chain, cost) for chain in chains), default=math.inf)
         assert path.latency == pytest.approx(best)
         assert taken.isdisjoint(path.nodes)
         assert graph.cheapest([head], taken) == [path]
@@ -163,7 +161,7 @@ def test_the_order_of_hosts_does_not_matter(
 
 
 def test_a_thousand_nodes_are_searched_in_blocks() -> None:
-    """Three groups of 333 equal nodes but one each: 37 million placements, one of them best."""
+    """Three groups of 333 equal nodes but one each: 37 million chains, one of them best."""
     hosts = [Hosted(f"n{i:03}", i % 3, i % 3 + 1, 0.001) for i in range(999)]
     fast = {500, 700, 900}
     hosts = [
