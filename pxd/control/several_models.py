@@ -7,6 +7,7 @@ all aim at the same context, unless people or requests asked for more.
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 
 import msgspec
 
@@ -35,6 +36,8 @@ from pxd.planning.planner import allocate_stage
 from pxd.planning.replan import decide, is_served, with_kept_context
 from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import with_vision_saving
+
+MAX_CACHED_PLANS = 128
 
 
 class PlanRequest(msgspec.Struct, frozen=True):
@@ -220,6 +223,15 @@ def _planned(
 ) -> ModelPlan:
     """Plan a model beside the reservations of others. `secured` holds the pipelines reserved for
     it."""
+    return _planned_once(request, frozenset(taken.items()), secured)
+
+
+@lru_cache(maxsize=MAX_CACHED_PLANS)
+def _planned_once(
+    request: PlanRequest, reserved: frozenset[tuple[str, int]], secured: ModelPlan | None
+) -> ModelPlan:
+    """Most calls of `reconcile` ask what the last one did."""
+    taken = Reservations(dict(reserved))
     previous = request.basis.previous
     if secured is not None:
         previous = tuple(
