@@ -294,3 +294,13 @@ def test_no_class_grows_beyond_what_a_reader_keeps_in_mind(place: str) -> None:
         assert len(fields | {n.attr for n in stored if ast.unparse(n.value) == "self"}) <= 28, (
             each.name
         )
+
+
+def test_every_private_method_is_called() -> None:
+    """One that is not has usually overridden a method that is gone, and now has no effect."""
+    nodes = [node for path in MODULES for node in ast.walk(ast.parse(path.read_text()))]
+    classes = (node for node in nodes if isinstance(node, ast.ClassDef))
+    methods = {getattr(line, "name", "") for each in classes for line in each.body}
+    used = {getattr(node, "attr", None) or getattr(node, "id", None) for node in nodes}
+    private = {name for name in methods if name.startswith("_") and not name.endswith("__")}
+    assert private - used == {"_check_protocol"}  # hypercorn calls it

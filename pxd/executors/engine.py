@@ -93,7 +93,7 @@ class Engine:
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
         )
         self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
-        self._async = open_async_decoder(runner, self._sampler, self._requests)
+        self._async = self._open_async(runner, self._sampler)
         if spec.offload_bytes:
             self._offloader = open_offloader(
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
@@ -111,6 +111,9 @@ class Engine:
             clipped=self._budget.is_clipped(spec.kv_bytes),
             fast_paths=take_fast_paths(),
         )
+
+    def _open_async(self, runner: ModelRunner, sampler: Sampler) -> AsyncDecoder | None:
+        return open_async_decoder(runner, sampler, self._requests)
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
         """Run a step. The first one of a new session frees all requests of the previous session.

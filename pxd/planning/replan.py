@@ -22,7 +22,7 @@ from pxd.planning.groups import devices_of
 from pxd.planning.loaded_stages import join_loaded
 from pxd.planning.model import Placement, covers
 from pxd.planning.planner import describe_plan, divide, divide_in_several, plan_fixed
-from pxd.planning.result import Basis, ClusterPlan, PlanInputs
+from pxd.planning.result import Basis, ClusterPlan
 
 INSERT_GAIN = 0.15
 REBALANCE_GAIN = 0.25
@@ -124,16 +124,6 @@ def _pays(fresh: Sequence[Cut], cuts: Sequence[Cut]) -> bool:
     if is_redundant(fresh) and not is_redundant(cuts):
         return is_near(fresh, cuts)
     return value_of(fresh) > value_of(cuts) * (1 + REBALANCE_GAIN)
-
-
-def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
-    """The objective of given pipelines. Raises ValueError if these nodes cannot serve them."""
-    problem = Problem(inputs)
-    for placement in placements:
-        if not is_served(problem, placement):
-            nodes = ", ".join(node for node, _, _ in placement)
-            raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
-    return value_of([as_cut(problem, placement) for placement in placements])
 
 
 def is_served(problem: Problem, placement: Placement) -> bool:

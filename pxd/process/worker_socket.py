@@ -9,7 +9,6 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from io import BufferedReader, RawIOBase
 from typing import Any, Generic, TypeVar
@@ -150,22 +149,13 @@ def limit_time(seconds: int | None) -> None:
 def exit_with_parent(connection: socket.socket) -> None:
     """End this process at once when its parent closes the other end, whatever is running."""
     parent = os.getppid()
-    _watch(connection, lambda: os._exit(0), lambda: os.getppid() == parent)
 
-
-def when_gone(connection: socket.socket, act: Callable[[], None]) -> None:
-    """Call `act` in another thread when the other end is closed."""
-    _watch(connection, act, lambda: True)
-
-
-def _watch(
-    connection: socket.socket, act: Callable[[], None], is_there: Callable[[], bool]
-) -> None:
     def run() -> None:
         poller = select.poll()
         poller.register(connection, 0)  # hang-up is always reported
-        while is_there() and not any(events & _GONE for _, events in poller.poll(CHECK_MS)):
-            pass
-        act()
+        while os.getppid() == parent:
+            if any(events & _GONE for _, events in poller.poll(CHECK_MS)):
+                break
+        os._exit(0)
 
     threading.Thread(target=run, name="other-end", daemon=True).start()

@@ -7,9 +7,12 @@ from itertools import pairwise
 
 from hypothesis import strategies as st
 
+from pxd.planning.auto.cutting import as_cut
+from pxd.planning.auto.problem import Problem
+from pxd.planning.auto.redundancy import value_of
 from pxd.planning.links import Link
 from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
-from pxd.planning.replan import decide
+from pxd.planning.replan import decide, is_served
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Workload
 
 GIB = 1 << 30
@@ -159,3 +162,13 @@ def check_memory(inputs: PlanInputs, node: str, start: int, end: int) -> None:
     kv = sum(model.kv_bytes_per_token[start:end]) * settings.min_kv_tokens
     kv += sum(model.state_bytes[start:end])
     assert kv <= math.floor(memory * settings.kv_share)
+
+
+def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
+    """The objective of given pipelines. Raises ValueError if these nodes cannot serve them."""
+    problem = Problem(inputs)
+    for placement in placements:
+        if not is_served(problem, placement):
+            nodes = ", ".join(node for node, _, _ in placement)
+            raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
+    return value_of([as_cut(problem, placement) for placement in placements])

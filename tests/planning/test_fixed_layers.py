@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from pxd.planning.context import settings_for
 from pxd.planning.model import ModelCost, NodeOffer, Placement, offer_id
-from pxd.planning.replan import decide, objective_of, with_kept_context
+from pxd.planning.replan import decide, with_kept_context
 from pxd.planning.result import Basis, PlanInputs
 from pxd.views.shortage import explain_shortage
-from tests.planning.clusters import GIB, model_of, placements_of
+from tests.planning.clusters import GIB, model_of, objective_of, placements_of
 
 MODEL = model_of(8, 1.0, embedding_bytes=0, lm_head_bytes=0, context=2048)
 

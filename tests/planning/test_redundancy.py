@@ -12,13 +12,14 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import REDUNDANCY_SHARE, value_of
 from pxd.planning.model import NodeOffer, Placement
 from pxd.planning.planner import describe_plan, plan_cluster
-from pxd.planning.replan import REBALANCE_GAIN, decide, objective_of
+from pxd.planning.replan import REBALANCE_GAIN, decide
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
 from tests.planning.brute_force import best_objectives
 from tests.planning.clusters import (
     GIB,
     inputs_of,
     model_of,
+    objective_of,
     placements_of,
     random_inputs,
     replanned,

@@ -13,13 +13,14 @@ from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
 from pxd.planning.links import Link
 from pxd.planning.model import Placement
 from pxd.planning.planner import plan_cluster
-from pxd.planning.replan import INSERT_GAIN, REBALANCE_GAIN, decide, objective_of
+from pxd.planning.replan import INSERT_GAIN, REBALANCE_GAIN, decide
 from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
 from tests.planning.clusters import (
     GIB,
     check_plan,
     inputs_of,
     model_of,
+    objective_of,
     offer,
     offers_of,
     placements_of,

@@ -1,4 +1,4 @@
-"""`pxd bench`: the options. `bench_run.py` does the work, so that other commands start faster."""
+"""`pxd bench`: the options. `run.py` does the work, so that other commands start faster."""
 
 import math
 from pathlib import Path

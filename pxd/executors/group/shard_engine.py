@@ -33,6 +33,7 @@ from pxd.executors.group.rank_messages import (
 from pxd.executors.group.socket_collective import SocketCollective
 from pxd.executors.protocol import ExecutorError, StepOutput, StepRejected
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
+from pxd.executors.sampler import Sampler
 from pxd.wire import Buffer, CollectiveKind, LinkSpec, Row, Step, Tensor
 
 
@@ -122,7 +123,7 @@ class ShardEngine(Engine):
             raise ExecutorError("this executor cannot be a rank of a group")
         return self.runner
 
-    def _open_async(self, _runner: ModelRunner) -> None:
+    def _open_async(self, _runner: ModelRunner, _sampler: Sampler) -> None:
         """The other ranks could not know the token that rank 0 decodes early."""
 
     def _expect_images(self, step: Step) -> None:

@@ -61,8 +61,6 @@ from pxd.wire import (
 
 log = logging.getLogger("pxd.serving.ingress")
 
-RECENTLY_S = 60.0
-
 ResultT = TypeVar("ResultT")
 
 
