@@ -31,10 +31,10 @@ class ServedModel(msgspec.Struct, frozen=True):
     ring: bool = False
 
     def min_memory_gib(self, device: Device) -> float:
-        """Just enough for one node to serve it."""
+        """Just enough for one node to serve it with its whole context, as any pipeline must."""
         cost = read_cost(DEMO_DIRECTORY if self.name == BUNDLED else Path(self.name))
         settings = settings_for(cost)
-        kv = StageSizes(cost, settings.min_kv_tokens).min_kv(0, cost.layers)
+        kv = StageSizes(cost, settings.max_kv_tokens).min_kv(0, cost.layers)
         fixed = DAEMON_BYTES + stage_overhead(device, cost) + settings.working_bytes
         return (fixed + 1.1 * (cost.total_bytes + kv)) / (1 << 30)
 
