@@ -78,8 +78,8 @@ def _with_full_replan(
     *,
     is_asked: bool,
 ) -> Basis:
-    """Plan from scratch once for each set of nodes and speeds, when another model has left, and
-    when that `is_asked` for by new options.
+    """Plan from scratch once for each set of nodes and speeds, when another model has left and
+    none takes its place, and when that `is_asked` for by new options.
 
     A new leader takes over from its predecessor's plan what was tried.
     """
@@ -89,7 +89,7 @@ def _with_full_replan(
     if last is None:
         tried = offers_key(current.basis.inputs) if current.basis else frozenset()
         last = FullReplan(tried, others, now + SECOND_S)
-    last = memory.full_replans[name] = replace(last, others=last.others | others)
+    last = memory.full_replans[name] = replace(last, others=max(last.others, others))
     there = {offer.id for offer in inputs.offers}
     is_away = any(offer not in there for offer, *_ in last.key)
     may_return = is_away and not timers.has_lasted(("away", name), AWAY_S)
@@ -102,7 +102,8 @@ def _with_full_replan(
         )
         if loads or may_return or (current.pipelines and not is_idle(name, snapshot, timers)):
             return basis
-    if is_asked or (key, others) != (last.key, last.others):
+    is_swap = any(use.waiting for other, use in snapshot.uses.items() if other != name)
+    if is_asked or key != last.key or (others < last.others and not is_swap):
         _note_full_replan(name, inputs, snapshot, memory, now + SECOND_S)
         return replace(basis, rebalance=True)
     is_alone = len(current.pipelines) == 1 and basis.max_pipelines is None
@@ -120,7 +121,7 @@ def _note_full_replan(
     memory.full_replans[name] = FullReplan(offers_key(inputs), _others(name, snapshot), again)
 
 
-def _others(name: str, snapshot: Snapshot) -> frozenset[str]:
-    """The other models that have stages on any node."""
-    loaded = (model.name for model in snapshot.models if model.all_pipelines or model.spares)
-    return frozenset(loaded) - {name}
+def _others(name: str, snapshot: Snapshot) -> int:
+    """How many other models have stages on any node."""
+    loaded = {model.name for model in snapshot.models if model.all_pipelines or model.spares}
+    return len(loaded - {name})

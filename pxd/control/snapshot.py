@@ -53,10 +53,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FullReplan(msgspec.Struct, frozen=True):
-    """The nodes and the other models for which a model was last planned from scratch."""
+    """The nodes for which a model was last planned from scratch."""
 
     key: Key
-    others: frozenset[str]
+    others: int
+    """The most other models that have been loaded at once since then."""
     again: float
     """When to look for a second pipeline."""
 

@@ -17,9 +17,12 @@ from trio.testing import MockClock
 from pxd.cluster.plan_memory import all_reservations, planned_context, usable_bytes
 from pxd.cluster.plans import Plan, spare_stages
 from pxd.cluster.records import HeldModel, StageReport
-from pxd.control import residency
+from pxd.control import plan_requests, residency
+from pxd.control.moves import IDLE_S as MOVE_S
+from pxd.control.moves import basis_for
 from pxd.control.rollout import OWNER_GRACE_S
 from pxd.models.errors import ModelError
+from pxd.planning.result import Basis
 from pxd.serving.context import context_limits
 from pxd.serving.leader import Leader as Planner
 from pxd.serving.requests.find_model import default_model
@@ -193,6 +196,26 @@ async def test_the_least_recently_used_idle_model_makes_room(clock: MockClock) -
         await house.request("four")
         await house.request("two")
         assert house.loaded() == {"two", "three", "four"}
+
+
+async def test_models_that_take_turns_do_not_move_an_idle_one(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each plan from scratch is a chance for noisy measurements to interrupt it."""
+    replanned = set()
+
+    def watched(wanted: Any, *arguments: Any) -> Basis:
+        if (basis := basis_for(wanted, *arguments)).rebalance:
+            replanned.add(wanted.name)
+        return basis
+
+    async with Household("tiny").running() as house:
+        monkeypatch.setattr(plan_requests, "basis_for", watched)
+        for name in ("red", "green", "red"):
+            await house.request(name, MOVE_S)
+        assert "tiny" not in replanned
+        await trio.sleep(IDLE_S + 10)
+        assert "tiny" in replanned
 
 
 @pytest.mark.parametrize(
