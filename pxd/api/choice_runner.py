@@ -64,16 +64,23 @@ class ChoiceRunner:
         """
         parsed, loader = self._parsed, self._daemon.loader
         tasks = (task_asked(each, parsed.generation) or "completion" for each in parsed.prompts)
-        using = loader.use(
-            parsed.model,
-            self.notice,
-            capability=next(tasks, ""),
-            keep_alive=parsed.keep_alive,
-            may_load=self._caller.may_load,
-            deadline=self._deadline,
-        )
+        capability, may_load = next(tasks, ""), self._caller.may_load
         async with AsyncExitStack() as stack:
             stack.enter_context(self._daemon.api_keys.until_revoked(self._caller.key))
+            name = await loader.find(
+                parsed.model, capability, may_load=may_load, deadline=self._deadline
+            )
+            # A stream may begin while the model is being loaded, and names it only once.
+            for choice in self.choices:
+                choice.model = name
+            using = loader.use(
+                name,
+                self.notice,
+                capability=capability,
+                keep_alive=parsed.keep_alive,
+                may_load=may_load,
+                deadline=self._deadline,
+            )
             async with self._acquired(self._caller.load_waiters(parsed.model)):
                 self._lease = await stack.enter_async_context(using)
             await self._run_all(take)

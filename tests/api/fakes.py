@@ -205,7 +205,7 @@ class FakeLoader:
             raise UnknownModel(f"The model {asked!r} is not served by this cluster")
         yield ModelLease(asked)  # type: ignore[arg-type]
 
-    async def find(self, asked: str) -> str:
+    async def find(self, asked: Any, *_: object, **__: object) -> Any:
         if asked == "unheard-of":
             raise UnknownModel(f"there is no model {asked!r} here")
         return asked

@@ -216,9 +216,13 @@ async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
         await trio.sleep(BEGIN_S + 25)
         return Slow(0, "demo", 1, [])
 
-    daemon.ingress.generate = late
+    async def full_name(*_: Any, **__: Any) -> str:
+        return "ben/demo"
+
+    daemon.ingress.generate, daemon.loader.find = late, full_name
     request = Asgi(daemon, path)
     await request.run()
+    assert b'"model":"ben/demo"' in request.pieces[0][1]
     assert first in request.pieces[0][1].split(b"\n\n")[0]
     assert max(b - a for (a, _), (b, _) in pairwise(request.pieces)) == KEEP_ALIVE_S
     event_type, ids = TypeAdapter(kind), set()
