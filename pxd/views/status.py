@@ -68,12 +68,12 @@ class Overview:
             yield event_table(event_lines(events, self._status.nodes))
 
     def models(self) -> RenderableType:
-        """List the models with their pipelines."""
-        if not self._status.models:
+        """List the models with their pipelines, and why those that are waited for have none."""
+        if not (models := (*self._status.models, *self._status.pending)):
             if self._status.epoch is None:
                 return _state("waiting", "no plan yet")
             return Text("no model is loaded; a request or `pxd models use NAME` loads one")
-        return Group(*(part for model in self._status.models for part in self._model(model)))
+        return Group(*(part for model in models for part in self._model(model)))
 
     def _heading(self) -> Text:
         status, headline = self._status, self._rows.headline()

@@ -273,3 +273,10 @@ def test_a_node_that_computes_for_another_head_is_not_idle() -> None:
     rows = draw(msgspec.structs.replace(serving_status(), nodes=nodes, models=[model])).splitlines()
     for name, requests in {"anna": "2 running", "ben": "see anna", "carl": "idle"}.items():
         assert any(row.strip().startswith(name) and requests in row for row in rows), rows
+
+
+def test_a_model_that_is_waited_for_says_why_it_is_not_loaded() -> None:
+    red = ModelView(name="red", state="waiting", reason="after blue", layers=0, pipelines=[])
+    drawn = draw(msgspec.structs.replace(serving_status(), models=[], pending=[red]))
+    assert "after blue" in drawn
+    assert "no model is loaded" not in drawn
