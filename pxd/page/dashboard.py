@@ -152,7 +152,7 @@ class _Builder:
 
     def dashboard(self) -> Dashboard:
         status = self._status
-        models = [self._model(model) for model in status.models]
+        models = [self._model(model) for model in (*status.models, *status.pending)]
         # Among fifty cards, those with a problem must come first.
         nodes = sorted(self._rows.nodes(), key=lambda node: node.state not in ("suspect", "dead"))
         headline = self._rows.headline()

@@ -13,11 +13,6 @@ export const chats = new Map()
 function read(key) {
   try {
     const chat = JSON.parse(localStorage.getItem(key))
-    for (const turn of chat.turns) {
-      // Their names in earlier releases.
-      turn.reasoning ??= turn.thought
-      turn.recovered ??= turn.moved
-    }
     chats.set(chat.id, chat)
   } catch {
     console.warn('a conversation cannot be read', key)

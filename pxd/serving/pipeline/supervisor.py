@@ -28,6 +28,7 @@ from pxd.executors.protocol import (
 from pxd.executors.unusable_gpu import ACCEPT, LOST_GPU
 from pxd.executors.worker_messages import Checked
 from pxd.executors.worker_process import WorkerExecutor
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.planning.working_memory import working_bytes_on
 from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
@@ -307,7 +308,8 @@ class Supervisor:
         directory = await self._host.models.directory(
             *self._files, lambda _, __="": None, hub=False
         )
-        if directory != fetched:
+        # Another copy of the same weights may have turned up, too.
+        if directory != fetched and await _fingerprint(fetched) != model.spec.fingerprint:
             raise ModelError(f"the files of {model.name} were replaced while they were loaded")
         expected = self._host.baselines.get((self.assignment.loaded, selection.executor))
         if not agrees(info.baseline, expected):
@@ -411,3 +413,11 @@ class Supervisor:
             self._memory_changed = True
             with contextlib.suppress(ExecutorDied):
                 self.executor.submit(step, b"", lambda _: None)
+
+
+async def _fingerprint(directory: Path) -> str:
+    """Empty if the files cannot be read."""
+    try:
+        return (await trio.to_thread.run_sync(describe_files, directory)).fingerprint
+    except ModelError:
+        return ""

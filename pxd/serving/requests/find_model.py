@@ -48,6 +48,14 @@ def find_model(
             f"files by that name. Start the machine that has it, or take the files that are there "
             f"now: `pxd pull {partly[outdated.name]}`"
         )
+    pulled = (each for each in cluster.model_settings.revisions if each.revision.files_digest)
+    is_away = cluster.record.former_members or len(records) < len(cluster.members)
+    if is_away and (away := asked_for(asked, {each.model: each.model for each in pulled})):
+        raise NotReady(
+            f"no machine that is online has all of {away}; start the one that has it, or fetch it "
+            "again with `pxd pull`",
+            retry_after=10,
+        )
     if name is not None and name in partly:
         raise UnknownModel(
             f"the machines that are online have only a part of {name}, and a request downloads "

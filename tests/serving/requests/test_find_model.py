@@ -1,0 +1,24 @@
+"""Which model a request means."""
+
+import pytest
+
+from pxd.cluster.model_spec import Revision
+from pxd.cluster.plans import Epoch, Plan
+from pxd.cluster.records import NodeRecord
+from pxd.serving.requests.find_model import find_model
+from pxd.serving.requests.generation import NotReady, UnknownModel
+from tests.serving.views import Member, set_revision, view
+
+
+async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
+    members = {name: Member(NodeRecord(id=name, name=name)) for name in "ab"}
+    cluster = view("a", members)
+    cluster.plan = Plan(Epoch(1, "a", 1), ())
+    await set_revision(cluster, "red", Revision("weights", "", "files"))
+    with pytest.raises(UnknownModel):
+        find_model(cluster, "red")
+    members["b"].state = "dead"
+    with pytest.raises(NotReady, match="no machine that is online has all of red"):
+        find_model(cluster, "red")
+    with pytest.raises(UnknownModel):
+        find_model(cluster, "blue")
