@@ -94,7 +94,9 @@ def _check_class(path: Path, settings: Config) -> None:
     is_rag = settings.get("model_type") == "rag"
     name = "RagTokenizer" if is_rag else str(settings.get("tokenizer_class"))
     name = re.sub(r"(Fast)+$", "", name[:200])
-    if not _TOKENIZER_CLASS.fullmatch(name) and {name, f"{name}Fast"} & {*dir(transformers)}:
+    # Its `dir` takes quadratic time: a tenth of a second.
+    names = {*transformers.__all__, *vars(transformers)}
+    if not _TOKENIZER_CLASS.fullmatch(name) and {name, f"{name}Fast"} & names:
         raise ModelError(
             f"{path} asks for {name}, which is no plain tokenizer and may read other files: "
             "correct its `tokenizer_class`, or choose another model"
