@@ -12,8 +12,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 from trio._core import _thread_cache
 
+from tests import preloaded
+
 # Tests share the cores: PyTorch's threads would wait for each other for longer than they compute.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+preloaded.install()
 
 # On busy cores, MLX's threads would interrupt each other at every operation.
 if hasattr(os, "SCHED_BATCH") and os.sched_getscheduler(0) == os.SCHED_OTHER:
@@ -71,6 +75,13 @@ def hub_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `tmp_path` the hub's cache, also for new processes."""
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path))
+
+
+@pytest.fixture
+def cold_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """New processes import their libraries themselves, as they do for users."""
+    for name, value in preloaded.COLD.items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,4 +1,4 @@
-"""A worker without a model, for tests of the process around it: `python fake_worker.py FD`.
+"""A worker without a model, for tests of the process around it. Its argument is the socket.
 
 Its engine does what the pipeline name of a step says: ``echo``, ``sleep:SECONDS``, ``exit:CODE``,
 ``reject``, ``starve``, ``forward``; ``copy`` reports a copy.

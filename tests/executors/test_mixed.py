@@ -50,6 +50,7 @@ async def answer_mixed(path: Path) -> list[int]:
     return answer
 
 
+@pytest.mark.usefixtures("cold_start")
 async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> None:
     from tests.torch_models import make_torch_model
 

@@ -24,14 +24,12 @@ from pxd.process.child_process import worker_environment
 from pxd.wire import BlockCopy, Nack, Row, Sampled, SampledToken, Step, Tensor
 from tests.executors.steps import run_step
 
-WORKER = Path(__file__).with_name("fake_worker.py")
+WORKER = [sys.executable, "-m", "tests.executors.fake_worker"]
 DEADLINE_S = 60
 
 
 def fake_executor(**options: Any) -> WorkerExecutor:
-    return WorkerExecutor(
-        [sys.executable, str(WORKER)], environment=worker_environment(), **options
-    )
+    return WorkerExecutor(WORKER, environment=worker_environment(), **options)
 
 
 def make_step(action: str, number: int = 0, request: int = 1) -> Step:
@@ -212,7 +210,7 @@ async def test_what_an_executor_had_on_disk_goes_with_it(end: str, tmp_path: Pat
     root = tmp_path / "scratch"
     directory = scratch.name_directory(root)
     executor = WorkerExecutor(
-        [sys.executable, str(WORKER)],
+        WORKER,
         environment={**worker_environment(), scratch.VARIABLE: str(directory)},
         directory=directory,
     )

@@ -1,0 +1,217 @@
+"""Forks the tests' child processes from a server that has imported their libraries.
+
+A worker spends one second on importing MLX and transformers, and five on PyTorch. After `install`,
+`subprocess` has a server fork the commands of `FORKED` instead. The result is a child of the caller
+like any other, with its command line, descriptors, directory and environment.
+
+Libraries read variables when they are imported, so a command with other variables than the server's
+starts cold. So does every command on macOS, where a process cannot adopt another.
+"""
+
+import ctypes
+import faulthandler
+import fcntl
+import gc
+import json
+import os
+import runpy
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from pxd.patches import index_transformers, without_torch
+from pxd.process.child_process import worker_environment
+
+FORKED = {
+    "pxd.executors.worker torch": "torch",
+    "pxd.executors.worker mlx": "mlx",
+    "pxd.chat.chat_worker": "mlx",
+    "tests.e2e.reference": "mlx",
+    "tests.executors.fake_worker": "mlx",
+    "tests.executors.narrow_models": "mlx",
+    "tests.executors.toy.group_worker": "mlx",
+    "tests.tiny_models": "mlx",
+    "tests.without_torch": "mlx",
+}
+"""The server for a command, by what follows its `-m`."""
+
+DAEMON = [sys.executable, "-m", "tests.preloaded_daemon"]
+"""Like `python -m pxd`. The daemon itself starts cold, but with a copy of the server for MLX as its
+child: it can only adopt its descendants."""
+
+COLD = {"START_COLD": "1"}
+"""In the environment of a command, or of pytest, it makes all that they start begin cold."""
+
+_PRELOADED = {
+    "mlx": ("pxd.chat.chat_worker", "mlx_lm.models.llama", "mlx_lm.models.qwen3"),
+    "torch": ("transformers.models.llama.modeling_llama",),
+}
+
+SERVER = "PXD_TEST_SERVER"
+"""Tells a daemon the descriptor of its server."""
+
+_HARMLESS = ("PXD_", "PYTEST_", "HF_DEACTIVATE_", "TORCHINDUCTOR_", "TRANSFORMERS_NO_ADVISORY_")
+"""Variables that no import reads, and those that libraries set in the process of the tests."""
+_SET_CHILD_SUBREAPER = 36  # from linux/prctl.h
+_MAX_REQUEST = 1 << 17
+_ROOM_FOR_COMMAND = "-" * 4096
+
+_fork_exec = subprocess._fork_exec  # type: ignore[attr-defined]
+
+
+def install(server: socket.socket | None = None) -> None:
+    """From now on, fork what can be forked. Each server starts with its first command, unless it is
+    the given one for MLX."""
+    if sys.platform != "linux" or COLD.items() <= os.environ.items():
+        return
+    environment = worker_environment()
+    usual = {*environment.items(), *os.environ.items()}
+    servers = {"mlx": server} if server else {}
+    lock = threading.Lock()
+
+    def fork_exec(*options: Any) -> int:
+        arguments, _, _, kept, directory, variables, *pipes = options[:14]
+        command = [*map(os.fsdecode, arguments)]
+        given = dict(os.environ)
+        if variables is not None:
+            given = dict(os.fsdecode(each).split("=", 1) for each in variables)
+        kind = _server_for(command)
+        if not kind or any(not name.startswith(_HARMLESS) for name, _ in given.items() - usual):
+            return _fork_exec(*options)
+        stdin, _, _, stdout, _, stderr, _, errors = pipes
+        descriptors = {number: number for number in (0, 1, 2, *kept) if number != errors}
+        descriptors |= {n: pipe for n, pipe in enumerate((stdin, stdout, stderr)) if pipe != -1}
+        request = [command, given, os.path.abspath(directory or "."), [*descriptors]]
+        with lock:
+            if kind not in servers:
+                servers[kind] = _start_server(kind, environment)
+            return _adopt(servers[kind], json.dumps(request).encode(), [*descriptors.values()])
+
+    subprocess._fork_exec = fork_exec  # type: ignore[attr-defined]
+
+
+def _server_for(command: list[str]) -> str | None:
+    if DAEMON[-1] in command:
+        return "mlx"
+    if command[0] != sys.executable or "-m" not in command[:-1]:
+        return None
+    module, *arguments = command[command.index("-m") + 1 :]
+    return FORKED.get(module) or FORKED.get(" ".join([module, *arguments[:1]]))
+
+
+def _start_server(kind: str, environment: Mapping[str, str]) -> socket.socket:
+    """It ends when the socket is closed."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        command = [sys.executable, "-P", "-m", "tests.preloaded", kind, _ROOM_FOR_COMMAND]
+        streams = [
+            (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
+            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+        ]
+        os.posix_spawn(sys.executable, command, environment, file_actions=streams)
+    return ours
+
+
+def _adopt(server: socket.socket, request: bytes, descriptors: list[int]) -> int:
+    """The server forks twice and ends the process in between, so that the orphan becomes ours."""
+    prctl = ctypes.CDLL(None).prctl
+    prctl(_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+    try:
+        socket.send_fds(server, [request], descriptors)
+        if not (pid := server.recv(16)):
+            raise OSError("the server of tests/preloaded.py has ended; see its output")
+        return int(pid)
+    finally:
+        prctl(_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
+
+
+def _preload(kind: str) -> None:
+    """Import in the order of a worker, whose patches depend on it."""
+    from pxd.executors.backends import Backend
+
+    gc.disable()
+    if kind == "mlx":
+        without_torch()
+    index_transformers()
+    for part in ("loader:load_runner", "describe:describe"):
+        Backend(kind)._load(part)
+    for module in ("pxd.executors.worker", "pxd.chat.tokenizer", *_PRELOADED[kind]):
+        import_module(module)
+    gc.freeze()
+    gc.enable()
+    assert len(os.listdir("/proc/self/task")) == 1, "a fork would lose the other threads"
+
+
+def _serve(connection: socket.socket) -> list[str]:
+    """Returns in each new process, with its command. Exits once the client is gone."""
+    while True:
+        request, received, _, _ = socket.recv_fds(connection, _MAX_REQUEST, 64)
+        if not request:
+            os._exit(0)
+        command, *surroundings = json.loads(request)
+        ours, theirs = socket.socketpair()
+        if (between := os.fork()) == 0:
+            if os.fork():
+                os._exit(0)
+            connection.close()
+            ours.close()
+            with theirs:
+                _show_command(command)
+                theirs.send(str(os.getpid()).encode())
+                theirs.recv(1)  # A worker ends when its parent changes, so wait for the last one.
+            _move_into(*surroundings, received)
+            return command
+        for descriptor in (theirs.detach(), *received):
+            os.close(descriptor)
+        with ours:
+            os.waitpid(between, 0)
+            connection.send(ours.recv(16))
+
+
+def _show_command(command: list[str]) -> None:
+    """Tests find workers by their command lines."""
+    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
+    line = os.fsencode("\0".join(command))[: end - start - 1]
+    ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)
+
+
+def _move_into(
+    environment: dict[str, str], directory: str, numbers: list[int], received: list[int]
+) -> None:
+    """Give the descriptors that were `received` the `numbers` that they have in the client."""
+    # First out of the way: the number that one needs may be that of another.
+    moved = [fcntl.fcntl(each, fcntl.F_DUPFD, max(*numbers, *received) + 1) for each in received]
+    for descriptor in received:
+        os.close(descriptor)
+    for descriptor, number in zip(moved, numbers, strict=True):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    os.environ.clear()
+    os.environ.update(environment)
+    os.chdir(directory)
+
+
+def _run(command: list[str]) -> None:
+    if DAEMON[-1] in command:
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        if os.fork():
+            ours.set_inheritable(True)
+            os.execvpe(command[0], command, os.environ | {SERVER: str(ours.fileno())})
+        ours.close()
+        command = _serve(theirs)
+    module, *arguments = command[command.index("-m") + 1 :]
+    sys.argv[1:], sys.orig_argv = arguments, command
+    if "faulthandler" in command:
+        faulthandler.enable()
+    sys.modules.pop(module, None)
+    runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    _preload(sys.argv[1])
+    _run(_serve(socket.socket(fileno=0)))
