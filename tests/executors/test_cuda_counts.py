@@ -12,7 +12,7 @@ from tests.executors.cuda_counts import copied_context, count_steps, load, memor
 from tests.executors.cuda_double import pretend_cuda
 from tests.executors.narrow_models import MODELS, make_narrow_models
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 DENSE, EXPERTS = "qwen3-8b-4bit", "qwen3-30b-a3b-4bit"
 SHALLOW = [f"{name}:{layers}" for name in (DENSE, EXPERTS) for layers in (1, 2)]

@@ -85,7 +85,7 @@ def convert(original: Path, directory: Path, bits: int | None) -> None:
         *[(family, 4) for family in ("gpt_oss", "deepseek_v3", "gemma4", "nemotron_h")],
     ],
 )
-@pytest.mark.extended("qwen3_5", "gpt_oss-4", "gemma4")
+@pytest.mark.extended("qwen3_5", "gpt_oss-4")
 def test_a_copy_of_mlx_lm_gives_the_same_logits(
     family: str, bits: int | None, tmp_path: Path
 ) -> None:

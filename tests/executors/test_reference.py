@@ -35,7 +35,7 @@ pytestmark = pytest.mark.slow
         ("qwen3_moe", {}),
     ],
 )
-@pytest.mark.extended("llama", "gemma2")
+@pytest.mark.extended("gemma2")
 def test_logits_are_those_of_transformers(
     name: str, changes: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -102,7 +102,7 @@ def make(architecture: str, directory: Path) -> Path:
         ("gpt_oss", []),
     ],
 )
-@pytest.mark.extended("qwen3_5", "nemotron_h", "glm_moe_dsa", "gemma3_text", "gpt_oss")
+@pytest.mark.extended("qwen3_5", "gpt_oss")
 def test_logits_are_those_of_transformers(
     tmp_path: Path, architecture: str, cuts: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

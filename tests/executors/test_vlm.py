@@ -44,7 +44,7 @@ SHARED = {"index_topk": 8, "index_n_heads": 32, "indexer_types": ["full", "share
     ],
     ids=lambda value: getattr(value, "architecture", ""),
 )
-@pytest.mark.extended("deepseek_v4", "qwen4_exp")
+@pytest.mark.extended("deepseek_v4")
 def test_stages_compute_what_transformers_does(tmp_path: Path, family: Family, length: int) -> None:
     reference = Reference(family, tmp_path / "model")
     kinds = ("mlx",) if family.architecture in MLX_VLM_ONLY else ("mlx", "torch")
