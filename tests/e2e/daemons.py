@@ -19,6 +19,7 @@ import psutil
 
 from pxd.identity import Ticket
 from scripts.benchmarks.processes import executors_among, wait_ended
+from tests import preloaded
 from tests.netns import Machine
 
 # What has not happened by then never will; it says nothing about how fast a machine should be.
@@ -83,7 +84,8 @@ class Daemon:
         self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", "demo")))
 
     def _pxd(self, *arguments: str) -> list[str]:
-        command = [sys.executable, "-m", "pxd", *arguments, "--data-dir", str(self.data_dir)]
+        program = preloaded.DAEMON if arguments[0] == "start" else [sys.executable, "-m", "pxd"]
+        command = [*program, *arguments, "--data-dir", str(self.data_dir)]
         return self.machine.command(*command) if self.machine else command
 
     def _http(self, function: Callable[..., httpx.Response], path: str, **more: Any) -> Any:

@@ -92,15 +92,6 @@ def test_the_same_answer_at_every_node(three: list[Daemon]) -> None:
         check_plan(daemon)
 
 
-@pytest.mark.skipif(not psutil.LINUX, reason="what a process has mapped shows on Linux only")
-def test_no_process_carries_pytorch_along(three: list[Daemon]) -> None:
-    for daemon in three:
-        for process in (psutil.Process(daemon.process.pid), *daemon.children()):
-            mapped = {Path(mapped.path).name for mapped in process.memory_maps()}
-            assert any(name.startswith("libc.") for name in mapped)
-            assert not any("torch" in name for name in mapped)
-
-
 def test_eight_concurrent_streams_at_different_nodes(three: list[Daemon]) -> None:
     def stream(item: tuple[int, str]) -> str:
         number, question = item
@@ -281,10 +272,17 @@ def test_nodes_that_can_hold_the_model_are_replicas(tmp_path: Path) -> None:
         assert [daemon.executors() for daemon in others] == kept
 
 
+@pytest.mark.usefixtures("cold_start")
 def test_a_node_that_has_just_started_answers_with_demo_on_demand(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, "anna", pins_demo=False)
     try:
         assert daemon.answer("What is 17 + 25?") == "42"
         assert [(m["name"], m["on_demand"]) for m in daemon.status()["models"]] == [("demo", True)]
+        # No process carries PyTorch along. What one has mapped shows on Linux only.
+        processes = (psutil.Process(daemon.process.pid), *daemon.children())
+        for process in processes if psutil.LINUX else ():
+            mapped = {Path(mapped.path).name for mapped in process.memory_maps()}
+            assert any(name.startswith("libc.") for name in mapped)
+            assert not any("torch" in name for name in mapped)
     finally:
         daemon.end()
