@@ -16,7 +16,7 @@ from pxd.chat.image_cache import ImagesRefused
 from pxd.chat.tokenizer import PromptTooLong
 from pxd.chat.tokenizer_pool import Kind, TokenizerPool
 from pxd.chat.tokenizer_process import TokenizerProcess
-from scripts.hostile_images import hostile_files
+from tests.chat.hostile_images import hostile_files
 from tests.chat.test_image_processor import ONE, THREE, TWO, said
 from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
 

@@ -11,7 +11,7 @@ from PIL import Image, ImageOps
 
 from pxd.chat.image_files import decode_image, image_size
 from pxd.models.errors import ModelError
-from scripts.hostile_images import chunk, png
+from tests.chat.hostile_images import chunk, png
 
 WHITE, RED = [255, 255, 255], [255, 0, 0]
 NOISE = Image.fromarray(np.random.default_rng(0).integers(0, 256, (24, 40, 3), np.uint8))
