@@ -197,7 +197,8 @@ def _move_into(
 
 
 def _run(command: list[str]) -> None:
-    if DAEMON[-1] in command:
+    # A daemon that is about to restart runs its own command, too.
+    while DAEMON[-1] in command:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():
             ours.set_inheritable(True)
