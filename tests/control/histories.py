@@ -338,7 +338,10 @@ class History:
                 assert not is_loading or self.choice.names, f"rule 6: {name} was loading"
         elif use.busy and status.state != "failed" and use.tokens <= planned_context(old):
             stays = {line.id for line in old.pipelines} & {line.id for line in new.pipelines}
-            assert stays or old.options != new.options, f"rule 6: {name} moves while it works"
+            pinned = (each for each in before.models if each.name in self.choice.names)
+            owner_needs = any(before.use(m.name).tokens > planned_context(m) for m in pinned)
+            is_asked = old.options != new.options or (old.on_demand and owner_needs)  # rule 3
+            assert stays or is_asked, f"rule 6: {name} moves while it works"
 
 
 def _summary(plan: Plan) -> str:

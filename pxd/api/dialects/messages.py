@@ -360,7 +360,7 @@ class MessagesFormatter(ResponseFormatter):
 
     def keep_alive(self, choice: Choice, /) -> bytes:
         # Anthropic's libraries drop pings, so the timers of programs above them need a delta, and
-        # that needs an open block. A wrong guess of its type leaves it empty, so the guess waits
+        # that needs an open block. A block of the wrong type stays empty, so choosing it waits
         # for the model to be loaded, as long as those timers allow.
         self._pings += 1
         data = self._event("ping")
