@@ -95,7 +95,7 @@ def _why_failing(
     if status.lost or any(member.state == "suspect" for member in members.values()):
         return None
     if "failed" in status.states and timers.has_lasted(("group failed", line.id), FAILED_S):
-        return next(each.detail for each in status.unready if each.state == "failed")
+        return next((each.detail for each in status.unready if each.state == "failed"), "")
     first = stage_report(members[stage.node].record, line.id, stage.device)
     if stage.collective != "tls" and first is not None and first.breaks >= MAX_BREAKS:
         return f"it broke {first.breaks} times"

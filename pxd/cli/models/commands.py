@@ -56,8 +56,8 @@ USE_HELP = with_examples(
     ("pxd models use Qwen/Qwen3-8B --prefer latency", "one answer as fast as possible"),
 )
 STOP_HELP = with_examples(
-    "Unload a model, and no longer pin it. Running requests may finish; for a pinned model they "
-    "have a minute. It stays on disk, and the next request for it loads it again.",
+    "Unload a model, and no longer pin it. Its running requests end within seconds. "
+    "It stays on disk, and the next request for it loads it again.",
     ("pxd models stop demo", "by the name that `pxd models list` shows"),
 )
 

@@ -50,6 +50,8 @@ SHOW_HELP = with_examples(
     ("pxd models show qwen3:8b --system", "only its system prompt, in full"),
 )
 
+_FLAGS = {"repetition_penalty": ("--repetition-penalty", "--repeat-penalty")}
+"""The second is Ollama's and llama.cpp's name."""
 _NUMBERS: dict[type, type] = {IntType: int, FloatType: float}
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A model's name, or an alias.")]
@@ -116,7 +118,8 @@ def _signature() -> inspect.Signature:
             is_choice = isinstance(field.type, LiteralType)
             kind = type(field.type.values[0]) if is_choice else _NUMBERS[type(field.type)]  # type: ignore[attr-defined]
             help = f"{field.setting.label}: {field.allowed}."
-            option = typer.Option(metavar="VALUE" if is_choice else "N", help=help)
+            flags = _FLAGS.get(name, ())
+            option = typer.Option(*flags, metavar="VALUE" if is_choice else "N", help=help)
             hint = Annotated[kind | None, option]  # type: ignore[valid-type]
             derived.append(written[1].replace(name=name, annotation=hint))
     return inspect.Signature([*written[:3], *derived, *written[3:]])
