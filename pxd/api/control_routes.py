@@ -224,12 +224,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
     async def stop_model(body: ModelBody) -> object:
         asked = resolve(body.model)
         name = await daemon.loader.find(asked)
-        status = daemon.status()
-        pinned = [model.name for model in status.models if not model.on_demand]
-        was_loaded = any(model.name == name for model in status.models)
-        result = ModelChoiceResult(name, pinned, [], was_loaded, on_demand=True)
         if daemon.operations.served_models.is_pinned(name):
             result = await daemon.operations.served_models.stop(name)
+        else:
+            models = daemon.status().models
+            pinned = [model.name for model in models if not model.on_demand]
+            was_loaded = any(model.name == name for model in models)
+            result = ModelChoiceResult(name, pinned, [], was_loaded, on_demand=True)
         daemon.loader.stop(name)
         return result
 

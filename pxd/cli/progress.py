@@ -181,8 +181,8 @@ def loading(status: ClusterStatus, download_rate: DownloadRate | None = None) ->
     for node in status.nodes:
         for stage in node.stages:
             if stage.state == "loading":
-                parts = _loads(node, stage, status, download_rate)
-                by_model.setdefault(clean(stage.model), []).append(parts)
+                text = _loads(node, stage, status, download_rate)
+                by_model.setdefault(clean(stage.model), []).append(text)
     return "; ".join(f"{model}: {', '.join(parts)}" for model, parts in by_model.items())
 
 

@@ -136,9 +136,9 @@ def parse_config_value(name: str, value: object, *, typed: bool = True) -> tuple
         found = None
     if found is None:
         choices = get_args(kind) if get_origin(kind) is Literal else ()
-        text = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
+        names = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
         expected = " or ".join(choices) or next(
-            text[each] for each in (kind, *get_args(kind)) if each in text
+            names[each] for each in (kind, *get_args(kind)) if each in names
         )
         raise UsageError(f"{name}: {value!r} is not {expected}")
     return field, found

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.control.moves import is_idle
+from pxd.control.inputs import lacks_device
+from pxd.control.moves import is_idle, is_loading
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.grouping.goal import MAX_FAILURES, GroupFailure, GroupingGoal
-from pxd.planning.groups import devices_of
 from pxd.planning.model import MAX_REFUSAL
 from pxd.planning.result import Basis
 
@@ -58,10 +58,7 @@ def _waits(
     """Rule 6: a pipeline that works is regrouped only when it is idle, or when people ask."""
     if basis.rebalance:
         return ""
-    there = {offer.id for offer in basis.inputs.offers}
-    if any(not there >= devices_of(placement) for placement in basis.previous) or any(
-        pipeline_status(line, snapshot.members).is_starting for line in current.pipelines
-    ):
+    if lacks_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
         return "loading"
     return "busy" if current.pipelines and not is_idle(current.name, snapshot, timers) else ""
 

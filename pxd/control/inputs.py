@@ -1,6 +1,6 @@
 """Turns the cluster's records into the planner's inputs."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -64,13 +64,18 @@ def with_fixed_layers(inputs: PlanInputs, members: Members) -> PlanInputs:
     return msgspec.structs.replace(inputs, offers=tuple(map(fixed, inputs.offers)))
 
 
+def lacks_device(inputs: PlanInputs, placements: Iterable[Placement]) -> bool:
+    """Whether one of these pipelines needs a device that is no longer offered."""
+    offered = {offer.id for offer in inputs.offers}
+    return any(not offered >= devices_of(placement) for placement in placements)
+
+
 def surviving_stages(inputs: PlanInputs, current: ModelPlan, members: Members) -> tuple[Spare, ...]:
     """The stages of the model that are ready, from the loss of a node until it is served again.
 
     At other times there are none: a plan that is loading is not given up for a worse one.
     """
-    there = {offer.id for offer in inputs.offers}
-    broken = any(not there >= devices_of(placement) for placement in placements_before(current))
+    broken = lacks_device(inputs, placements_before(current))
     lines = current.all_pipelines
     lost = any(pipeline_status(pipeline, members).lost for pipeline in lines)
     recovering = lost or (current.basis is not None and bool(current.basis.loaded))

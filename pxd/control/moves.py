@@ -8,11 +8,10 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
-from pxd.control.inputs import offers_key, placements_before, surviving_stages
+from pxd.control.inputs import lacks_device, offers_key, placements_before, surviving_stages
 from pxd.control.snapshot import FullReplan, Memory, Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.capacity import max_copies
-from pxd.planning.groups import devices_of
 from pxd.planning.result import Basis, PlanInputs, Spare
 
 IDLE_S = 30.0
@@ -54,6 +53,10 @@ def basis_for(
     return _with_full_replan(basis, current, snapshot, memory, timers, is_asked=is_asked)
 
 
+def is_loading(model: ModelPlan, snapshot: Snapshot) -> bool:
+    return any(pipeline_status(line, snapshot.members).is_starting for line in model.pipelines)
+
+
 def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
     use = snapshot.use(name)
     return not use.busy and timers.is_past(use.used_at + IDLE_S)
@@ -93,13 +96,11 @@ def _with_full_replan(
     there = {offer.id for offer in inputs.offers}
     is_away = any(offer not in there for offer, *_ in last.key)
     may_return = is_away and not timers.has_lasted(("away", name), AWAY_S)
-    if any(not there >= devices_of(placement) for placement in basis.previous):
+    if lacks_device(inputs, basis.previous):
         return basis
     if not is_asked:
         # Stages that load would be dropped for others that are not loaded either.
-        loads = any(
-            pipeline_status(line, snapshot.members).is_starting for line in current.pipelines
-        )
+        loads = is_loading(current, snapshot)
         if loads or may_return or (current.pipelines and not is_idle(name, snapshot, timers)):
             return basis
     is_swap = any(use.waiting for other, use in snapshot.uses.items() if other != name)

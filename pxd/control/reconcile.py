@@ -1,6 +1,5 @@
 """Makes the cluster's plan. README.md has the rules; there is no I/O and no clock here."""
 
-import copy
 from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -27,7 +26,8 @@ MAX_PLACEMENTS = 64
 def reconcile(snapshot: Snapshot, memory: Memory, now: float) -> Decision:
     """Decide what all nodes are to hold. The same arguments give the same result, and are not
     changed. This may take seconds for a large cluster."""
-    memory, timers = copy.deepcopy(memory), Timers(memory.since, now)
+    timers = Timers(memory.since, now)
+    memory = Memory(placements=dict(memory.placements), full_replans=dict(memory.full_replans))
     models, pending, queries = _plan(snapshot, memory, timers)
     # Rule 1. A flaw is a bug, and what is kept of earlier plans must not preserve it.
     if snapshot.plan and (flawed := {model.name for model in models if model_flaw(model)}):
@@ -95,9 +95,11 @@ def _place(residents: Residents, capacity: Capacity, snapshot: Snapshot) -> dict
 
 def _without_spec(name: str, description: Description) -> ModelPlan:
     has_failed = description.cause and description.cause.code == "unsupported"
-    state = "failed" if has_failed else "waiting"
-    return replace(
-        ModelPlan(name=name, options=description.options, cause=description.cause), state=state
+    return ModelPlan(
+        name=name,
+        options=description.options,
+        cause=description.cause,
+        state="failed" if has_failed else "waiting",
     )
 
 

@@ -253,6 +253,7 @@ def _planned_once(
     return _with_pipelines(plan, made, request.before)
 
 
+@lru_cache(maxsize=MAX_CACHED_PLANS)
 def _settled(basis: Basis, goal: GroupingGoal | None) -> tuple[Basis, GroupingPlan | None]:
     """Decide on the context and the groups."""
     if goal is None:

@@ -41,7 +41,7 @@ class HealthCheck:
         self._engine = engine
         self._damage_reported = 0
         self.fault = ""
-        """What a check has result; empty while none has failed."""
+        """What a check has found; empty while none has failed."""
         self._references: dict[int, ProbeResult | None] = {}
         self.begin_at(first_layer)
         self.baseline = self._references[first_layer]

@@ -156,7 +156,7 @@ def _paths() -> Iterator[tuple[str, Path]]:
             yield from ((HUB, path) for path in _in_directory(snapshot))
     for root in _roots("OLLAMA_MODELS", ".ollama/models", "/usr/share/ollama/.ollama/models"):
         yield from (("Ollama", path) for path in root.glob("manifests/*/*/*/*"))
-    for root in _readable(*_lm_studio_roots()):
+    for root in _lm_studio_roots():
         for directory in root.glob("*/*/"):
             yield from (("LM Studio", path) for path in _in_directory(directory))
     for root in _roots("LLAMA_CACHE", ".cache/llama.cpp", "Library/Caches/llama.cpp"):

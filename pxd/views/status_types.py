@@ -198,9 +198,9 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     layers: int
     pipelines: list[list[PipelineStageView]]
     cause: CauseCode | None = None
+    """The code of `reason`. It may be serving on retiring pipelines meanwhile."""
     shortage: str = ""
     """The part of `reason` that says which memory is missing."""
-    """The code of `reason`. It may be serving on retiring pipelines meanwhile."""
     metrics: list[PipelineMetrics] = []
     kv: list[KvView] = []
     spares: list[SpareView] = []
@@ -388,7 +388,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as `self` (peer id) sees it. `leader` is None until one is known.
 
     `hints` are sentences on why it sees no other node, and `added` the models added to it.
-    `describing` names the model that it is examining, and the current step. `waits_for` is what it
+    `describing` names the model that it is describing, and the current step. `waits_for` is what it
     waits for before it leaves.
     """
 

@@ -99,8 +99,8 @@ def listed_models(status: ClusterStatus) -> list[ListedModel]:
 
 def machine_names(status: ClusterStatus) -> dict[str, str]:
     """By peer id."""
-    text = StatusText(status)
-    return {node.id: text.name(node.id) for node in status.nodes}
+    name = StatusText(status).name
+    return {node.id: name(node.id) for node in status.nodes}
 
 
 def online(status: ClusterStatus) -> list[NodeView]:

@@ -78,7 +78,7 @@ class SimulatedPlans:
     def epoch(self) -> Epoch | None:
         return self._store.epoch
 
-    # As Planner does
+    # As Leader does
 
     def inputs_changed(self) -> None:
         """Something that a plan follows from is different: plan once the burst is over."""

@@ -12,7 +12,7 @@ from pxd.cluster.causes import Cause
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.describer import Describer
-from pxd.serving.leader import Leader as Planner
+from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.status.view import model_views, planning
 from tests.control.leader import Leader, Models, description, nodes
 from tests.engine.configs import with_capabilities
@@ -143,7 +143,7 @@ async def test_a_new_leader_keeps_the_plan_and_asks_only_those_left_out(clock: M
     async with mixed(16, own, b=able) as leader:
         leader.obey()
         network = leader.hub.network("a again")
-        leader.planner = Planner(network, leader.view, own, leader.sync)  # type: ignore[arg-type]
+        leader.planner = LeaderLoop(network, leader.view, own, leader.sync)  # type: ignore[arg-type]
         await leader.run_for(100)
         assert (len(leader.plans), own.calls, able.calls) == (1, 2, 1)
 

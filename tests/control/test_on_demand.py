@@ -24,7 +24,7 @@ from pxd.control.rollout import OWNER_GRACE_S
 from pxd.models.errors import ModelError
 from pxd.planning.result import Basis
 from pxd.serving.context import context_limits
-from pxd.serving.leader import Leader as Planner
+from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.generation import (
     CannotLoad,
@@ -137,7 +137,7 @@ class Household(Leader):
             with trio.CancelScope() as self.term:
                 await self.planner.run()
             self.described.leads += 1
-            self.planner = Planner(
+            self.planner = LeaderLoop(
                 self.hub.network(f"a{self.described.leads}"), self.view, self.models, self.sync
             )
 

@@ -16,7 +16,7 @@ from tests.serving.harness import ServingCluster
 from tests.serving.views import view
 
 
-def placements(plan: Plan) -> list[set[str]]:
+def node_sets(plan: Plan) -> list[set[str]]:
     return [{stage.node for stage in pipeline.stages} for pipeline in plan.models[0].pipelines]
 
 
@@ -25,7 +25,7 @@ async def test_one_plan_and_no_other_while_nothing_changes(clock: MockClock) -> 
     await leader.run_for(60)
     [plan] = leader.plans
     assert (plan.epoch.term, plan.epoch.leader, plan.epoch.version) == (3, "a", 2)
-    assert placements(plan) == [{"a", "b"}]
+    assert node_sets(plan) == [{"a", "b"}]
     [spare] = plan.models[0].spares
     assert spare.node == "c"
 
@@ -36,14 +36,14 @@ async def test_a_spare_takes_the_place_of_a_lost_node(clock: MockClock) -> None:
     leader.cluster.members["b"].state = "dead"
     await leader.run_for(60)
     assert len(leader.plans) == 2
-    assert placements(leader.plans[1]) == [{"a", "c"}]
+    assert node_sets(leader.plans[1]) == [{"a", "c"}]
 
 
 async def test_nodes_that_hold_the_whole_model_serve_it_side_by_side(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
     await leader.run_for(60)
     [plan] = leader.plans
-    assert placements(plan) == [{"a"}, {"b"}]
+    assert node_sets(plan) == [{"a"}, {"b"}]
 
 
 async def test_a_model_is_looked_at_again_as_soon_as_somebody_has_it(clock: MockClock) -> None:
@@ -117,7 +117,7 @@ async def test_a_new_leader_plans_what_is_served_without_describing_the_model(
     leader.cluster.members["b"].state = "dead"
     leader.changed.notify()
     await leader.run_for(120)
-    assert placements(leader.plan) == [{"a", "c"}]
+    assert node_sets(leader.plan) == [{"a", "c"}]
     assert leader.plan.models[0].spec == before.plan.models[0].spec
 
 

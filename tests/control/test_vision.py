@@ -6,7 +6,7 @@ from trio.testing import MockClock
 from pxd.cluster.causes import Cause
 from pxd.cluster.records import HeldModel
 from pxd.planning.model import VisionCost
-from pxd.serving.leader import Leader as Planner
+from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.status.view import model_views
 from tests.control.leader import GIB, Leader, Models, description
 
@@ -63,7 +63,7 @@ async def test_a_model_that_fits_only_as_text_sees_once_a_machine_joins(clock: M
     assert (layers(leader), leader.model().why_no_images) == ([6], Cause("vision-no-memory"))
     plans, calls = len(leader.plans), models.calls
     # A new leader knows both costs from the plan.
-    leader.planner = Planner(leader.hub.network("new"), leader.view, models, leader.sync)  # type: ignore[arg-type]
+    leader.planner = LeaderLoop(leader.hub.network("new"), leader.view, models, leader.sync)  # type: ignore[arg-type]
     await leader.run_for(100)
     assert len(leader.plans) == plans
     leader.add("b", 6)

@@ -15,7 +15,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
 
 from pxd.executors.group.rank_messages import receive_message, send_message
 from pxd.executors.group.shard_engine import ShardEngine
@@ -26,6 +25,7 @@ from pxd.executors.mlx.loader import load_runner
 from pxd.executors.mlx.sharding import CHECKED
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import LinkSpec, Shard, Step, Tensor
+from tests.engine.configs import with_capabilities
 from tests.executors.scheduled import ScheduledPipeline
 from tests.executors.shard_cases import TOLERANCE, logits, make_model
 from tests.executors.test_socket_collective import links_of
@@ -67,9 +67,7 @@ def run_rank(spec: LinkSpec, sockets: list[socket.socket], models: list[Path]) -
         needed = link.all_reduce(
             np.eye(link.size, dtype=np.float32)[spec.rank] * info.capabilities.state_blocks
         )
-        info = replace(
-            info, capabilities=replace(info.capabilities, state_blocks=int(needed.max()))
-        )
+        info = with_capabilities(info, state_blocks=int(needed.max()))
         engine.join(link, spec, "tls")
         engine.runner.set_collective(ring)  # which starts only once in a process
         if spec.rank:

@@ -48,18 +48,18 @@ QUESTIONS = {
 }
 
 
-class Placement:
+class Chain:
     """Executors in a row, given one step at a time."""
 
-    def __init__(self, executors: Sequence[Any], session: int = 1) -> None:
-        self.executors, self.session = executors, session
+    def __init__(self, executors: Sequence[Any]) -> None:
+        self.executors = executors
         self._numbers = itertools.count()
 
     async def step(self, rows: Sequence[Row], tokens: Sequence[int], opened: bool = False) -> Any:
         body: Any = np.array(tokens, "<i4").tobytes()
         result: Any = Step(
             pipeline="demo",
-            session=self.session,
+            session=1,
             step=next(self._numbers),
             rows=tuple(rows),
             tensor=Tensor("i32", (len(tokens),)),
@@ -79,18 +79,16 @@ class Placement:
         return result.tokens
 
 
-async def answer_all(
-    placement: Placement, tokenizer: ChatTokenizer, questions: Sequence[str]
-) -> list[str]:
+async def answer_all(chain: Chain, tokenizer: ChatTokenizer, questions: Sequence[str]) -> list[str]:
     """Ask everything at once, as one batch that shrinks as answers end."""
     prompts = [tokenizer.encode_chat((Message("user", question),)) for question in questions]
     for number, prompt in enumerate(prompts):
-        await placement.step([Row(number, 0, len(prompt) - 1, 0)], prompt[:-1], opened=True)
+        await chain.step([Row(number, 0, len(prompt) - 1, 0)], prompt[:-1], opened=True)
     sequences = [list(prompt) for prompt in prompts]
     open_requests = set(range(len(prompts)))
     while open_requests:
         rows = [Row(n, len(sequences[n]) - 1, 1, 1) for n in sorted(open_requests)]
-        for sampled in await placement.step(rows, [sequences[row.request][-1] for row in rows]):
+        for sampled in await chain.step(rows, [sequences[row.request][-1] for row in rows]):
             if sampled.token in tokenizer.vocabulary.eos:
                 open_requests.discard(sampled.request)
             else:
@@ -109,7 +107,7 @@ async def test_the_demo_model_answers_a_batch_through_two_processes() -> None:
             for executor, start, end in ((first, 0, 3), (second, 3, 8)):
                 spec = LoadSpec(path=str(DEMO_DIRECTORY), start=start, end=end, kv_bytes=1 << 26)
                 await executor.load(spec, lambda _: None)
-            answers = await answer_all(Placement([first, second]), tokenizer, list(QUESTIONS))
+            answers = await answer_all(Chain([first, second]), tokenizer, list(QUESTIONS))
             report = await second.memory()
     for answer, wanted in zip(answers, QUESTIONS.values(), strict=True):
         assert wanted in answer
@@ -121,11 +119,11 @@ async def test_a_worker_that_stands_still_in_a_step_is_killed() -> None:
         async with open_executor("mlx", watchdog=StepWatchdog(min_s=2.0)) as executor:
             spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=8, kv_bytes=1 << 26)
             await executor.load(spec, lambda _: None)
-            placement = Placement([executor])
-            await placement.step([Row(1, 0, 3, 1)], [5, 6, 7], opened=True)
+            chain = Chain([executor])
+            await chain.step([Row(1, 0, 3, 1)], [5, 6, 7], opened=True)
             os.kill(executor.pid, signal.SIGSTOP)
             with pytest.raises(ExecutorDied, match="no reply for"):
-                await placement.step([Row(1, 3, 1, 1)], [8])
+                await chain.step([Row(1, 3, 1, 1)], [8])
             assert executor.hung
 
 

@@ -1,6 +1,6 @@
 """Checks the advertised context of random clusters: `python -m tests.serving.random_clusters 50`.
 
-Planner, scheduler and executors are real, the models tiny, network and time virtual. Each cluster
+Leader, scheduler and executors are real, the models tiny, network and time virtual. Each cluster
 is checked again after another model has come, and after a machine has died.
 """
 
@@ -32,7 +32,7 @@ from pxd.executors.worker import run_step
 from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
 from pxd.serving.describer import Describer
-from pxd.serving.leader import Leader as Planner
+from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.models.specs import merged_cost
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
@@ -178,7 +178,7 @@ async def check_cluster(
             if name == "a":
                 node.view._gossip.leads = 1
                 sync = SimpleNamespace(publish=cluster.publish_plan)
-                planner = Planner(node.network, node.view, models, sync)  # type: ignore[arg-type]
+                planner = LeaderLoop(node.network, node.view, models, sync)  # type: ignore[arg-type]
             else:
                 Describer(node.network, node.view, models)  # type: ignore[arg-type]
         found: list[list[ModelView]] = []

@@ -70,7 +70,7 @@ steps = st.lists(
 capacities = st.lists(st.sampled_from([0, 1, 2, 3, 4, 6, 8]), min_size=4, max_size=4)
 
 
-def reservations_of(headline: str) -> dict[str, set[str]]:
+def claims_of(headline: str) -> dict[str, set[str]]:
     """The subjects of each kind of clause. A clause that this test does not know is an error."""
     claims = {}
     for clause in headline.removeprefix("Healthy: ").split("; "):
@@ -122,7 +122,7 @@ def check_models(history: History, claims: dict[str, set[str]], *, is_planned: b
 def check(history: History) -> dict[str, set[str]]:
     status = history.status()
     headline = StatusText(status).headline()
-    claims = reservations_of(headline.text)
+    claims = claims_of(headline.text)
     is_planned = trio.current_time() >= history.changed_at + PLANNED_S
     check_models(history, claims, is_planned=is_planned)
 

@@ -52,7 +52,7 @@ def find_file(written: str) -> Path | None:
     """The file that is meant by a path or `file://` URL, with or without a shell's quoting."""
     names = [written, re.sub(r"\\(.)", r"\1", written)]
     with suppress(ValueError):  # An apostrophe need not be a quote.
-        names += text if len(text := shlex.split(written)) == 1 else []
+        names += parts if len(parts := shlex.split(written)) == 1 else []
     for name in names:
         url = _FILE_URL.match(name)
         path = unquote(name[url.end() :]) if url else os.path.expanduser(name)

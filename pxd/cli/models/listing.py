@@ -129,8 +129,8 @@ def _with_names(names: list[str], columns: list[Column], width: int) -> Renderab
 def _fact(column: Column, row: int) -> str:
     """A cell that is understood without its table's header."""
     cell = str(column.cells[row]).replace("\n", ", ")
-    text = {"context": "{} context", "on": "on {}", "stored on": "on {}", "sees": "sees {}"}
-    return cell if cell == "-" else text.get(column.header, "{}").format(cell)
+    formats = {"context": "{} context", "on": "on {}", "stored on": "on {}", "sees": "sees {}"}
+    return cell if cell == "-" else formats.get(column.header, "{}").format(cell)
 
 
 def _show_machines(status: ClusterStatus) -> None:

@@ -1,4 +1,4 @@
-"""Lists the orders in which a set of nodes is worth trying as a placement.
+"""Lists the orders in which a set of nodes is worth trying as a pipeline.
 
 Only the ends of a pipeline carry more than layers, and only links tell its neighbours apart. So
 what is tried is which kinds of node stand at the ends, and where links differ, short round trips.
@@ -20,33 +20,33 @@ ALL_ORDERS = 4
 
 def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """Distinct orders of `nodes`, at least one, the same for any order of the input."""
-    placement = tuple(sorted(nodes))
-    if len(placement) <= 1:
-        return [placement]
+    members = tuple(sorted(nodes))
+    if len(members) <= 1:
+        return [members]
     if not problem.links.uniform:
-        short = len(placement) <= ALL_ORDERS
-        return list(permutations(placement)) if short else _round_trips(problem, placement)
-    ends = list({problem.kinds[node]: node for node in reversed(placement)}.values())
-    last_ones = placement[::-1]
-    if len(placement) > ALL_ENDS:
-        ends, last_ones = sorted({ends[0], ends[-1], placement[0]}), (placement[-1], placement[1])
+        short = len(members) <= ALL_ORDERS
+        return list(permutations(members)) if short else _round_trips(problem, members)
+    ends = list({problem.kinds[node]: node for node in reversed(members)}.values())
+    last_ones = members[::-1]
+    if len(members) > ALL_ENDS:
+        ends, last_ones = sorted({ends[0], ends[-1], members[0]}), (members[-1], members[1])
     found: dict[Order, Order] = {}
     for first in ends:
         for last in last_ones:
             if last != first:
-                order = _with_ends(placement, first, last)
+                order = _with_ends(members, first, last)
                 found.setdefault(tuple(problem.kinds[node] for node in order), order)
     return list(found.values())
 
 
 def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """The two or so of `orders` that are most likely to be best, at little cost."""
-    placement = tuple(sorted(nodes))
-    if len(placement) <= 2:
-        return orders(problem, placement)
+    members = tuple(sorted(nodes))
+    if len(members) <= 2:
+        return orders(problem, members)
     if not problem.links.uniform:
-        return _round_trips(problem, placement)
-    return [_with_ends(placement, placement[0], placement[1]), placement]
+        return _round_trips(problem, members)
+    return [_with_ends(members, members[0], members[1]), members]
 
 
 def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
@@ -58,12 +58,12 @@ def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
     return max(1, stages * (stages - 1)) if stages <= ALL_ENDS else 6
 
 
-def _with_ends(placement: Order, first: int, last: int) -> Order:
-    inner = tuple(node for node in placement if node not in (first, last))
+def _with_ends(members: Order, first: int, last: int) -> Order:
+    inner = tuple(node for node in members if node not in (first, last))
     return (first, *inner, last)
 
 
-def _round_trips(problem: Problem, placement: Order) -> list[Order]:
+def _round_trips(problem: Problem, members: Order) -> list[Order]:
     """A short round trip, cut open beside its largest node, which bears an end of the model best.
 
     Nearest neighbours from the first node, then 2-opt until nothing improves.
@@ -72,7 +72,7 @@ def _round_trips(problem: Problem, placement: Order) -> list[Order]:
     def length(way: Sequence[int]) -> float:
         return sum(problem.hops(step)[0] for step in pairwise(way))
 
-    left, ring = list(placement[1:]), [placement[0]]
+    left, ring = list(members[1:]), [members[0]]
     while left:
         nearest = min(left, key=lambda node: (length((ring[-1], node)), node))
         left.remove(nearest)

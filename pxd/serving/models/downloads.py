@@ -208,6 +208,7 @@ class Downloads:
         try:
             if recipe := self._recipes.get(name):
                 await self._quantizer.ensure(recipe, progress)
+                self._inventory.invalidate(name)
             else:
                 await self._fetch_revision(name, progress)
         except (ModelError, OSError) as error:
@@ -215,7 +216,6 @@ class Downloads:
             self._show(name, state="failed", reason=str(error))
             return QUANTIZE_AGAIN_S if isinstance(error, ConversionError) else RETRY_S
         self._show(name, state="here", progress=1.0, reason="")
-        self._inventory.invalidate(name)
         return 0.0
 
     async def _fetch_revision(self, name: str, progress: Progress) -> None:

@@ -97,9 +97,9 @@ def default_model(
         for name in names
         if name in usable and capability in (capabilities.get(name) or ["completion"])
     )
-    # Chat models give embeddings, too.
-    other = default_model(cluster, may_load=may_load) if capability == "embedding" else ""
-    return next(able, other)
+    if (name := next(able, "")) or capability != "embedding":
+        return name
+    return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
 
 
 def not_served(name: str, served: Collection[str]) -> UnknownModel:

@@ -226,11 +226,8 @@ class ModelLoader:
     def stop(self, name: str) -> None:
         """End the requests for a model at all nodes, and have it unloaded unless it is pinned."""
         requests = self._touch(name, 0.0)
-        requests.stop, requests.stop_until = (
-            self._serial + 1,
-            trio.current_time() + UNLOAD_TIMEOUT_S,
-        )
-        self._serial += 1
+        requests.stop = self._serial = self._serial + 1
+        requests.stop_until = trio.current_time() + UNLOAD_TIMEOUT_S
         self.on_change()
         self._ended.notify()
 

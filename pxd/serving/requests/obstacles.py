@@ -21,15 +21,18 @@ OUTAGE_S = 120.0
 
 
 class Obstacle(NamedTuple):
-    """`text` is for people. At `until`, on trio's clock, the request fails with `error`."""
+    """At `until`, on trio's clock, the request fails with `error`."""
 
-    text: str
     error: RequestError
     until: float = math.inf
     is_turn: bool = False
     """Whether other requests have to end first, which may take any time."""
     may_pass: bool = False
     """Whether a client that has set its own time limit waits beyond `until`."""
+
+    @property
+    def text(self) -> str:
+        return str(self.error)
 
 
 @dataclass
@@ -70,6 +73,8 @@ class Obstacles:
         if model and status.ready and not (has_begun or revision.matches(model.spec.revision)):
             return _waiting(f"{name} is being replaced by its new files", is_turn=False)
         if model and status.ready and (status.state == "serving" or has_begun):
+            if not tokens:
+                return None
             limits = context_limits(model, cluster.members)
             if not limits.available < tokens <= limits.advertised:
                 return None
@@ -82,14 +87,14 @@ class Obstacles:
             return _waiting(f"{name} is being loaded: {why}", is_turn=is_turn)
         if model is None:
             refusal = CannotLoad(f"{name} cannot be loaded: {why}")
-            return Obstacle(str(refusal), refusal, self._outage_ends(name, status))
+            return Obstacle(refusal, self._outage_ends(name, status))
         error = NotReady(f"model {name} is not ready: {why}", retry_after=10)
         if is_stopped_by_drain(model, cluster.members):
-            return Obstacle(str(error), error, -math.inf)
+            return Obstacle(error, -math.inf)
         # The leader gives up on a model on demand in a moment, unless a node has just gone.
         ends = self._outage_ends(name, status)
         ends = math.inf if model.on_demand and ends == -math.inf else ends
-        return Obstacle(str(error), error, ends, may_pass=status.state != "failed")
+        return Obstacle(error, ends, may_pass=status.state != "failed")
 
     def _outage_ends(self, name: str, status: ModelStatus) -> float:
         if status.cause and status.cause.code == "crowded" and not status.cause.shortage:
@@ -101,4 +106,4 @@ class Obstacles:
 
 
 def _waiting(text: str, *, is_turn: bool) -> Obstacle:
-    return Obstacle(text, NotReady(text), is_turn=is_turn)
+    return Obstacle(NotReady(text), is_turn=is_turn)

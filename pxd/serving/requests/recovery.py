@@ -243,9 +243,9 @@ class RequestStream:
             request.notice.set(f"{INTERRUPTED}: {why}" if self._failed.is_interrupted else why)
 
         while True:
-            began -= trio.current_time()
+            paused_at = trio.current_time()
             await self._loader.wait(self._hold, self._positions, say, request.own_deadline)
-            began += trio.current_time()
+            began += trio.current_time() - paused_at  # Waiting for the model does not count.
             changed, self._pipeline = cluster.changed.event, ""
             try:
                 await self._submit_once()

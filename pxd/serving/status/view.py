@@ -371,13 +371,13 @@ def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
 
 
 def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStageView]:
-    text = pipeline_status(pipeline, members).states
+    states = pipeline_status(pipeline, members).states
     return [
         PipelineStageView(
             node=stage.node,
             start=stage.start,
             end=stage.end,
-            state=word,
+            state=state,
             device=stage.device,
             host_layers=stage.host_layers,
             ranks=[
@@ -387,7 +387,7 @@ def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStage
             collective=stage.collective if stage.other_ranks else None,
             all_reduce_ms=_all_reduce_ms(stage, members),
         )
-        for stage, word in zip(pipeline.stages, text, strict=True)
+        for stage, state in zip(pipeline.stages, states, strict=True)
     ]
 
 

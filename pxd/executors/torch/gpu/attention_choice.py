@@ -52,7 +52,8 @@ def choose_attention_kernels(stage: TorchStage) -> dict[int, LayerKernel]:
     # cuDNN's attention, which PyTorch prefers on an H100, makes a plan for every new length.
     torch.backends.cuda.enable_cudnn_sdp(False)
     recorder, positions = _Recorder(), torch.arange(12, device=stage.device)
-    inputs = positions if stage.first else torch.ones(12, stage.input_width, device=stage.device)
+    shape = len(positions), stage.input_width
+    inputs = positions if stage.first else torch.ones(shape, device=stage.device)
     stage.forward(inputs, positions, recorder, positions)
 
     @cache
