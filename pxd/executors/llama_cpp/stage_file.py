@@ -1,0 +1,107 @@
+"""Presents a header and tensors of other files to llama.cpp as one GGUF file, without a copy.
+
+llama.cpp cannot load a part of a file, but it can read from a C stream. This one has callbacks.
+"""
+
+import ctypes
+import logging
+import os
+import sys
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from pxd.weights.gguf import GgufHeader, encode_header
+
+log = logging.getLogger("pxd.executors")
+
+BUFFER_BYTES = 1 << 20
+_IOFBF = 0
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_P, _OFFSET = ctypes.c_void_p, ctypes.c_int64
+
+
+class _Content:
+    """The bytes of the file. A read ends early at the end of a tensor."""
+
+    def __init__(self, header: GgufHeader, files: ExitStack) -> None:
+        self._head, self._offsets = encode_header(header)
+        self._tensors = list(header.tensors.values())
+        paths = {tensor.path for tensor in self._tensors if tensor.path}
+        self._files = {path: files.enter_context(path.open("rb", 0)) for path in paths}
+        self._position = 0
+
+    def seek(self, offset: int, whence: int) -> int:
+        self._position = offset + (0, self._position, self._offsets[-1])[whence]
+        return self._position
+
+    def read(self, address: int, size: int) -> int:
+        """Returns the number of bytes, or -1: C cannot take an exception."""
+        try:
+            count = self._read(address, size)
+        except OSError as error:
+            log.error("the weights cannot be read: %s", error)
+            return -1
+        self._position += count
+        return count
+
+    def _read(self, address: int, size: int) -> int:
+        position = self._position
+        index = bisect_right(self._offsets, position) - 1
+        if index < 0:
+            data = self._head[position : position + size]
+            ctypes.memmove(address, data, len(data))
+            return len(data)
+        if index == len(self._tensors):
+            return 0
+        tensor, inside = self._tensors[index], position - self._offsets[index]
+        if tensor.path is None or inside >= tensor.nbytes:
+            count = min(size, self._offsets[index + 1] - position)
+            ctypes.memset(address, 0, count)
+            return count
+        target = (ctypes.c_char * min(size, tensor.nbytes - inside)).from_address(address)
+        return os.preadv(self._files[tensor.path].fileno(), [target], tensor.offset + inside)
+
+
+@contextmanager
+def open_stream(header: GgufHeader) -> Iterator[int]:
+    """A `FILE *` from which the GGUF file with that header can be read. Raises `OSError`."""
+    with ExitStack() as stack:
+        content = _Content(header, stack)
+        stream, callbacks = (_funopen if sys.platform == "darwin" else _fopencookie)(content)
+        if not stream:
+            raise OSError(ctypes.get_errno(), "no stream can be opened")
+        buffer = ctypes.create_string_buffer(BUFFER_BYTES)
+        _libc.setvbuf(_P(stream), buffer, _IOFBF, ctypes.c_size_t(BUFFER_BYTES))
+        try:
+            yield stream
+        finally:
+            _libc.fclose(_P(stream))
+            del callbacks  # C has used them until now
+
+
+def _fopencookie(content: _Content) -> tuple[int, object]:
+    read_type = ctypes.CFUNCTYPE(ctypes.c_ssize_t, _P, _P, ctypes.c_size_t)
+    seek_type = ctypes.CFUNCTYPE(ctypes.c_int, _P, ctypes.POINTER(_OFFSET), ctypes.c_int)
+
+    class Functions(ctypes.Structure):
+        _fields_ = (("read", read_type), ("write", _P), ("seek", seek_type), ("close", _P))
+
+    def seek(_cookie: int, offset: "ctypes._Pointer[_OFFSET]", whence: int) -> int:
+        offset[0] = content.seek(offset[0], whence)
+        return 0
+
+    read = read_type(lambda _cookie, address, size: content.read(address, size))
+    functions = Functions(read, None, seek_type(seek), None)
+    _libc.fopencookie.restype = _P
+    return _libc.fopencookie(None, b"rb", functions), functions
+
+
+def _funopen(content: _Content) -> tuple[int, object]:
+    read_type = ctypes.CFUNCTYPE(ctypes.c_int, _P, _P, ctypes.c_int)
+    seek_type = ctypes.CFUNCTYPE(_OFFSET, _P, _OFFSET, ctypes.c_int)
+    read = read_type(lambda _cookie, address, size: content.read(address, size))
+    seek = seek_type(lambda _cookie, offset, whence: content.seek(offset, whence))
+    _libc.funopen.restype = _P
+    return _libc.funopen(None, read, None, seek, None), (read, seek)

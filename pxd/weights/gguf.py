@@ -1,0 +1,270 @@
+"""Reads and writes GGUF headers without trusting them. No tensor data is read.
+
+Format: counts, typed key-value metadata, a table of tensors, then the tensors' bytes in that order,
+each padded to the alignment. See docs/gguf.md in ggml's repository.
+"""
+
+import math
+import mmap
+import os
+import struct
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pxd.weights.errors import ModelError
+from pxd.weights.safetensors import MAX_HEADER_BYTES, check_pointer
+
+MAGIC = b"GGUF"
+DEFAULT_ALIGNMENT = 32
+MAX_ENTRIES = 1 << 17
+"""The max number of keys, and of tensors."""
+
+TYPES = {
+    0: ("F32", 1, 4), 1: ("F16", 1, 2), 2: ("Q4_0", 32, 18), 3: ("Q4_1", 32, 20),
+    6: ("Q5_0", 32, 22), 7: ("Q5_1", 32, 24), 8: ("Q8_0", 32, 34), 10: ("Q2_K", 256, 84),
+    11: ("Q3_K", 256, 110), 12: ("Q4_K", 256, 144), 13: ("Q5_K", 256, 176), 14: ("Q6_K", 256, 210),
+    16: ("IQ2_XXS", 256, 66), 17: ("IQ2_XS", 256, 74), 18: ("IQ3_XXS", 256, 98),
+    19: ("IQ1_S", 256, 50), 20: ("IQ4_NL", 32, 18), 21: ("IQ3_S", 256, 110), 22: ("IQ2_S", 256, 82),
+    23: ("IQ4_XS", 256, 136), 24: ("I8", 1, 1), 25: ("I16", 1, 2), 26: ("I32", 1, 4),
+    27: ("I64", 1, 8), 28: ("F64", 1, 8), 29: ("IQ1_M", 256, 56), 30: ("BF16", 1, 2),
+    34: ("TQ1_0", 256, 54), 35: ("TQ2_0", 256, 66), 39: ("MXFP4", 32, 17), 40: ("NVFP4", 64, 36),
+    41: ("Q1_0", 128, 18), 42: ("Q2_0", 64, 18), 43: ("F8_E4M3", 1, 1),
+}  # fmt: skip
+"""By ggml's number for a type of tensor: its name, and the values and bytes of a block."""
+
+UINT32, INT32, FLOAT32, BOOL, STRING, ARRAY = 4, 5, 6, 7, 8, 9
+_FORMATS = dict(zip((*range(8), 10, 11, 12), "BbHhIif?Qqd", strict=True))
+_LENGTH = struct.Struct("<Q")
+
+
+class GgufTensor(NamedTuple):
+    """`shape` is in ggml's order: the length of a row comes first."""
+
+    shape: tuple[int, ...]
+    type: int
+    path: Path | None = None
+    """The file that has its bytes; None if they are all zero."""
+    offset: int = 0  # from the beginning of that file
+
+    @property
+    def nbytes(self) -> int:
+        _, values, size = TYPES[self.type]
+        return math.prod(self.shape) // values * size
+
+
+class Metadata(Mapping[str, Any]):
+    """Key-value pairs. A value is decoded whenever it is read, as a vocabulary takes much memory.
+
+    Reading raises `ModelError` for text that is not UTF-8.
+    """
+
+    def __init__(self, encoded: Mapping[str, bytes]) -> None:
+        self.encoded = encoded
+        """Each value as in the file: its type, then its content."""
+
+    def __getitem__(self, key: str) -> Any:
+        reader = _Reader(self.encoded[key])
+        try:
+            return reader.value(reader.number("I"))
+        except UnicodeDecodeError as error:
+            raise ModelError(f"the value of {key[:100]!r} is not UTF-8") from error
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.encoded
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.encoded)
+
+    def __len__(self) -> int:
+        return len(self.encoded)
+
+    def array_length(self, key: str) -> int | None:
+        """How many items a value has, without decoding it; None if it is no array, or missing."""
+        data = self.encoded.get(key, b"")
+        return _LENGTH.unpack_from(data, 8)[0] if data[:4] == struct.pack("<I", ARRAY) else None
+
+    def item_type(self, key: str) -> int:
+        """The type of a value, or of its items."""
+        at = 0 if self.array_length(key) is None else 4
+        return int(struct.unpack_from("<I", self.encoded[key], at)[0])
+
+
+class GgufHeader(NamedTuple):
+    """Shared between readers: do not change it."""
+
+    metadata: Metadata
+    tensors: Mapping[str, GgufTensor]
+    """In the order of their bytes."""
+    size: int = 0
+    """The bytes before the first tensor, in the first file."""
+
+    @property
+    def architecture(self) -> str:
+        return str(self.metadata.get("general.architecture", ""))
+
+    def setting(self, name: str, default: Any = None) -> Any:
+        """A setting of the architecture, such as `block_count`."""
+        return self.metadata.get(f"{self.architecture}.{name}", default)
+
+
+def read_header(path: Path) -> GgufHeader:
+    """Raises `ModelError` for a damaged, truncated or odd file."""
+    try:
+        stat = path.stat()
+        return _read_header(path, stat.st_ino, stat.st_size, stat.st_ctime_ns)
+    except OSError as error:
+        raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
+
+
+def read_parts(paths: Sequence[Path]) -> GgufHeader:
+    """Read a model that is in these files, as if it were in one. Raises `ModelError`."""
+    first, *others = map(read_header, paths)
+    if first.metadata.get("split.count", 1) not in (len(paths), 0):
+        raise ModelError(f"{paths[0]} is one of several parts, and others are missing")
+    tensors = dict(first.tensors)
+    for path, part in zip(paths[1:], others, strict=True):
+        if twice := tensors.keys() & part.tensors.keys():
+            raise _damaged(path, f"an earlier part has {min(twice)!r}, too")
+        tensors.update(part.tensors)
+    return first._replace(tensors=tensors)
+
+
+def encode_value(kind: int, value: Any) -> bytes:
+    """A value for `Metadata.encoded`. A list becomes an array of that `kind`."""
+    is_array = isinstance(value, list)
+    items = value if is_array else [value]
+    prefix = struct.pack("<IIQ", ARRAY, kind, len(items)) if is_array else struct.pack("<I", kind)
+    if kind == STRING:
+        return prefix + b"".join(map(_text, items))
+    return prefix + struct.pack(f"<{len(items)}{_FORMATS[kind]}", *items)
+
+
+def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
+    """The header of one file with these tensors, padded. Also returns the offset of each tensor in
+    that file, followed by the file's size."""
+    encoded, tensors = header.metadata.encoded, header.tensors
+    alignment = header.metadata.get("general.alignment", DEFAULT_ALIGNMENT)
+    offsets = _offsets(tensors.values(), alignment)
+    parts = [MAGIC, struct.pack("<IQQ", 3, len(tensors), len(encoded))]
+    parts += (_text(key) + value for key, value in encoded.items())
+    for (name, tensor), offset in zip(tensors.items(), offsets, strict=False):
+        rank = len(tensor.shape)
+        parts += _text(name), struct.pack(f"<I{rank}QIQ", rank, *tensor.shape, tensor.type, offset)
+    data = b"".join(parts)
+    data += bytes(-len(data) % alignment)
+    return data, [len(data) + offset for offset in offsets]
+
+
+def _text(text: str) -> bytes:
+    data = text.encode()
+    return _LENGTH.pack(len(data)) + data
+
+
+def _offsets(tensors: Iterable[GgufTensor], alignment: int) -> list[int]:
+    offsets = [0]
+    for tensor in tensors:
+        offsets.append(offsets[-1] + tensor.nbytes + -tensor.nbytes % alignment)
+    return offsets
+
+
+def _damaged(path: Path, why: str) -> ModelError:
+    return ModelError(f"{path} is damaged or incomplete ({why}); fetch it again")
+
+
+@lru_cache(maxsize=8)
+def _read_header(path: Path, _inode: int, size: int, _changed: int) -> GgufHeader:
+    if not os.path.isfile(path):
+        raise ModelError(f"{path} is not a file")
+    check_pointer(path)
+    with path.open("rb") as file:
+        if file.read(len(MAGIC)) != MAGIC:
+            raise ModelError(f"{path} is not a GGUF file")
+        length = min(size, MAX_HEADER_BYTES)
+        with mmap.mmap(file.fileno(), length, access=mmap.ACCESS_READ) as data:
+            try:
+                return _parse(_Reader(data, len(MAGIC)), path, size)
+            except struct.error as error:
+                raise _damaged(path, "its header does not fit into it") from error
+            except (ValueError, OverflowError) as error:
+                raise _damaged(path, str(error)) from error
+
+
+def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
+    if (version := reader.number("I")) not in (2, 3):
+        raise ValueError("it is big-endian" if version >> 24 else f"its version is {version}")
+    tensor_count, key_count = reader.number("Q"), reader.number("Q")
+    if max(tensor_count, key_count) > MAX_ENTRIES:
+        raise ValueError(f"it claims {tensor_count} tensors and {key_count} keys")
+    metadata = Metadata({reader.value(STRING): reader.encoded() for _ in range(key_count)})
+    table = {reader.value(STRING): reader.tensor() for _ in range(tensor_count)}
+    if len(metadata) < key_count or len(table) < tensor_count:
+        raise ValueError("it has a key or a tensor twice")
+    alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
+    if type(alignment) is not int or not 0 < alignment <= 1 << 20 or alignment.bit_count() != 1:
+        raise ValueError("its alignment is no power of two")
+    start, tensors = reader.position + -reader.position % alignment, {}
+    offsets = _offsets(table.values(), alignment)
+    for (name, tensor), offset in zip(table.items(), offsets, strict=False):
+        if tensor.offset != offset:
+            raise ValueError(f"tensor {name[:100]!r} does not follow the one before it")
+        if start + offset + tensor.nbytes > size:
+            raise ValueError(f"it ends after {size:,} of {start + offsets[-1]:,} bytes")
+        tensors[name] = tensor._replace(path=path, offset=start + offset)
+    return GgufHeader(metadata, tensors, min(start, size))
+
+
+class _Reader:
+    """Raises `struct.error` beyond the end of the data, and `ValueError` for nonsense."""
+
+    def __init__(self, data: bytes | mmap.mmap, position: int = 0) -> None:
+        self._data, self.position = data, position
+
+    def number(self, code: str) -> Any:
+        return self._numbers(code, 1)[0]
+
+    def _numbers(self, code: str, count: int) -> tuple[Any, ...]:
+        return struct.unpack(f"<{count}{code}", self._take(count * struct.calcsize(code)))
+
+    def _take(self, size: int) -> bytes:
+        start, self.position = self.position, self.position + size
+        if self.position > len(self._data):
+            raise struct.error
+        return self._data[start : self.position]
+
+    def value(self, kind: int) -> Any:
+        if kind == STRING:
+            return self._take(self.number("Q")).decode()
+        if kind != ARRAY:
+            return self.number(_FORMATS[kind])
+        kind, count = self.number("I"), self.number("Q")
+        if kind == STRING:
+            return [self.value(STRING) for _ in range(count)]
+        return list(self._numbers(_FORMATS[kind], count))
+
+    def encoded(self) -> bytes:
+        """Skip a value with its type, and return those bytes."""
+        start, kind, count = self.position, self.number("I"), 1
+        if kind == ARRAY:
+            kind, count = self.number("I"), self.number("Q")
+        if kind == STRING:
+            data, end, length = self._data, self.position, _LENGTH.unpack_from
+            for _ in range(count):
+                end += _LENGTH.size + length(data, end)[0]
+        elif kind in _FORMATS:
+            end = self.position + count * struct.calcsize(_FORMATS[kind])
+        else:
+            raise ValueError(f"a value has the unknown type {kind}")
+        self.position = start
+        return self._take(end - start)
+
+    def tensor(self) -> GgufTensor:
+        if not 0 < (rank := self.number("I")) <= 4:
+            raise ValueError(f"a tensor has {rank} dimensions")
+        shape, kind, offset = self._numbers("Q", rank), self.number("I"), self.number("Q")
+        if kind not in TYPES:
+            raise ValueError(f"a tensor has the type {kind}, which this llama.cpp does not know")
+        if shape[0] % TYPES[kind][1]:
+            raise ValueError(f"a tensor of {TYPES[kind][0]} has rows of {shape[0]} values")
+        return GgufTensor(shape, kind, offset=offset)
