@@ -26,7 +26,6 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
     expands_quantized: bool = False  # whether quantised weights take as much memory as plain ones
     offloads_experts: bool = False  # whether routed experts can stay in the memory of a GPU's host
-    expands_float8: bool = False  # the same for 8-bit floating-point weights
     images_need: str = ""  # a distribution without which it takes no images
     encoders: tuple[str, ...] = ()
     """The `model_type`s that `encoder.check_encoder` and `load_encoder` of its package take."""
@@ -45,8 +44,6 @@ KINDS = {
         title="PyTorch",
         uses_cpu_beside_gpus=True,
         expands_quantized=True,
-        offloads_experts=True,
-        expands_float8=True,
         encoders=FAMILIES,
     ),
     "sglang": ExecutorKind(

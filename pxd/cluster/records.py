@@ -53,8 +53,6 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum bytes of `memory` that the system lets the device use; 0 for no limit."""
     executors: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
     """The preferred one first. The last one has measured the device."""
-    packs: bool = False
-    """Whether PyTorch multiplies by weights of 4 or 8 bits here without dequantising them."""
     overhead: Count = 0
     """The bytes of `memory` that an executor takes beside its model: its process, or on a GPU with
     memory of its own its context."""

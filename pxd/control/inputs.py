@@ -176,8 +176,6 @@ def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeO
     able = executors_for(device, cost) or device.executors
     kinds = [KINDS[name] for name in able if name in KINDS]
     planned = KINDS.get(executor := planned_executor(record, index, model, cost))
-    expands = planned and (planned.expands_float8 if cost.float8 else planned.expands_quantized)
-    packs = device.packs and (device.kind == "cpu" or not cost.packs_only_on_cpus)
     offloads = device.has_own_memory and all(kind.offloads_experts for kind in kinds[-1:])
     hosts = filter(record.is_fallback, range(len(record.devices))) if offloads else ()
     executor_overhead = planned.gpu_overhead if planned and device.kind == "cuda" else 0
@@ -190,7 +188,7 @@ def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeO
         max_layers=record.max_layers,
         measured=_measured(report, slow) if report is not None else None,
         slow=record.slow > 0,
-        expansion=(cost.packed_expansion if packs else cost.expansion) if expands else 1.0,
+        expansion=cost.expansion if planned and planned.expands_quantized else 1.0,
         skips_layers=all(kind.skips_layers for kind in kinds),
         reserved=record.reserved_on(index),
         fallback=record.is_fallback(index),
@@ -210,8 +208,8 @@ def stage_overhead(device: Device, cost: ModelCost) -> int:
         return 0
     working = working_bytes_on(cost, device.kind) - working_bytes(cost)
     helpers = 0 if device.has_own_memory else helper_bytes(cost)
-    pays = cost.packed_expansion < cost.expansion or cost.hidden_size >= MIN_KERNEL_HIDDEN_SIZE
-    compiles = device.kind == "cpu" and device.packs and pays
+    has_kernels = device.kind == "cpu" and "torch" in executors_for(device, cost)
+    compiles = has_kernels and cost.hidden_size >= MIN_KERNEL_HIDDEN_SIZE
     return device.overhead + working + helpers + compiles * CPU_KERNEL_BYTES
 
 

@@ -4,8 +4,8 @@ A device lists at most two executors: a preferred one, such as SGLang, and one t
 preferred one runs every stage, except in these cases:
 
 - It refused the model when that was described. `ModelCost.refusals` tells all nodes.
-- The stage needs something that it lacks, or it has failed on this node. The node then publishes a
-  `Downgrade`, so that the next plan counts on the other one's sizes, which may be larger.
+- It has failed on this node. The node then publishes a `Downgrade`, so that the next plan counts on
+  the other one's sizes, which may be larger.
 """
 
 import logging
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.plans import ModelPlan, Plan, StagePlan
+from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import (
     MAX_DOWNGRADES,
     MAX_FAST_PATH_REASON,
@@ -96,7 +96,7 @@ class ExecutorSelector:
         found = sorted(Downgrade(*each) for each in self._downgrades.items())
         return tuple(found[:MAX_DOWNGRADES])
 
-    def select(self, model: ModelPlan, stage: StagePlan, device: Device) -> Selection:
+    def select(self, model: ModelPlan, device: Device) -> Selection:
         if len(device.executors) < 2:
             return Selection("".join(device.executors))
         preferred, other = device.executors
@@ -107,9 +107,6 @@ class ExecutorSelector:
             if other in refused:
                 return Selection(preferred)
             self._variants[model.name] = model.variant_id
-            if stage.host_layers and not kind.offloads_experts:
-                # That lasts: plans for the other one leave no room for this one's overhead.
-                self._failures[model.name] = "the model needed the host's memory for its experts"
             if (why := self._failures.get(model.name)) is None:
                 return Selection(preferred, has_fallback=True)
             self._downgrades[model.name] = f"{kind.title}: {why}"[:MAX_REFUSAL]

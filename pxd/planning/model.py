@@ -182,8 +182,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     `experts` (None: the layer is dense). `lm_head_flops` is per token; `compute_scale` is how much
     faster the model's dtype multiplies than fp16. `hidden_size` and `activation_bytes` are
     what a position takes on the wire. `expansion` is how many times their bytes weights take
-    dequantised, on nodes that cannot compute with quantised ones; fewer can with those that are
-    `float8`. `packed_expansion` is the same for nodes that can with some.
+    dequantised, on nodes that cannot compute with quantised ones.
     """
 
     layer_bytes: PerLayer
@@ -203,10 +202,6 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     activation_bytes: Annotated[int, msgspec.Meta(ge=1, le=16)] = 2
     context: Size = 0
     expansion: Expansion = 1.0
-    packed_expansion: Expansion = 1.0
-    float8: bool = False
-    packs_only_on_cpus: bool = False
-    """Whether GPUs have no kernel for these weights, so that `expansion` holds for them."""
     separable_experts: bool = True
     """Whether the routed experts can run apart from the rest of their layers."""
     refusals: Refusals = ()

@@ -19,7 +19,7 @@ HELPER_BYTES, HELPER_BYTES_PER_TOKEN = 64 * _MIB, 1200
 CPU_KERNEL_BYTES = 56 * _MIB
 """Numba and LLVM, which PyTorch's executor loads for its kernels on a CPU."""
 MIN_KERNEL_HIDDEN_SIZE = 512
-"""Smaller models use those only for quantised weights: else Numba's start is not worth it."""
+"""For smaller models, Numba's start is not worth it."""
 
 
 def working_bytes(model: ModelCost) -> int:

@@ -9,6 +9,7 @@ from rich.console import Console
 from trio.testing import MockClock
 
 from pxd.cli.plan_inputs import in_bytes, query_from_file
+from pxd.cluster.executor_kinds import KINDS
 from pxd.cluster.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import flaw
@@ -165,7 +166,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
 
 
 def test_models_that_need_the_cpu_are_recommended_after_those_that_do_not() -> None:
-    devices = tuple(replace(each, executors=("torch",), packs=True) for each in box(22, cpu=96))
+    devices = tuple(replace(each, executors=("torch",)) for each in box(22, cpu=96))
     found = recommend({"a": Member(NodeRecord(id="a", name="a", devices=devices), "alive", 0.0, 1)})
     chat_models = [each for each in found if not each.encoder]
     needs_cpu = [each.needs_cpu for each in chat_models if each.tokens_per_s >= READABLE]
@@ -192,9 +193,10 @@ async def test_a_node_that_is_too_small_for_any_stage_says_so(clock: MockClock) 
     assert "more than the 0.0010 GiB that it offers; raise its `--memory`" in views[1].problem
 
 
-def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
+def test_a_small_gpu_serves_a_large_mixture_with_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(KINDS, "mlx", replace(KINDS["mlx"], offloads_experts=True))
     [entry] = [each for each in catalogue() if each.name == "qwen3.6:35b"]
-    devices = tuple(replace(each, executors=("torch",), packs=True) for each in box(7, cpu=24))
+    devices = tuple(replace(each, executors=("mlx",)) for each in box(7, cpu=24))
     members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}
     inputs = inputs_of("m", entry.cost(entry.repositories[0]), members)
     model = ModelPlan(name="m", spec=ModelSpec(cost=inputs.model, context=inputs.model.context))

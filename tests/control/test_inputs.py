@@ -36,17 +36,11 @@ def test_only_nodes_that_are_there_and_mean_to_stay_take_part() -> None:
 def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
     """Of the same memory, a third as many stored bytes are planned, read at a third of the speed;
     what the stage then takes from other models is what it really has."""
-    cost = msgspec.structs.replace(model_of(4), expansion=3.0, packed_expansion=1.5)
+    cost = msgspec.structs.replace(model_of(4), expansion=3.0)
     members = {
         kind: member(kind, devices=(Device(executors=(kind,), bandwidth=60.0, offer=64 << 30),))
         for kind in ("mlx", "torch")
     }
-    packs = member("torch", devices=(Device(executors=("torch",), packs=True),))
-    assert [offer.expansion for offer in inputs_of("m", cost, {"a": packs}).offers] == [1.5]
-    gpu = member("gpu", devices=(Device(kind="cuda", executors=("torch",), packs=True),))
-    floats = msgspec.structs.replace(cost, packs_only_on_cpus=True)
-    offers = inputs_of("m", floats, {"a": packs, "b": gpu}).offers
-    assert [offer.expansion for offer in offers] == [1.5, 3.0]
     inputs = inputs_of("m", cost, members)
     mlx, torch = (budget_of(offer, cost, inputs.settings) for offer in inputs.offers)
     assert (torch.weights, torch.kv) == (mlx.weights // 3, mlx.kv)

@@ -42,26 +42,6 @@ def test_mlx_quantises_the_ends_too_and_keeps_a_scale_and_a_bias_per_group() -> 
     assert blocks.layer_bytes[0] == (ATTENTION + MLP) * (4 / 8 + 1 / 32)
 
 
-@pytest.mark.parametrize(
-    ("quantisation", "times"),
-    [
-        ({"quantization": {"bits": 4, "group_size": 64}}, 1),
-        ({"quantization": {"bits": 6, "group_size": 64}}, (1 + 4 / 64) / (6 / 8 + 4 / 64)),
-        (hub("awq", bits=4, group_size=128), (1 / 2 + 8 / 128) / (1 / 2 + 2.5 / 128)),
-        (hub("gptq", bits=4, group_size=128, desc_act=True), 4.5 / (4 + 20 / 128)),
-        (hub("bitsandbytes", load_in_4bit=True), 5 / 4.5),
-        ({"quantization": {"bits": 4, "group_size": 32, "mode": "mxfp4"}}, 4.5 / 4.25),
-        (hub("compressed-tensors", config_groups={"0": {"weights": {"num_bits": 4}}}), 1.125),
-        (hub("fp8"), 2),
-    ],
-)
-def test_pytorch_keeps_most_quantised_weights_small(
-    quantisation: dict[str, Any], times: float
-) -> None:
-    for shape in (DENSE, MIXTURE):
-        assert model(shape, **quantisation).packed_expansion == pytest.approx(times)
-
-
 def test_mxfp4_is_for_experts_only() -> None:
     quantised, plain = model(MIXTURE, **hub("mxfp4")), model(MIXTURE)
     assert quantised.layer_bytes[0] == plain.layer_bytes[0] - 4 * EXPERT * (2 - 4 / 8 - 1 / 32)
@@ -91,6 +71,7 @@ def test_methods_of_the_hub_leave_the_ends_alone(
     quantised = model(DENSE, **quantisation)
     assert quantised.layer_bytes[0] == pytest.approx((ATTENTION + MLP) * per_weight, rel=1e-4)
     assert quantised.embedding_bytes == quantised.lm_head_bytes == ENDS * 2
+    assert quantised.expansion == pytest.approx(2 / per_weight, rel=1e-4)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec, Revision
-from pxd.cluster.plans import Plan, StagePlan
+from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_of
 from pxd.executors.executor_per_model import MAX_CRASHES, ExecutorSelector, combine
@@ -65,7 +65,7 @@ class Float8(Models):
 
     async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         spec = await super().spec(name, options)
-        cost = replace(spec.cost, float8=True, expansion=2.0, packed_expansion=2.0)
+        cost = replace(spec.cost, expansion=2.0)
         return replace(spec, cost=cost)
 
 
@@ -88,15 +88,15 @@ def test_offers_follow_refusals_and_running_stages() -> None:
     leader = Leader(Models(description), a=12)
     cpu = Device(executors=("torch",), offer=GIB)
     leader.record("a", devices=(GPU, cpu))
-    plain = replace(merged_cost(description(), None), float8=True, expansion=2.0)
+    plain = replace(merged_cost(description(), None), expansion=2.0)
 
     def offers(*refusing: str) -> list[tuple[float, bool, bool]]:
         cost = replace(plain, refusals=tuple(map(ExecutorRefusal, refusing)))
         found = inputs_of("sums", cost, leader.cluster.members).offers
         return [(each.expansion, each.skips_layers, bool(each.host)) for each in found]
 
-    assert offers() == [(1.0, False, True), (2.0, True, False)]
-    assert offers("sglang") == [(2.0, True, True), (2.0, True, False)]
+    assert offers() == [(1.0, False, False), (2.0, True, False)]
+    assert offers("sglang") == [(2.0, True, False)] * 2
     [gpu, _] = inputs_of("sums", plain, leader.cluster.members).offers
     assert gpu.overhead == GIB  # for graphs and workspaces
     assert offers("torch") == [(1.0, False, False)]
@@ -104,17 +104,17 @@ def test_offers_follow_refusals_and_running_stages() -> None:
         model="sums", pipeline="p", start=0, end=6, state="ready", executor="torch"
     )
     leader.record("a", stages=(report,))
-    assert offers()[0] == (2.0, False, True)
+    assert offers()[0] == (2.0, False, False)
 
 
-def test_what_sglang_lacks() -> None:
+def test_a_failure_lasts_until_the_weights_change() -> None:
     plan = ServingCluster("a").make_plan("a")
-    [model], selector, whole = plan.models, ExecutorSelector(), StagePlan("a", 0, 6)
-    selection = selector.select(model, replace(whole, host_layers=1), GPU)
+    [model], selector = plan.models, ExecutorSelector()
+    selector.failed("sums", selector.select(model, GPU), "no nvcc", loaded=False)
+    selection = selector.select(model, GPU)
     assert selection.executor == "torch"
-    assert "experts" in selection.passed_over[0].reason
     selector.planned(plan)
-    assert selector.select(model, whole, GPU) == selection
+    assert selector.select(model, GPU) == selection
     assert [each.model for each in selector.downgrades] == ["sums"]
     selector.planned(
         replace(
@@ -123,7 +123,7 @@ def test_what_sglang_lacks() -> None:
         )
     )
     assert not selector.downgrades
-    assert selector.select(model, whole, GPU).executor == "sglang"
+    assert selector.select(model, GPU).executor == "sglang"
 
 
 def node_with(cluster: ServingCluster, **failures: Exception) -> ServingNode:

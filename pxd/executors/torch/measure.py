@@ -9,7 +9,6 @@ from pxd.cluster.records import Device
 from pxd.executors.device_speed import context_bytes, measure_speed
 from pxd.executors.torch.cpu.linear import linear
 from pxd.executors.torch.device import choose_device, free_memory, is_integrated, wait_for
-from pxd.executors.torch.packer import Packer
 from pxd.hardware import device_name, gpu_memory_free, memory_available
 
 
@@ -46,7 +45,6 @@ def measure(executor: str = "torch") -> Device:
         alone = measure_speed(product, memory, on_cpu=True, once=True)
         torch.set_num_threads(threads)
         tflops, bandwidth = max(tflops, alone[0]), max(bandwidth, alone[1])
-    can_pack = Packer(torch.bfloat16, device).has_kernel
     context = 0 if kind == "cpu" else context_bytes(free_before - free_memory(device))
     return Device(
         kind=kind,
@@ -55,7 +53,6 @@ def measure(executor: str = "torch") -> Device:
         tflops=tflops,
         bandwidth=bandwidth,
         executors=(executor,),
-        packs=can_pack,
         overhead=context,
         integrated=integrated,
         uuid=uuid,

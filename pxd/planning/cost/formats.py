@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 from pxd.planning.cost.fields import ConfigFields
 
 _MAX_GROUP = 1 << 20
-_MAX_PACKED = 128
 _FLOAT8 = frozenset({"fp8", "fbgemm_fp8", "finegrained_fp8"})
 
 
@@ -17,12 +16,10 @@ def quant_speedup(element_bytes: float) -> float:
 
 
 class WeightSize(NamedTuple):
-    """`bits` of a weight, `overhead`: bytes of scales and zero points per weight, and how many
-    `scales` there are per weight."""
+    """`bits` of a weight, and `overhead`: bytes of scales and zero points per weight."""
 
     bits: float
     overhead: float = 0.0
-    scales: float = 0.0
 
     def size(self, elements: int) -> int:
         return math.ceil(elements * (self.bits / 8 + self.overhead))
@@ -30,9 +27,7 @@ class WeightSize(NamedTuple):
 
 class WeightSizes:
     """The formats of a model's weights: `default` of its layers, or of `only_experts`; `ends` of
-    the embedding and `lm_head`; `plain` of everything not quantised. `float8` tells whether the
-    others are floating-point numbers of 8 bits, and `packs` whether PyTorch can multiply by them
-    without dequantising them, perhaps `only_on_cpus`."""
+    the embedding and `lm_head`; `plain` of everything not quantised."""
 
     def __init__(self, fields: ConfigFields) -> None:
         """Raises ValueError for a quantisation that cannot be right.
@@ -41,34 +36,14 @@ class WeightSizes:
         """
         self.plain = WeightSize(8 * fields.element_bytes)
         self.default = self.ends = self.plain
-        self.float8 = self.packs = self._float4 = self._mxfp4 = False
         self.only_experts = False
         self._overrides: Mapping[str, Any] = {}
         mlx = fields.mapping("quantization")
         other = fields.mapping("quantization_config") or fields.mapping("compression_config")
-        self._group_bytes = 8  # at most: the scales of GPTQ become float32 on a CPU
         if mlx or (other and "quant_method" not in other and "bits" in other):
             self._read_mlx(mlx or other)
-            self._group_bytes = 2 * fields.element_bytes
         elif other:
             self._read(other)
-        self.packs |= self._float4
-        other_floats = self._float4 and not self._mxfp4
-        self.only_on_cpus = self.packs and (other_floats or fields.element_bytes == 4)
-
-    @property
-    def packed(self) -> WeightSize:
-        """What PyTorch keeps: 4 or 8 bits for each weight, and two floats for each group."""
-        stored = self.default
-        if not self.packs or stored.bits > 8:
-            return self.plain
-        if self._mxfp4 and stored.bits == 4:  # A scale of one byte becomes two.
-            return WeightSize(4, max(1 / 16, stored.overhead))
-        if self._float4 and stored.bits == 4:
-            return WeightSize(4, 1 / 8)  # at most: NVFP4 has two bytes for 16 weights
-        # A GPU repeats scales that too many weights share.
-        groups = max(stored.scales, 1 / _MAX_PACKED)
-        return WeightSize(4 if stored.bits <= 4 else 8, self._group_bytes * groups)
 
     def bits_of(self, module: str) -> float:
         """The bits of a quantised module's weights. MLX may give each module its own."""
@@ -78,42 +53,27 @@ class WeightSizes:
 
     def _read_mlx(self, config: Mapping[str, Any]) -> None:
         self.default = self.ends = _mlx(config)
-        self.packs = config.get("mode", "affine") == "affine"
-        self._float4 = not self.packs and self.default.bits == 4
-        self._mxfp4 = config.get("mode") == "mxfp4"
         self._overrides = config
 
     def _read(self, config: Mapping[str, Any]) -> None:
         method = config.get("quant_method")
-        self.packs = method in ("gptq", "awq")
-        self.float8 = method in _FLOAT8 or config.get("quant_algo") == "FP8"
         if method == "mxfp4":
             self.default = WeightSize(4, 1 / 32)
-            self._mxfp4 = self.only_experts = True
+            self.only_experts = True
         elif method in ("compressed-tensors", "modelopt") and config.get("config_groups"):
             self._read_groups(config)
         else:
             self.default = _by_method(method, config) or self.plain
-        four = method == "bitsandbytes" or config.get("quant_algo") == "NVFP4"
-        self._float4 |= method == "mxfp4" or (four and self.default.bits == 4)
 
     def _read_groups(self, config: Mapping[str, Any]) -> None:
         groups = config["config_groups"]
         if not isinstance(groups, Mapping):
             raise ValueError("config.json says config_groups, which is no object")
-        types, sizes = set(), set()
         for group in groups.values():
             weights = group.get("weights") if isinstance(group, Mapping) else None
-            if not isinstance(weights, Mapping):
-                continue
-            types.add(str(weights.get("type", "int")))
-            found = _grouped(_bits(weights, "num_bits"), weights, 2.0)
-            sizes.add(found.scales)
-            self.float8 |= (weights.get("type"), found.bits) == ("float", 8)
-            self.default = min(self.default, found)
-        self.packs = types == {"int"}
-        self._float4 = types == {"float"} and not self.float8
-        self._mxfp4 = self._float4 and sizes == {1 / 32}
+            if isinstance(weights, Mapping):
+                size = _grouped(_bits(weights, "num_bits"), weights, 2.0)
+                self.default = min(self.default, size)
 
 
 def _mlx(config: Mapping[str, Any]) -> WeightSize:
@@ -155,7 +115,7 @@ def _grouped(bits: float, config: Mapping[str, Any], scale: float, usual: int = 
         raise ValueError("config.json says a quantisation group_size that cannot be right")
     if config.get("type") == "float" and bits == 4:
         scale = 1.0
-    return WeightSize(bits, scale / group, 1 / group) if group > 0 else WeightSize(bits)
+    return WeightSize(bits, scale / group) if group > 0 else WeightSize(bits)
 
 
 def _bits(config: Mapping[str, Any], name: str) -> float:

@@ -36,22 +36,15 @@ def with_weights(
         active_bits += plain * formats.plain.bits + (active[-1] - plain) * formats.default.bits
     stored = max(1, sum(layer.size for layer in layers))
     parameters = sum(layer.parameters for layer in layers)
-    quantized = sum(layer.quantized for layer in layers)
-    packed = formats.plain.size(parameters - quantized) + formats.packed.size(quantized)
-
-    def expansion(size: int) -> float:
-        return min(max(1.0, size / stored), 1000.0) if quantized else 1.0
-
+    is_quantized = any(layer.quantized for layer in layers)
+    expansion = formats.plain.size(parameters) / stored if is_quantized else 1.0
     return replace(
         cost,
         layer_bytes=tuple(layer.size for layer in layers),
         layer_flops=tuple(2 * each for each in active),
         experts=tuple(experts),
         compute_scale=quant_speedup(active_bits / sum(active) / 8) if active_bits else 1.0,
-        expansion=expansion(formats.plain.size(parameters)),
-        packed_expansion=expansion(packed),
-        float8=formats.float8,
-        packs_only_on_cpus=formats.only_on_cpus,
+        expansion=min(max(1.0, expansion), 1000.0),
     )
 
 

@@ -264,7 +264,7 @@ class Supervisor:
         host, index = self._host, self.assignment.stage.device
         devices = host.cluster.record.devices
         device = devices[index] if index < len(devices) else Device()
-        selection = host.selector.select(self.assignment.model, self.assignment.stage, device)
+        selection = host.selector.select(self.assignment.model, device)
         if selection.executor != self._reporter.report.executor:
             self._reporter.reset_speeds()
         self._selection = selection
