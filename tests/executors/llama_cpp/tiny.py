@@ -1,0 +1,342 @@
+"""Writes tiny GGUF files with random weights, of any depth, that llama.cpp loads."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from pxd.weights.gguf import (
+    BOOL,
+    FLOAT32,
+    INT32,
+    STRING,
+    UINT32,
+    GgufHeader,
+    GgufTensor,
+    Metadata,
+    encode_header,
+    encode_value,
+)
+
+WIDTH, HEAD, FFN, EXPERTS, WINDOW = 64, 32, 32, 4, 24
+Shapes = dict[str, tuple[int, ...]]
+"""By a tensor's name, in ggml's order. `.weight` is left out."""
+
+_PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
+BYTES = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
+MERGES = ["h e", "l l", "Ġ t", "Ġt he"]
+SPECIAL = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
+TEMPLATE = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+VOCAB_SIZE = 320
+
+
+def _norms(names: str, size: int = WIDTH) -> Shapes:
+    return dict.fromkeys(names.split(), (size,))
+
+
+def _attention(head: int = HEAD, kv_heads: int = 1, gated: bool = False) -> Shapes:
+    return {
+        "attn_q": (WIDTH, (4 if gated else 2) * head),
+        "attn_k": (WIDTH, kv_heads * head),
+        "attn_v": (WIDTH, kv_heads * head),
+        "attn_output": (2 * head, WIDTH),
+    }
+
+
+def _mlp(suffix: str = "", *experts: int, gated: bool = True) -> Shapes:
+    shapes = {"gate": (WIDTH, FFN), "up": (WIDTH, FFN), "down": (FFN, WIDTH)}
+    return {f"ffn_{k}{suffix}": (*v, *experts) for k, v in shapes.items() if gated or k != "gate"}
+
+
+NORMS, QK_NORMS = _norms("attn_norm ffn_norm"), _norms("attn_q_norm attn_k_norm", HEAD)
+POST_NORMS = _norms("attn_norm post_attention_norm")
+GEMMA = NORMS | POST_NORMS | _norms("post_ffw_norm") | _mlp()
+ATTENTION, MLP = _attention(), _mlp()
+ROUTER, ROUTER_BIAS = {"ffn_gate_inp": (WIDTH, EXPERTS)}, {"exp_probs_b.bias": (EXPERTS,)}
+MOE = ROUTER | _mlp("_exps", EXPERTS)
+QWEN_MOE = MOE | _mlp("_shexp") | _norms("ffn_gate_inp_shexp")
+LLAMA = NORMS | ATTENTION | MLP
+MLA = {
+    "attn_kv_a_mqa": (WIDTH, 64), "attn_kv_a_norm": (32,), "attn_k_b": (32, 32, 2),
+    "attn_v_b": (32, 32, 2), "attn_output": (64, WIDTH),
+}  # fmt: skip
+PLAIN_QUERIES = {"attn_q": (WIDTH, 128)}
+LOW_RANK_QUERIES = {"attn_q_a": (WIDTH, 32), "attn_q_a_norm": (32,), "attn_q_b": (32, 128)}
+INDEXER = {
+    "indexer.k_norm": (64,), "indexer.k_norm.bias": (64,), "indexer.proj": (WIDTH, 2),
+    "indexer.attn_k": (WIDTH, 64), "indexer.attn_q_b": (32, 128),
+}  # fmt: skip
+BLOCK_INDEXER = {"indexer.q_proj": (WIDTH, 32), "indexer.k_proj": (WIDTH, 32)} | _norms(
+    "indexer.q_norm indexer.k_norm", 32
+)
+DELTA_NET = {
+    "attn_qkv": (WIDTH, 128), "attn_gate": (WIDTH, 64), "ssm_conv1d": (4, 128),
+    "ssm_dt.bias": (2,), "ssm_a": (2,), "ssm_norm": (32,), "ssm_out": (64, WIDTH),
+}  # fmt: skip
+KDA = _attention(kv_heads=2) | {
+    **dict.fromkeys(("ssm_conv1d_q", "ssm_conv1d_k", "ssm_conv1d_v"), (4, 1, 64)),
+    "ssm_f_a": (WIDTH, 32), "ssm_f_b": (32, 64), "ssm_g_a": (WIDTH, 32), "ssm_g_b": (32, 64),
+    "ssm_beta": (WIDTH, 2), "ssm_a": (1, 2), "ssm_dt.bias": (64,), "ssm_norm": (32,),
+}  # fmt: skip
+MAMBA = {
+    "ssm_in": (WIDTH, 194), "ssm_conv1d": (4, 128), "ssm_conv1d.bias": (128,), "ssm_dt.bias": (2,),
+    "ssm_a": (1, 2), "ssm_d": (1, 2), "ssm_norm": (64, 1), "ssm_out": (64, WIDTH),
+}  # fmt: skip
+MTP = {"nextn.eh_proj": (2 * WIDTH, WIDTH)} | _norms("nextn.enorm nextn.hnorm")
+
+SETTINGS = {
+    "context_length": 4096, "embedding_length": WIDTH, "feed_forward_length": FFN,
+    "attention.head_count": 2, "attention.head_count_kv": 1, "attention.key_length": HEAD,
+    "attention.value_length": HEAD, "attention.layer_norm_rms_epsilon": 1e-5,
+}  # fmt: skip
+ROUTED = {"expert_count": EXPERTS, "expert_used_count": 2, "expert_feed_forward_length": FFN}
+SHARED = ROUTED | {"expert_shared_count": 1, "leading_dense_block_count": 3}
+SIGMOID = SHARED | {"expert_gating_func": 2, "expert_weights_scale": 2.5}
+LATENT = {
+    "attention.key_length": 64, "attention.kv_lora_rank": 32, "rope.dimension_count": 32,
+    "attention.key_length_mla": 64, "attention.value_length_mla": 32,
+}  # fmt: skip
+V3 = SIGMOID | LATENT | {"attention.q_lora_rank": 32}
+SPARSE = {
+    f"attention.indexer.{k}": v for k, v in (("head_count", 2), ("key_length", 64), ("top_k", 16))
+}
+SPARSE_BLOCKS = {
+    "attention.indexer.head_count": 1, "attention.indexer.key_length": 32,
+    "attention.indexer.top_k": 2, "attention.indexer.block_size": 8,
+    "attention.indexer.local_blocks": 1,
+}  # fmt: skip
+SSM = {
+    "ssm.conv_kernel": 4, "ssm.inner_size": 64, "ssm.state_size": 32, "ssm.time_step_rank": 2,
+    "ssm.group_count": 1,
+}  # fmt: skip
+MROPE = {"rope.dimension_sections": [6, 5, 5, 0]}
+WINDOWS = {"attention.sliding_window": WINDOW, "rope.freq_base_swa": 500.0}
+LAYER_NORM = {"attention.layer_norm_epsilon": 1e-5}
+UNTIED: Shapes = {"output": (WIDTH, VOCAB_SIZE)}
+
+
+class Family(NamedTuple):
+    architecture: str
+    depths: tuple[int, ...]
+    """The numbers of layers of real models."""
+    layer: Shapes | Callable[[int], Shapes]
+    settings: Mapping[str, Any] = {}
+    """A function gives the value of each layer."""
+    others: Shapes = UNTIED
+    mtp: Shapes | None = None
+
+
+def _deepseek(attention: Shapes) -> Callable[[int], Shapes]:
+    return lambda i: NORMS | attention | (MLP if i < 3 else MOE | _mlp("_shexp") | ROUTER_BIAS)
+
+
+def _qwen_hybrid(mlp: Shapes, *gates: str) -> Callable[[int], Shapes]:
+    linear = DELTA_NET | dict.fromkeys(gates, (WIDTH, 4 // len(gates)))
+    return lambda i: POST_NORMS | mlp | (linear if i % 4 < 3 else _attention(gated=True) | QK_NORMS)
+
+
+def _gemma4(mlp: Shapes) -> Callable[[int], Shapes]:
+    def layer(i: int) -> Shapes:
+        head, kv_heads = (HEAD, 2) if i % 6 < 5 else (2 * HEAD, 1)
+        norms = _norms("attn_q_norm attn_k_norm", head) | _norms("layer_output_scale", 1)
+        return GEMMA | _attention(head, kv_heads) | norms | mlp
+
+    return layer
+
+
+def _nemotron(architecture: str, depth: int, mlp: Shapes, settings: dict[str, Any]) -> Family:
+    kinds = "M-M*-M-"
+    layers = {"M": MAMBA, "*": ATTENTION, "-": mlp}
+    sizes = {
+        "feed_forward_length": lambda i: FFN * (kinds[i % 7] == "-"),
+        "attention.head_count_kv": lambda i: int(kinds[i % 7] == "*"),
+    }
+    return Family(
+        architecture,
+        (depth, 88),
+        lambda i: _norms("attn_norm") | layers[kinds[i % 7]],
+        SSM | LAYER_NORM | sizes | settings,
+    )
+
+
+def _glm(i: int) -> Shapes:
+    return POST_NORMS | ATTENTION | (MLP if i < 3 else MOE | _mlp("_shexp") | ROUTER_BIAS)
+
+
+GEMMA4 = WINDOWS | {
+    "attention.sliding_window_pattern": lambda i: i % 6 < 5,
+    "attention.head_count_kv": lambda i: 2 if i % 6 < 5 else 1,
+    "attention.key_length": 2 * HEAD, "attention.value_length": 2 * HEAD,
+    "attention.key_length_swa": HEAD, "attention.value_length_swa": HEAD,
+    "rope.dimension_count_swa": HEAD, "embedding_length_per_layer_input": 0,
+    "final_logit_softcapping": 30.0,
+}  # fmt: skip
+GEMMA4_MOE = MOE | _norms("ffn_gate_inp.scale pre_ffw_norm_2 post_ffw_norm_1 post_ffw_norm_2")
+GPT_OSS = POST_NORMS | ATTENTION | MOE | {
+    "attn_sinks": (2,), "attn_output.bias": (WIDTH,), "ffn_gate_inp.bias": (EXPERTS,),
+    "ffn_gate_exps.bias": (FFN, EXPERTS), "ffn_up_exps.bias": (FFN, EXPERTS),
+    "ffn_down_exps.bias": (WIDTH, EXPERTS),
+}  # fmt: skip
+YARN = {
+    "rope.scaling.type": "yarn",
+    "rope.scaling.factor": 4.0,
+    "rope.scaling.original_context_length": 16,
+}
+QWEN3, QWEN3_MOE = LLAMA | QK_NORMS, NORMS | ATTENTION | QK_NORMS | MOE
+DEEPSTACK = MROPE | {"n_deepstack_layers": 3}
+QWEN35, QWEN35_MOE = (_qwen_hybrid(mlp, "ssm_alpha", "ssm_beta") for mlp in (MLP, QWEN_MOE))
+DEEPSEEK, DSA = _deepseek(MLA | LOW_RANK_QUERIES), _deepseek(MLA | LOW_RANK_QUERIES | INDEXER)
+
+FAMILIES = {
+    "llama": Family("llama", (32, 80), LLAMA, others=UNTIED | {"rope_freqs": (HEAD // 2,)}),
+    "llama-tied": Family("llama", (16, 30), LLAMA, others={}),
+    "mixtral": Family("llama", (32, 56), NORMS | ATTENTION | MOE, ROUTED),
+    "mistral3": Family("mistral3", (26, 40), LLAMA, YARN | {"attention.temperature_scale": 0.1}),
+    "mistral4": Family("mistral4", (36,), DEEPSEEK, V3 | YARN),
+    "phi3": Family(
+        "phi3",
+        (32, 40),
+        NORMS | ATTENTION | {"ffn_up": (WIDTH, 2 * FFN), "ffn_down": (FFN, WIDTH)},
+        {"rope.scaling.original_context_length": 16},
+        _norms("rope_factors_long rope_factors_short", HEAD // 2),
+    ),
+    "smollm3": Family("smollm3", (36,), LLAMA, others={}),
+    "qwen2": Family("qwen2", (28, 80), LLAMA, others=UNTIED | {"output.bias": (VOCAB_SIZE,)}),
+    "qwen2moe": Family("qwen2moe", (24, 28), NORMS | ATTENTION | QWEN_MOE, ROUTED),
+    "qwen2vl": Family("qwen2vl", (28, 80), LLAMA, MROPE),
+    "qwen3": Family("qwen3", (36, 64), QWEN3),
+    "qwen3moe": Family("qwen3moe", (48, 94), QWEN3_MOE, ROUTED),
+    "qwen3vl": Family("qwen3vl", (36, 64), QWEN3, DEEPSTACK),
+    "qwen3vlmoe": Family("qwen3vlmoe", (48, 94), QWEN3_MOE, ROUTED | DEEPSTACK),
+    "qwen3next": Family("qwen3next", (48,), _qwen_hybrid(QWEN_MOE, "ssm_ba"), ROUTED | SSM),
+    "qwen35": Family("qwen35", (32, 64), QWEN35, SSM | MROPE, mtp=QWEN35(3)),
+    "qwen35moe": Family("qwen35moe", (40, 60), QWEN35_MOE, ROUTED | SSM | MROPE),
+    "gpt-oss": Family("gpt-oss", (24, 36), GPT_OSS, ROUTED | WINDOWS | YARN),
+    "gemma3": Family("gemma3", (26, 34, 48), GEMMA | ATTENTION | QK_NORMS, WINDOWS, {}),
+    "gemma4": Family("gemma4", (48, 60), _gemma4({}), GEMMA4, {"rope_freqs": (HEAD,)}),
+    "gemma4-experts": Family(
+        "gemma4", (30,), _gemma4(GEMMA4_MOE), GEMMA4 | ROUTED, {"rope_freqs": (HEAD,)}
+    ),
+    "deepseek-lite": Family("deepseek2", (26, 27), _deepseek(MLA | PLAIN_QUERIES), SHARED | LATENT),
+    "deepseek-v3": Family("deepseek2", (47, 61), DEEPSEEK, V3 | YARN, mtp=DEEPSEEK(3)),
+    "deepseek32": Family("deepseek32", (61,), DSA, V3 | SPARSE, mtp=DSA(3)),
+    "kimi-linear": Family(
+        "kimi-linear",
+        (27,),
+        lambda i: _deepseek(KDA if i % 4 < 3 else MLA | PLAIN_QUERIES)(i),
+        SIGMOID | LATENT | SSM
+        | {"kda.head_dim": 32, "attention.head_count_kv": lambda i: i % 4 // 3},
+    ),
+    "glm4moe": Family(
+        "glm4moe", (46, 92), _glm, SIGMOID | {"rope.dimension_count": 16}, mtp=_glm(3)
+    ),
+    "glm-5": Family("glm-dsa", (78,), DSA, V3 | SPARSE | LAYER_NORM, mtp=DSA(3)),
+    "glm-5.2": Family("glm-dsa", (78,), DSA, V3 | SPARSE | {"context_length": 1 << 20}),
+    "minimax-m2": Family(
+        "minimax-m2",
+        (62,),
+        QWEN3_MOE | ROUTER_BIAS | _norms("attn_q_norm", 2 * HEAD),
+        ROUTED | {"expert_gating_func": 2},
+    ),
+    "minimax-m3": Family(
+        "minimax-m3",
+        (60,),
+        lambda i: _deepseek(ATTENTION | QK_NORMS | (BLOCK_INDEXER if i >= 3 else {}))(i),
+        SIGMOID | SPARSE_BLOCKS,
+    ),
+    "nemotron": Family(
+        "nemotron",
+        (32,),
+        NORMS | ATTENTION | _mlp(gated=False) | _norms("attn_norm.bias ffn_norm.bias"),
+        LAYER_NORM,
+        UNTIED | _norms("output_norm.bias"),
+    ),
+    "nemotron_h": _nemotron("nemotron_h", 56, _mlp(gated=False), {}),
+    "nemotron_h_moe": _nemotron(
+        "nemotron_h_moe",
+        52,
+        ROUTER | ROUTER_BIAS | _mlp("_exps", EXPERTS, gated=False) | _mlp("_shexp", gated=False),
+        ROUTED
+        | {"expert_shared_feed_forward_length": FFN, "expert_used_count": lambda i: 1 + i % 3},
+    ),
+}  # fmt: skip
+
+
+def tiny_gguf(
+    family: str,
+    layers: int,
+    directory: Path,
+    settings: Mapping[str, Any] = {},
+    special: tuple[str, ...] = (),
+) -> Path:
+    """Write `directory/model.gguf`, with a byte-level BPE tokenizer and the ChatML template.
+
+    `settings` replace the family's, such as `context_length`. `special` are further special tokens.
+    """
+    architecture, _, layer, defaults, others, mtp = FAMILIES[family]
+    blocks = [layer(i) if callable(layer) else layer for i in range(layers)]
+    blocks += [mtp | MTP] if mtp else []
+    counts = {"block_count": len(blocks)} | ({"nextn_predict_layers": 1} if mtp else {})
+    metadata: dict[str, Any] = {"general.architecture": architecture}
+    for name, value in {**SETTINGS, **counts, **defaults, **settings}.items():
+        per_layer = [value(i) for i in range(len(blocks))] if callable(value) else value
+        metadata[f"{architecture}.{name}"] = per_layer
+    tokens = [*BYTES, *(merge.replace(" ", "") for merge in MERGES)]
+    controls = [*SPECIAL, *special]
+    padding = [f"[PAD{i}]" for i in range(len(tokens) + len(controls), VOCAB_SIZE)]
+    metadata |= {
+        "tokenizer.ggml.model": "gpt2",
+        "tokenizer.ggml.pre": "smollm",
+        "tokenizer.ggml.tokens": [*tokens, *controls, *padding],
+        "tokenizer.ggml.token_type": [1] * len(tokens) + [3] * len(controls) + [5] * len(padding),
+        "tokenizer.ggml.merges": MERGES,
+        "tokenizer.ggml.bos_token_id": len(tokens),
+        "tokenizer.ggml.eos_token_id": len(tokens) + 2,
+        "tokenizer.ggml.add_bos_token": False,
+        "tokenizer.chat_template": TEMPLATE,
+    }
+    shapes = {"token_embd": (WIDTH, VOCAB_SIZE), "output_norm": (WIDTH,), **others}
+    for index, block in enumerate(blocks):
+        shapes |= {f"blk.{index}.{name}": shape for name, shape in block.items()}
+    return write_gguf(directory / "model.gguf", metadata, shapes)
+
+
+def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
+    """Write a file with random tensors: matrices in 16 bits, and the others in 32."""
+    rng, arrays = np.random.default_rng(0), {}
+    for name, shape in shapes.items():
+        values = rng.standard_normal(shape[::-1], np.float32)
+        if name.endswith("ssm_a"):
+            values = -np.exp(values - 2)
+        elif name.endswith("bias"):
+            values *= 0.1
+        elif len(shape) == 1 or "norm" in name or name.endswith("ssm_d"):
+            values = 1 + 0.1 * values
+        else:
+            values *= shape[0] ** -0.5
+            values = values if "conv1d" in name or "position" in name else values.astype(np.float16)
+        named = name.endswith(("bias", ".scale", "ssm_a", "ssm_d", ".weight", ".weight.1"))
+        arrays[name if named else f"{name}.weight"] = values
+    tensors = {k: GgufTensor(v.shape[::-1], int(v.dtype == np.float16)) for k, v in arrays.items()}
+    head, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as file:
+        file.write(head)
+        for values, offset in zip(arrays.values(), offsets, strict=False):
+            file.seek(offset)
+            file.write(values.tobytes())
+        file.truncate(offsets[-1])
+    return path
+
+
+def encode_metadata(metadata: Mapping[str, Any]) -> Metadata:
+    def encode(value: Any) -> bytes:
+        is_array = isinstance(value, list)
+        kinds = {bool: BOOL, float: FLOAT32, str: STRING, int: INT32 if is_array else UINT32}
+        return encode_value(kinds[type(value[0] if is_array else value)], value)
+
+    return Metadata({key: encode(value) for key, value in metadata.items()})
