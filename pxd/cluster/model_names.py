@@ -44,6 +44,10 @@ def quantization_of(file: str) -> str:
     return found[1] if found else stem
 
 
+def is_quantization(text: str) -> bool:
+    return bool(_QUANTIZATION.fullmatch(text))
+
+
 def may_be_gguf(asked: str) -> bool:
     """Whether a name that is no path looks like that of a GGUF file on the hub or in Ollama."""
     return ":" in asked or GGUF[1:] in asked.lower()

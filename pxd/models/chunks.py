@@ -8,18 +8,19 @@ import threading
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator
-from itertools import groupby
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.weights.safetensors import data_offset, read_header
+from pxd.models.containment import SIDE_DIRECTORY as SIDE_DIRECTORY
+from pxd.models.containment import is_linked
+from pxd.settings import GGUF
+from pxd.weights import gguf, safetensors
 
 log = logging.getLogger("pxd.models")
 
 CHUNK_BYTES = 256 << 10
 DIGEST_BYTES = 32
-SIDE_DIRECTORY = ".pxd"
-"""A directory that pxd fills from other nodes has this one for its label and journals."""
 
 _UNKNOWN = bytes(DIGEST_BYTES)
 
@@ -41,8 +42,26 @@ def digest_of(data: bytes | bytearray | memoryview) -> bytes:
     return hashlib.blake2b(data, digest_size=DIGEST_BYTES).digest()
 
 
+def tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
+    """Where each tensor of a safetensors or GGUF file begins and, with its padding, ends; in that
+    order. Raises `ModelError` and OSError."""
+    if path.suffix == GGUF:
+        begins = {name: each.offset for name, each in gguf.read_header(path).tensors.items()}
+    else:
+        header = safetensors.read_header(path)
+        first = safetensors.data_offset(header, path.stat().st_size)
+        ordered = sorted(header, key=lambda name: header[name].data_offsets)
+        begins = {name: first + header[name].data_offsets[0] for name in ordered}
+    return dict(zip(begins, pairwise((*begins.values(), path.stat().st_size)), strict=True))
+
+
+def is_filled(path: Path) -> bool:
+    """Whether pxd fills a weights file with chunks from other nodes."""
+    return (path.parent / SIDE_DIRECTORY).is_dir() and not is_linked(path)
+
+
 class ChunkedFile:
-    """A safetensors file with `count` chunks after the `header_size` bytes of its header.
+    """A weights file with `count` chunks after the `header_size` bytes of its header.
 
     Every tensor is cut separately, so a stage needs no byte of other stages' tensors. A journal
     holds the digest of each chunk, or zeros if it is unknown. In a directory that pxd fills, a
@@ -53,26 +72,18 @@ class ChunkedFile:
 
     def __init__(self, path: Path, digests: Path | None = None) -> None:
         """`digests` is a directory for the journals of files that pxd did not create."""
-        tensors = read_header(path)
+        self._spans = tensor_spans(path)
         self.path, self._stat = path, path.stat()
         self.size = self._stat.st_size
-        self.header_size = data_offset(tensors, self.size)
-        self._spans = {
-            name: (
-                self.header_size + tensor.data_offsets[0],
-                self.header_size + tensor.data_offsets[1],
-            )
-            for name, tensor in sorted(tensors.items(), key=lambda item: item[1].data_offsets)
-        }
+        self.header_size = min((begin for begin, _ in self._spans.values()), default=self.size)
         # Chunk n is [offsets[n], offsets[n + 1]).
         self._offsets = array("Q")
         for begin, end in self._spans.values():
             self._offsets.extend(range(begin, end, CHUNK_BYTES))
         self.count = len(self._offsets)
         self._offsets.append(self.size)
-        own = journal_path(path)
-        self._filled = own.parent.is_dir()
-        self._journal = own if self._filled or digests is None else digests / _key(path)
+        self._filled = is_filled(path)
+        self._journal = digests / _key(path) if digests and not self._filled else journal_path(path)
         self._writing = threading.Lock()
         known = self._journal.read_bytes() if self._journal.is_file() else b""
         # A journal of a different length belongs to another file.

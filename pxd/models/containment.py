@@ -9,6 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from pxd.models.errors import ModelError
+from pxd.settings import GGUF
+
+SIDE_DIRECTORY = ".pxd"
+"""Marks a directory that pxd has made, and holds its label and journals."""
 
 _READ = ("*", "*/config.json", "*/model.safetensors", "additional_chat_templates/*")
 """All that pxd and its libraries may open in a model's directory."""
@@ -24,9 +28,10 @@ def check_directory(directory: Path) -> None:
 
 def check_file(path: Path, directory: Path) -> None:
     """Raises `ModelError` if `path` leads out of `directory`, other than to its repository's blobs
-    in the hub's cache, or to a pipe, socket or device. A missing file is fine."""
+    in the hub's cache or to the user's GGUF file, or to a pipe, socket or device. A missing file is
+    fine."""
     root, target = _real(directory), _real(path)
-    if not target.is_relative_to(root) and not _is_blob(path, target, root):
+    if not (target.is_relative_to(root) or _is_blob(path, target, root) or is_linked(path)):
         raise ModelError(
             f"{path} is a link that leads out of {directory}, and a model may not read other "
             "files: if you trust it, put a copy or a hard link of its target in its place"
@@ -39,10 +44,17 @@ def model_paths(directory: Path) -> list[Path]:
     """The directories and files that hold the data of the model in `directory`."""
     root = _real(directory)
     if (blobs := _blobs(root)) is None:
-        return [root]
+        return [root, *map(_real, filter(is_linked, _entries(directory)))]
     targets = ((path, _real(path)) for path in _entries(directory))
     own = {target for path, target in targets if _is_blob(path, target, root)}
     return [root, blobs, *sorted(target for target in own if target.parent != blobs)]
+
+
+def is_linked(path: Path) -> bool:
+    """Whether a file is a link that pxd has made to a GGUF file. Users' directories are refused if
+    they have `SIDE_DIRECTORY`, and no other node can send a link."""
+    is_link = path.suffix == GGUF and os.path.islink(path) and not os.path.isdir(path)
+    return is_link and os.path.isdir(path.parent / SIDE_DIRECTORY)
 
 
 def _entries(directory: Path) -> Iterator[Path]:

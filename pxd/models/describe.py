@@ -1,4 +1,4 @@
-"""Describes a model directory from its configuration and safetensors headers alone.
+"""Describes a model directory from its configuration and the headers of its weights alone.
 
 Also works with only config.json and the index; byte counts are then estimates.
 """
@@ -10,13 +10,14 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
-from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile
+from pxd.models.chunks import SIDE_DIRECTORY, ChunkedFile, is_filled
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MMPROJ, is_gguf, read_model, weight_files
 from pxd.models.manifest import MAX_FILES, read_label
 from pxd.models.rope_scaling import Yarn
 from pxd.models.weight_digests import tensor_digests
@@ -32,6 +33,7 @@ from pxd.planning.cost.tensors import (
     sort_tensors,
 )
 from pxd.planning.cost.vision import vision_weights
+from pxd.weights import gguf
 from pxd.weights.safetensors import TensorInfo, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
@@ -63,6 +65,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     second half of the weights.
     """
 
+    format: Literal["safetensors", "gguf"] = "safetensors"
     architecture: str
     layers: int
     hidden_size: int | None
@@ -125,6 +128,8 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def vision_tensors(self) -> frozenset[str]:
         """Names of the tensors of the vision encoder and its projector."""
+        if self.format == "gguf":
+            return frozenset(tensor for tensor, file in self.shards.items() if file == MMPROJ)
         return frozenset(filter(VISION.search, self.shards))
 
     def has_data(self, tensors: frozenset[str]) -> bool:
@@ -138,6 +143,9 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
 
         The first and the last stage get the files of both ends of the model.
         """
+        if self.format == "gguf":
+            tensors = self.tensors_for(start, end, vision=vision)
+            return tuple(sorted({self.shards[tensor] for tensor in tensors}))
         ends = start == 0 or end == self.layers
         wanted = {self.shards[each] for each in self.vision_tensors if vision and start == 0}
         for tensor, file in self.shards.items():
@@ -159,18 +167,21 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         end = self.layers if end is None else end
         first, last = start == 0, end == self.layers
         wanted = set(self.vision_tensors if vision and first else ())
-        for tensor in self.shards:
+        from_gguf = self.format == "gguf"
+        for tensor, file in self.shards.items():
             number = layer_number(tensor, self.layer_prefix)
-            if number is not None:
-                # Layers after the last one are for drafting, and not loaded.
-                needed = start <= number < end
+            if file == MMPROJ:
+                needed = False
+            elif number is not None:
+                # Layers after the last one are for drafting. Only llama.cpp loads them.
+                needed = start <= number < end or (from_gguf and last and number >= end)
             elif EMBEDDING.search(tensor):
                 needed = first or (last and self.may_tie)
             elif LM_HEAD.search(tensor):
                 needed = last
             else:
                 needed = True
-            if needed and (number is not None or not IGNORED.search(tensor)):
+            if needed and (number is not None or from_gguf or not IGNORED.search(tensor)):
                 wanted.add(tensor)
         return frozenset(wanted)
 
@@ -181,6 +192,8 @@ def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
     if not directory.is_dir():
         raise ModelError(f"there is no directory {directory}")
     config = ModelConfig.read(directory)
+    if is_gguf(directory):
+        return _describe_gguf(directory, config)
     index = _read_index(directory)
     headers = {name: read_header(directory / name) for name in _weight_files(directory, index)}
     if index and _is_stale(index, headers, config.layers):
@@ -227,6 +240,45 @@ def describe_files(directory: Path, *, to_plan: bool = False) -> ModelFiles:
     )
 
 
+def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
+    tensors, layers, paths = read_model(directory).tensors, config.layers, weight_files(directory)
+    if layers is None:
+        raise ModelError(f"{directory} has a GGUF file; name that file instead of its directory")
+    headers = {path.name: gguf.read_header(path) for path in paths}
+    shards = {tensor: file for file in reversed(headers) for tensor in headers[file].tensors}
+    sizes = sort_tensors({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
+    vision = headers[MMPROJ].tensors.values() if MMPROJ in headers else ()
+    layout = [
+        (each.metadata.encoded, {name: tensor[:2] for name, tensor in each.tensors.items()})
+        for each in headers.values()
+    ]
+    tied = "output.weight" not in tensors
+    return ModelFiles(
+        format="gguf",
+        architecture=config.architecture,
+        layers=layers,
+        hidden_size=config.hidden_size,
+        vocabulary=config.vocabulary,
+        context=config.context,
+        layer_bytes=sizes.layers,
+        embedding_bytes=sizes.embedding,
+        lm_head_bytes=sizes.lm_head,
+        vision_bytes=sum(tensor.nbytes for tensor in vision),
+        tied=sizes.tied,
+        may_tie=tied,
+        eos=config.eos,
+        dtype="float32",
+        upcast=False,
+        fingerprint=_half(msgspec.msgpack.encode((config.raw, layout)))
+        + _contents(directory, shards, headers),
+        layer_prefix=find_layers(tensors, layers)[0],
+        shards=shards,
+        exact=True,
+        missing=(),
+        absent=_absent(directory, headers),
+    )
+
+
 def _check_last(directory: Path, shards: Iterable[str], prefix: str | None, layers: int) -> None:
     """Raises `ModelError` if the files have more layers than they should. Those for drafting are
     fine, and have tensors that others lack."""
@@ -243,14 +295,11 @@ def _check_last(directory: Path, shards: Iterable[str], prefix: str | None, laye
             )
 
 
-def _absent(directory: Path, headers: Headers) -> frozenset[str]:
+def _absent(directory: Path, files: Iterable[str]) -> frozenset[str]:
     """Tensors that are incomplete, in a directory that pxd fills."""
-    if not (directory / SIDE_DIRECTORY).is_dir():
-        return frozenset()
+    paths = filter(is_filled, (directory / file for file in files))
     try:
-        return frozenset(
-            name for file in headers for name in ChunkedFile(directory / file).absent()
-        )
+        return frozenset(name for path in paths for name in ChunkedFile(path).absent())
     except OSError as error:
         raise ModelError(f"{directory} cannot be read: {error}") from error
 
@@ -436,17 +485,17 @@ def _layout(config: ModelConfig, index: _Index | None, tensors: Mapping[str, Ten
     return _half(msgspec.json.encode((known, layout), order="deterministic"))
 
 
-def _contents(directory: Path, shards: Mapping[str, str], headers: Headers) -> str:
+def _contents(directory: Path, shards: Mapping[str, str], files: Collection[str]) -> str:
     """Digest of the weights. If they may be incomplete, use what their source says: the hub's
     commit, or the label from another node."""
     if commit := revision_of(directory):
         return _half(commit.encode())
-    if (directory / SIDE_DIRECTORY).is_dir():
+    if (directory / SIDE_DIRECTORY).is_dir() and all(is_filled(directory / each) for each in files):
         label = read_label(directory)
         return label.fingerprint[HALF_DIGITS:] if label else ""
     digest = hashlib.sha256()
     for tensor, file in sorted(shards.items()):
-        if file in headers:
+        if file in files:
             digest.update(tensor.encode() + b"\0" + tensor_digests(directory / file)[tensor])
     return digest.hexdigest()[:HALF_DIGITS]
 

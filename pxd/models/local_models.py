@@ -2,14 +2,14 @@
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
-from pxd.cluster.model_names import full_name, may_be_gguf, quantization_of
+from pxd.cluster.model_names import full_name, is_quantization, may_be_gguf, quantization_of
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.containment import check_file
 from pxd.models.describe import indexed_files
@@ -97,6 +97,33 @@ def parts_of(file: Path) -> list[Path]:
     return parts
 
 
+def projectors_of(file: Path) -> list[Path]:
+    """The files that may be the vision encoder of a GGUF file or of Ollama's manifest, the best
+    first. Raises `ModelError`."""
+    if layers := layers_of(file):
+        return [layers["projector"]] if "projector" in layers else []
+    # Repositories keep a quantisation in several parts in a folder of its own.
+    is_below = quantization_of(file.name) == file.parent.name
+    folders = [file.parent, file.parent.parent] if is_below else [file.parent]
+    beside = {path.name: path for folder in folders for path in folder.glob(f"*{GGUF}")}
+    return [beside[name] for name in choose_projectors(file.name, beside)]
+
+
+def choose_projectors(model: str, files: Collection[str]) -> list[str]:
+    """Those of `files` whose names make them a vision encoder of the file `model`, the best first.
+    One that names no model counts only if all models among `files` are the same."""
+
+    def stem(file: str) -> str:
+        name = re.sub(r"mmproj|(-\d+-of-\d+)?\.gguf$", "", Path(file).name.lower())
+        name = name.removesuffix(tail) if is_quantization(tail := quantization_of(name)) else name
+        return re.sub(r"[\W_]|model", "", name)
+
+    models = {stem(file) for file in files if is_model(file)}
+    stems = {stem(model), ""} if len(models) <= 1 else {stem(model)}
+    fitting = (f for f in files if "mmproj" in f.lower() and f.endswith(GGUF) and stem(f) in stems)
+    return sorted(fitting, key=lambda file: (quantization_of(file).upper() != "F16", file))
+
+
 def part_names(file: Path) -> list[Path]:
     """The paths of all parts of a GGUF file, by the name of the first."""
     if (first := _PART.fullmatch(file.name)) is None:
@@ -109,7 +136,7 @@ def is_model(file: str) -> bool:
     """Whether a GGUF file is a language model or its first part, by its name."""
     name = file.rpartition("/")[2]
     later = re.search(r"-\d{5}-of-\d{5}\.gguf$", name) and not _PART.fullmatch(name)
-    return name.endswith(GGUF) and not later and not re.search("mmproj|imatrix|^mtp-", name)
+    return name.endswith(GGUF) and not later and not re.search("(?i)mmproj|imatrix|^mtp-", name)
 
 
 class _Layer(msgspec.Struct):

@@ -9,6 +9,8 @@ from pxd.models.containment import check_directory
 from pxd.models.describe import INDEX_NAME, ModelFiles, describe_files
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
+from pxd.models.gguf.cost import read_gguf_cost
+from pxd.models.gguf.directory import is_gguf, weight_files
 from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
@@ -26,6 +28,8 @@ def read_cost(directory: Path) -> ModelCost:
     check_directory(directory)
     path = directory / "config.json"
     config = read_json(path)
+    if is_gguf(directory):
+        return read_gguf_cost(directory, describe_files(directory))
     if encoder_task(config):
         return read_encoder_cost(directory, describe_files(directory, to_plan=True))
     try:
@@ -53,7 +57,7 @@ def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
 
 
 def _has_layout(directory: Path) -> bool:
-    return (directory / INDEX_NAME).is_file() or any(directory.glob("model*.safetensors"))
+    return (directory / INDEX_NAME).is_file() or bool(weight_files(directory))
 
 
 def read_tensors(directory: Path, model_files: ModelFiles) -> dict[str, StoredTensor]:

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 
+from pxd.models.chunks import tensor_spans
 from pxd.models.errors import ModelError
-from pxd.weights.safetensors import TensorInfo, data_offset, read_header
 
 WHOLE_BYTES = 64 << 20
 SAMPLES = 512
@@ -25,7 +25,7 @@ Stamp = tuple[int, int, int, int]
 
 
 def tensor_digests(path: Path) -> Mapping[str, bytes]:
-    """A digest for each tensor of a safetensors file; computed again only if the file has changed.
+    """A digest for each tensor of a weights file; computed again only if the file has changed.
     Blocks. Raises `ModelError`."""
     try:
         stat = path.stat()
@@ -38,25 +38,19 @@ def tensor_digests(path: Path) -> Mapping[str, bytes]:
 
 @lru_cache(maxsize=1024)
 def _tensor_digests(path: Path, stamp: Stamp) -> Mapping[str, bytes]:
-    header, size = read_header(path), stamp[1]
-    header_size = data_offset(header, size)
+    spans = tensor_spans(path).items()
     with path.open("rb", buffering=0) as file:
-        return {
-            name: _digest(file.fileno(), header_size + tensor.data_offsets[0], tensor, size)
-            for name, tensor in header.items()
-        }
+        return {name: _digest(file.fileno(), *span, stamp[1]) for name, span in spans}
 
 
-def _digest(descriptor: int, begin: int, tensor: TensorInfo, file_size: int) -> bytes:
+def _digest(descriptor: int, begin: int, end: int, file_size: int) -> bytes:
     digest = hashlib.sha256()
     if file_size <= WHOLE_BYTES:
-        for offset in range(0, tensor.nbytes, _AT_ONCE):
-            size = min(_AT_ONCE, tensor.nbytes - offset)
-            digest.update(os.pread(descriptor, size, begin + offset))
+        for offset in range(begin, end, _AT_ONCE):
+            digest.update(os.pread(descriptor, min(_AT_ONCE, end - offset), offset))
     else:
-        last = max(0, tensor.nbytes - PAGE_BYTES)
-        steps = max(2, -(-tensor.nbytes * SAMPLES // file_size))
-        for offset in sorted({last * step // steps for step in range(steps + 1)}):
-            size = min(PAGE_BYTES, tensor.nbytes - offset)
-            digest.update(os.pread(descriptor, size, begin + offset))
+        last = max(0, end - begin - PAGE_BYTES)
+        steps = max(2, -(-(end - begin) * SAMPLES // file_size))
+        for offset in sorted({begin + last * step // steps for step in range(steps + 1)}):
+            digest.update(os.pread(descriptor, min(PAGE_BYTES, end - offset), offset))
     return digest.digest()[:_DIGEST_BYTES]

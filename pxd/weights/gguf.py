@@ -20,6 +20,8 @@ MAGIC = b"GGUF"
 DEFAULT_ALIGNMENT = 32
 MAX_ENTRIES = 1 << 17
 """The max number of keys, and of tensors."""
+MAX_ITEMS = 1 << 21
+"""The max length of an array, which bounds the memory of decoding it."""
 
 TYPES = {
     0: ("F32", 1, 4), 1: ("F16", 1, 2), 2: ("Q4_0", 32, 18), 3: ("Q4_1", 32, 20),
@@ -248,6 +250,8 @@ class _Reader:
         start, kind, count = self.position, self.number("I"), 1
         if kind == ARRAY:
             kind, count = self.number("I"), self.number("Q")
+        if count > MAX_ITEMS:
+            raise ValueError(f"it claims an array of {count} items")
         if kind == STRING:
             data, end, length = self._data, self.position, _LENGTH.unpack_from
             for _ in range(count):

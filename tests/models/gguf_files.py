@@ -10,6 +10,8 @@ import numpy as np
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFWriter, RopeScalingType, dequantize
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
+from pxd.models.gguf.linked_directory import write_directory
+
 HIDDEN, HEADS, KV_HEADS, WIDE = 256, 4, 2, 512
 TOKENS = [*bytes_to_unicode().values(), "he", "<|im_end|>"]
 SHAPES = {
@@ -169,3 +171,10 @@ def _matrix(
         blocks[..., : 4 if two else 2] = scales[..., : 4 if two else 2]
     stored = blocks.reshape(shape[0], -1)
     return stored, dequantize(stored, kind)
+
+
+def directory_of(file: Path, root: Path) -> Path:
+    """Make the model's directory for a GGUF file below `root`, as a node does. A daemon takes the
+    file itself."""
+    write_directory(file, root / f"{file.stem}.model")
+    return root / f"{file.stem}.model"

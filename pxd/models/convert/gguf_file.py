@@ -43,8 +43,8 @@ from pxd.models.convert.gguf_tokenizer import (
     write_encoder_tokenizer,
     write_tokenizer,
 )
-from pxd.models.convert.modelfile import generation_config
 from pxd.models.errors import ModelError
+from pxd.models.gguf.modelfile import generation_config
 from pxd.models.local_models import gguf_of, parts_of
 from pxd.models.model_store import make_empty
 from pxd.models.template_files import write_templates

@@ -84,6 +84,7 @@ FAMILIES = {
 }
 
 _BY_ANY_TYPE = FAMILIES | {one.text_type: one for one in FAMILIES.values() if one.text_type}
+_BY_ANY_TYPE |= {name.replace("_", ""): one for name, one in FAMILIES.items()}  # as in GGUF files
 
 
 def family_of(model_type: object) -> Family:

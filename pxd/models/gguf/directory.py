@@ -1,7 +1,11 @@
-"""Finds the GGUF files in a model's directory."""
+"""Finds the GGUF files in a model's directory, and reads their settings."""
 
 from pathlib import Path
+from typing import Any
 
+import msgspec
+
+from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, read_parts
 
 WEIGHTS = "model*.gguf"
@@ -10,9 +14,30 @@ MMPROJ = "mmproj.gguf"
 
 
 def is_gguf(directory: Path) -> bool:
-    return any(directory.glob(WEIGHTS))
+    """Some repositories have a GGUF file beside their safetensors, which then count."""
+    return any(directory.glob(WEIGHTS)) and not any(directory.glob("model*.safetensors*"))
+
+
+def weight_files(directory: Path) -> list[Path]:
+    """The files with a model's tensors, in either format."""
+    patterns = (WEIGHTS, MMPROJ) if is_gguf(directory) else ("model*.safetensors",)
+    return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
 
 
 def read_model(directory: Path) -> GgufHeader:
     """The header of the language model. Raises `ModelError`."""
     return read_parts(sorted(directory.glob(WEIGHTS)))
+
+
+def typed(header: GgufHeader, key: str, kind: Any, default: Any = None) -> Any:
+    """A value of the metadata; a key that begins with a dot is one of the architecture's. Raises
+    `ModelError` unless it is of that `kind`, or missing and has a `default`."""
+    key = header.architecture + key if key.startswith(".") else key
+    if key not in header.metadata:
+        if default is None:
+            raise ModelError(f"its metadata lacks {key[:100]!r}")
+        return default
+    try:
+        return msgspec.convert(header.metadata[key], kind)
+    except msgspec.ValidationError as error:
+        raise ModelError(f"its {key[:100]!r} cannot be right: {error}") from error

@@ -5,7 +5,7 @@ never split.
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast, get_args
 
 from pxd.planning.model import EncoderTask, ModelCost
 
@@ -23,6 +23,8 @@ _MASK_BYTES = 20
 def encoder_task(config: Mapping[str, Any]) -> EncoderTask:
     """What the encoder with this config.json is for, even if pxd cannot run it; empty if the model
     is no encoder."""
+    if (task := config.get("encoder_task")) in get_args(EncoderTask):
+        return cast(EncoderTask, task)  # pxd writes that for a GGUF file.
     classes = str(config.get("architectures"))
     if config.get("model_type") not in (*FAMILIES, *_OTHERS) and "ForMaskedLM" not in classes:
         return ""

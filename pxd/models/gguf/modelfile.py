@@ -1,5 +1,5 @@
 """Translates an Ollama model's Modelfile, and a GGUF file's sampling settings, for the
-generation_config.json of their converted copy."""
+generation_config.json of its directory."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,20 +23,20 @@ _RENAMED = {
     "stop": "stop_strings",
 }
 _NO_EFFECT = {"model", "license", "projector", "draft", "embed"}
-"""Layers that do not change what a converted copy says."""
+"""Layers that do not change what the model says, or that are read elsewhere."""
 
 
 def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
     """The settings of `file`, which is a GGUF file with those `values` or Ollama's manifest of one.
     Raises `ModelError`."""
     prefix = "general.sampling."
-    own = {key.removeprefix(prefix): v for key, v in values.items() if key.startswith(prefix)}
+    sampling = {key.removeprefix(prefix): values[key] for key in values if key.startswith(prefix)}
     layers = layers_of(file)
     if not layers:
-        return _LLAMA_CPP | _renamed(own) if own else {}
+        return _LLAMA_CPP | _renamed(sampling) if sampling else {}
     if "adapter" in layers:
         raise ModelError(
-            "its Modelfile has an ADAPTER, which pxd cannot convert: use the original model and "
+            "its Modelfile has an ADAPTER, which pxd cannot apply: use the original model and "
             "adapter, with `pxd models use MODEL --adapter ADAPTER`"
         )
     try:
@@ -58,7 +58,7 @@ def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
         msgspec.convert(modelfile, Modelfile)
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
-    return _OLLAMA | _renamed(own) | _renamed(parameters) | {"modelfile": modelfile}
+    return _OLLAMA | _renamed(sampling) | _renamed(parameters) | {"modelfile": modelfile}
 
 
 def _renamed(settings: Mapping[str, Any]) -> Config:

@@ -1,0 +1,61 @@
+"""Finds the special tokens of a GGUF file as llama.cpp does: by their types, ids and texts."""
+
+from pxd.models.config import Config
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import typed
+from pxd.models.infill_templates import PREFIX, SUFFIX, family_tokens
+from pxd.weights.gguf import GgufHeader
+
+_END_OF_GENERATION = {
+    "<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<|return|>",
+    "<|call|>", "<|calls|>", "<|flush|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>",
+    "</s>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "<end_of_utterance>", "<eos>", "<turn|>",
+    "<|tool_response>", "<\uff5cend\u2581of\u2581sentence\uff5c>", "[e~[",
+    # Padding, and the borders of files and repositories, in models that fill in code.
+    "<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]", "<|fim_repo|>", "<|repo_name|>",
+    "<fim-repo>", "<REPO>", "<reponame>", "<|file_sep|>",
+}  # fmt: skip
+"""llama.cpp knows these tokens by their text, so files need neither name nor mark them."""
+_UNKNOWN, _CONTROL, _USER_DEFINED = 2, 3, 4
+_FIM = (("fim_pre", "fim_suf", "fim_mid"), ("prefix", "suffix", "middle"))
+"""The second names are those of older files."""
+
+
+def special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Config]:
+    """The settings for tokenizer_config.json and generation_config.json. `templates` has the text
+    of the chat templates and stop strings. Raises `ModelError`."""
+    tokens = typed(header, "tokenizer.ggml.tokens", list[str])
+    kinds = typed(header, "tokenizer.ggml.token_type", list[int], [1] * len(tokens))
+    if len(kinds) < len(tokens):
+        raise ModelError(f"it has {len(tokens)} tokens, but types for only {len(kinds)}")
+    ids = {text: token for token, text in enumerate(tokens)}
+
+    def named(*keys: str) -> list[int]:
+        """Like llama.cpp, this ignores an id that is no token."""
+        values = (typed(header, f"tokenizer.ggml.{key}_token_id", int, -1) for key in keys)
+        return [token for token in values if 0 <= token < len(tokens)]
+
+    ends = _END_OF_GENERATION & ids.keys()
+    if ends >= {"<|return|>", "<|call|>"} or ends >= {"<|calls|>", "<|flush|>"}:
+        ends.discard("<|end|>")  # There it ends only one part of the output.
+    if "</s>" in ends and kinds[ids["</s>"]] != _CONTROL and "</s>" not in templates:
+        ends.remove("</s>")  # Gemma and Qwen have it as a tag of HTML.
+    eos = named("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
+    generation: Config = {"eos_token_id": [*dict.fromkeys(eos + sorted(ids[end] for end in ends))]}
+    infill = family_tokens(ids)
+    for keys in _FIM:
+        if not infill and len(three := named(*keys)) == 3:
+            infill = first, second, third = tuple(tokens[token] for token in three)
+            generation["infill_template"] = f"{first}{PREFIX}{second}{SUFFIX}{third}"
+    if suppressed := typed(header, "tokenizer.ggml.suppress_tokens", list[int], []):
+        generation["suppress_tokens"] = suppressed
+    for token in (*(ids[text] for text in (*ends, *infill)), *named("bos", "eos")):
+        kinds[token] = _CONTROL
+    added = {
+        token: {"content": text, "special": kind != _USER_DEFINED}
+        for token, (text, kind) in enumerate(zip(tokens, kinds, strict=False))
+        if kind in (_UNKNOWN, _CONTROL, _USER_DEFINED)
+    }
+    roles = {"bos": "bos", "eos": "eos", "unk": "unknown", "pad": "padding", "sep": "seperator"}
+    texts = {f"{role}_token": tokens[token] for role, key in roles.items() for token in named(key)}
+    return texts | {"added_tokens_decoder": added}, generation
