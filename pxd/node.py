@@ -222,7 +222,7 @@ class Node:
             incarnation=state.incarnation,
             pxd=pxd.__version__,
             devices=with_offers(settings, devices),
-            software=software(settings, devices[0]) if devices else "",
+            software=software(settings, devices) if devices else "",
             reserved=startup.DAEMON_BYTES,
             max_layers=settings.max_layers,
             tensor_parallel=settings.tensor_parallel,

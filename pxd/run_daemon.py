@@ -9,8 +9,9 @@ import trio
 
 import pxd
 from pxd import identity
+from pxd.cluster.model_names import is_gguf_source
 from pxd.cluster.records import Device
-from pxd.executors.devices import device_environment, measure_devices, stored_devices
+from pxd.executors.devices import environment_of, measure_devices, stored_devices
 from pxd.executors.executor_choice import with_preferred
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.ready_executors import ReadyExecutors
@@ -100,25 +101,25 @@ def _with_executors(devices: tuple[Device, ...], settings: Settings) -> tuple[De
 def _prepare(
     devices: tuple[Device, ...], settings: Settings, nursery: trio.Nursery
 ) -> ReadyExecutors:
-    first = devices[0] if devices else Device()
-    kinds, files = first.executors, settings.files
+    first = next((device for device in devices if device.runs(gguf=False)), Device())
+    kinds, files = first.executors_of(gguf=False), settings.files
     # MLX runs more architectures. Beside a GPU it would use the CPU, so it is no advice.
     both = settings.executor == "auto" and first.kind == "cpu" and kinds == ("torch",)
-    other = "mlx" if both else None
-    environments = [device_environment(device.gpu) for device in devices]
+    environments = [environment_of(device) for device in devices]
 
     def open_new(kind: str, device: int) -> WorkerExecutor:
         if device >= len(devices):
             raise ExecutorError("the plan counts on a device that this node no longer has")
-        environment = environments[device]
+        environment, other = environments[device], "mlx" if both and kind == "torch" else None
         return open_executor(kind, other=other, scratch_root=files.scratch, environment=environment)
 
     offload_directory = str(files.kv_offload) if settings.kv_offload else ""
     limited = settings.memory is not None
     executors = ReadyExecutors(
-        kinds, open_new, files.descriptions, nursery, offload_directory, limited=limited
+        devices, open_new, files.descriptions, nursery, offload_directory, limited=limited
     )
-    nursery.start_soon(executors.prepare)
+    if not is_gguf_source(settings.model or ""):
+        nursery.start_soon(executors.prepare)
     return executors
 
 

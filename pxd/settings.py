@@ -37,7 +37,7 @@ SERVICE_UNIT = Path("/etc/systemd/system/pxd.service")
 LAUNCHD_LABEL = "dev.pxd"
 
 LogLevel = Literal["debug", "info", "warning", "error"]
-ExecutorChoice = Literal["auto", "mlx", "torch", "sglang"]
+ExecutorChoice = Literal["auto", "mlx", "torch", "sglang", "llama.cpp"]
 
 
 class NoHome(Exception):
@@ -306,8 +306,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     executor: Annotated[
         ExecutorChoice,
         Option(
-            "Run models with mlx, torch or sglang. auto is mlx on a Mac; on NVIDIA GPUs, sglang "
-            "for the models that it runs; else the faster of mlx and torch, a GPU first."
+            "Run safetensors with mlx, torch or sglang. auto is mlx on a Mac; on NVIDIA GPUs, "
+            "sglang for the models that it runs; else the faster of mlx and torch, a GPU first. "
+            "GGUF always runs on llama.cpp; with llama.cpp here, the node runs nothing else."
         ),
     ] = "auto"
     devices: Annotated[
@@ -427,7 +428,7 @@ def parse_devices(value: str) -> tuple[tuple[int, ...], int] | None:
         raise ValueError(f"a node has at most {MAX_DEVICES} devices")
     gpus = []
     for name in (name for name in names if name != "cpu"):
-        if not (found := re.fullmatch(r"(?:cuda|rocm):([0-9]{1,3})", name)):
+        if not (found := re.fullmatch(r"(?:cuda|rocm|vulkan):([0-9]{1,3})", name)):
             raise ValueError(f"{name!r} is no device; write auto, or a list like cuda:0,cuda:1,cpu")
         if int(found[1]) in gpus:
             raise ValueError(f"{name} is named twice")

@@ -26,6 +26,7 @@ log = logging.getLogger("pxd.node")
 
 DAEMON_BYTES = 112 << 20
 """What the daemon and the page's Markdown renderer take; `scripts/memory_limit.py` shows it."""
+MAX_CPU_BESIDE_GPU = 4 << 30
 GPU_MARGIN = 256 << 20
 """What a GPU does not offer of its free memory: for kernels that are loaded when they are first
 used, and for a desktop's windows."""
@@ -48,7 +49,8 @@ class StoredIdentity(msgspec.Struct, frozen=True):
 
 def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, ...]:
     """Give each device its offer. `--memory` limits their sum. It goes to GPUs first, in proportion
-    to their sizes. CPU devices share the rest, and the host's memory.
+    to their sizes. CPU devices share the rest, and the host's memory. Beside an integrated GPU
+    that only llama.cpp can use, they keep enough for small models in safetensors.
 
     A CPU that gets nothing is left out. Raises `StartupError` if it was asked for.
     """
@@ -59,6 +61,9 @@ def with_offers(settings: Settings, devices: Sequence[Device]) -> tuple[Device, 
     offers = [int(size * min(1, limit / max(1, sum(sizes)))) for size in sizes]
     if others and limit > sum(sizes):
         rest = min(memory_offer(settings, others[0]), limit - sum(sizes))
+        if len(others) > 1 and others[0].kind != "cpu" and not others[0].runs(gguf=False):
+            offers.append(int(max(rest * 3 / 4, rest - MAX_CPU_BESIDE_GPU)))
+            rest, others = rest - offers[-1], others[1:]
         offers += [int(rest) // len(others)] * len(others)
     elif others and settings.devices != "auto":
         raise StartupError(
@@ -82,11 +87,12 @@ def memory_offer(settings: Settings, device: Device) -> int:
     limit = device.memory_limit
     if not limit or offer <= limit:
         return offer
-    log.info(
-        "macOS lets the GPU use %.1f GiB, so no more is offered to models; "
-        "`sudo sysctl iogpu.wired_limit_mb=…` raises that until the next start of the machine",
-        limit / (1 << 30),
-    )
+    if device.kind == "metal":
+        log.info(
+            "macOS lets the GPU use %.1f GiB, so no more is offered to models; "
+            "`sudo sysctl iogpu.wired_limit_mb=…` raises that until the next start of the machine",
+            limit / (1 << 30),
+        )
     return limit
 
 

@@ -18,7 +18,9 @@ async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
-    executors = ReadyExecutors(("mlx",), lambda kind, _: open_executor(kind), tmp_path, nursery)
+    executors = ReadyExecutors(
+        [Device(executors=("mlx",))], lambda kind, _: open_executor(kind), tmp_path, nursery
+    )
     device = Device(executors=("mlx",))
     node = Node(settings, identify(settings), [device], executors, nursery)
     node.cluster.report_problem("audit", "plan 1.1@x: it makes less of its objective")

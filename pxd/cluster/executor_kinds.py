@@ -2,7 +2,7 @@
 
 import msgspec
 
-from pxd.cluster.records import Device, NodeRecord
+from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord
 from pxd.planning.cost.encoders import FAMILIES
 from pxd.planning.model import ModelCost
 
@@ -15,6 +15,7 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
 
     package: str
     title: str  # its name for people
+    distribution: str = ""  # on PyPI, if that is not the kind's name
     preferred_on: tuple[str, ...] = ()
     """Makes it an addition to the kind that measures a node: on these kinds of device it runs the
     models that it can. See `pxd/executors/executor_per_model.py`."""
@@ -57,18 +58,30 @@ KINDS = {
         # of 262,144, and the CUDA graphs.
         gpu_overhead=1 << 30,
     ),
+    LLAMA_CPP: ExecutorKind(
+        package="pxd.executors.llama_cpp",
+        title="llama.cpp",
+        distribution="llama-cpp-python",
+        needs_torch=False,
+        # To describe a model is to try its tokenizer, whose libraries a stage should not hold.
+        for_one_model=True,
+        reads_mlx_weights=False,
+        skips_layers=False,
+        offloads_experts=True,
+    ),
 }
 
 
 def executors_for(device: Device, cost: ModelCost) -> tuple[str, ...]:
-    """Those of a device's executors that have not refused a model, the preferred one first."""
+    """A device's executors for a model's format that have not refused it, the preferred first."""
     refused = {each.executor for each in cost.refusals}
-    return tuple(kind for kind in device.executors if kind not in refused)
+    return tuple(kind for kind in device.executors_of(cost.gguf) if kind not in refused)
 
 
 def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCost) -> str:
     """The executor whose sizes a plan counts on for a device; empty if the record names none."""
-    kinds = executors_for(record.devices[device], cost) or record.devices[device].executors
+    offered = record.devices[device]
+    kinds = executors_for(offered, cost) or offered.executors_of(cost.gguf)
     running = {
         each.executor for each in record.stages if (each.model, each.device) == (model, device)
     }

@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import Annotated, Literal, TypedDict
+from typing import Annotated, Final, Literal, TypedDict
 
 import msgspec
 
@@ -31,8 +31,10 @@ MAX_FAST_PATH_REASON = 160
 PRESSURE_LEVELS = (700, 850, 950)
 """The KV cache usage, in thousandths, at which each level of KV pressure begins."""
 
-GPU_KINDS = ("cuda", "rocm")
+GPU_KINDS = ("cuda", "rocm", "vulkan")
 """The kinds of device of which a machine may have several."""
+LLAMA_CPP: Final = "llama.cpp"
+"""The executor that runs GGUF models, and no others."""
 
 StageState = Literal["loading", "ready", "relinking", "restarting", "failed"]
 """Rank 0 is `relinking` if its group broke though no executor failed."""
@@ -52,23 +54,36 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit: Count = 0
     """The maximum bytes of `memory` that the system lets the device use; 0 for no limit."""
     executors: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
-    """The preferred one first. The last one has measured the device."""
+    """llama.cpp, then those for safetensors, the preferred one first. The last one has measured the
+    device."""
     overhead: Count = 0
     """The bytes of `memory` that an executor takes beside its model: its process, or on a GPU with
     memory of its own its context."""
+    gguf_overhead: Count = 0
+    """The same for llama.cpp."""
     gpu: Count | None = None
     """Its number among the node's GPUs."""
     offer: Count = 0
     """The bytes of its memory that the node offers to models."""
     integrated: bool = False
-    """Whether it is a CUDA or ROCm GPU that uses the host's memory, as in a DGX Spark."""
+    """Whether it is one of `GPU_KINDS` that uses the host's memory, as in a DGX Spark."""
     uuid: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    """Of an NVIDIA GPU, to ask its driver how much is free. It is not gossiped."""
+    """Of a GPU, or its PCI address: to ask NVIDIA's driver how much is free. It is not gossiped."""
 
     @property
     def has_own_memory(self) -> bool:
         """Whether its memory is separate from the host's."""
         return self.kind in GPU_KINDS and not self.integrated
+
+    def executors_of(self, gguf: bool) -> tuple[str, ...]:
+        """Its executors for GGUF, or for safetensors."""
+        return tuple(kind for kind in self.executors if (kind == LLAMA_CPP) == gguf)
+
+    def runs(self, gguf: bool) -> bool:
+        return LLAMA_CPP in self.executors if gguf else self.executors != (LLAMA_CPP,)
+
+    def overhead_of(self, gguf: bool) -> int:
+        return self.gguf_overhead if gguf else self.overhead
 
 
 def device_labels(devices: Sequence[Device]) -> list[str]:
@@ -399,7 +414,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=16)] = ()
     """Multiaddrs at which others can dial it."""
     devices: Annotated[tuple[Device, ...], msgspec.Meta(max_length=MAX_DEVICES)] = ()
-    """GPUs first. The last executor of each is the same. A mere endpoint has none."""
+    """GPUs first. Those for safetensors have the same last executor. A mere endpoint has none."""
     software: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """Its executors, and a digest of what else decides which models it can run."""
     reserved: Count = 0
@@ -500,9 +515,10 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         total = self.reserved + gpus * self.devices[device].overhead
         return -(-total // (len(self.devices) - gpus))
 
-    def is_fallback(self, device: int) -> bool:
-        """Whether a device is a CPU beside a GPU."""
-        return self.devices[device].kind == "cpu" and self.devices[0].kind != "cpu"
+    def is_fallback(self, device: int, gguf: bool) -> bool:
+        """Whether a device is a CPU beside a GPU that runs this format."""
+        gpus = (each for each in self.devices if each.kind != "cpu" and each.runs(gguf))
+        return self.devices[device].kind == "cpu" and any(gpus)
 
     @property
     def order(self) -> tuple[int, int]:

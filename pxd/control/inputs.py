@@ -42,9 +42,7 @@ def inputs_of(name: str, cost: ModelCost, members: Members, context: int = 0) ->
         offers=tuple(
             _offer(record, index, name, cost)
             for record in present
-            for index, device in enumerate(record.devices)
-            # The CPU beside a GPU lacks the preferred executor, which may alone run the model.
-            if executors_for(device, cost) or not executors_for(record.devices[0], cost)
+            for index in _devices_for(record, cost)
         ),
         settings=settings_for(cost, context),
         links=tuple(sorted(links)),
@@ -167,17 +165,23 @@ def present_nodes(members: Members) -> Iterator[NodeRecord]:
             yield record
 
 
+def _devices_for(record: NodeRecord, cost: ModelCost) -> list[int]:
+    devices = [index for index, each in enumerate(record.devices) if each.runs(cost.gguf)]
+    # The CPU beside a GPU lacks the preferred executor, which may alone run the model.
+    return [index for index in devices if executors_for(record.devices[index], cost)] or devices
+
+
 def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeOffer:
     device = record.devices[index]
     reports = (each for each in record.stages if (each.model, each.device) == (model, index))
     report = next((each for each in reports if each.decode_s > 0 and each.shard is None), None)
     # Speeds that a stage measured since the node became slow already include the slowness.
     slow = max(1.0, record.slow if report is None else report.slow)
-    able = executors_for(device, cost) or device.executors
+    able = executors_for(device, cost) or device.executors_of(cost.gguf)
     kinds = [KINDS[name] for name in able if name in KINDS]
     planned = KINDS.get(executor := planned_executor(record, index, model, cost))
     offloads = device.has_own_memory and all(kind.offloads_experts for kind in kinds[-1:])
-    hosts = filter(record.is_fallback, range(len(record.devices))) if offloads else ()
+    cpus = [each for each in range(len(record.devices)) if record.is_fallback(each, cost.gguf)]
     executor_overhead = planned.gpu_overhead if planned and device.kind == "cuda" else 0
     return NodeOffer(
         id=offer_id(record.id, index),
@@ -191,26 +195,26 @@ def _offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> NodeO
         expansion=cost.expansion if planned and planned.expands_quantized else 1.0,
         skips_layers=all(kind.skips_layers for kind in kinds),
         reserved=record.reserved_on(index),
-        fallback=record.is_fallback(index),
-        host=next((offer_id(record.id, each) for each in hosts), None),
+        fallback=index in cpus,
+        host=offer_id(record.id, cpus[0]) if offloads and cpus else None,
         overhead=stage_overhead(device, cost) + executor_overhead,
         kind=device.kind,
         executor=executor,
         software=record.software,
-        ranks=1 if record.is_fallback(index) else record.tensor_parallel,
+        ranks=1 if index in cpus else record.tensor_parallel,
     )
 
 
 def stage_overhead(device: Device, cost: ModelCost) -> int:
     """What a stage takes on a device beside weights, KV and `PlanSettings.working_bytes`; 0 if the
     device has not been measured."""
-    if not device.overhead:
+    if not (overhead := device.overhead_of(cost.gguf)):
         return 0
     working = working_bytes_on(cost, device.kind) - working_bytes(cost)
     helpers = 0 if device.has_own_memory else helper_bytes(cost)
     has_kernels = device.kind == "cpu" and "torch" in executors_for(device, cost)
     compiles = has_kernels and cost.hidden_size >= MIN_KERNEL_HIDDEN_SIZE
-    return device.overhead + working + helpers + compiles * CPU_KERNEL_BYTES
+    return overhead + working + helpers + compiles * CPU_KERNEL_BYTES
 
 
 def _measured(report: StageReport, slow: float) -> MeasuredSpeed:

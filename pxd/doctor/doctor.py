@@ -27,13 +27,20 @@ from pxd.doctor import (
     versions_and_files,
 )
 from pxd.doctor.announced_addresses import announced
-from pxd.doctor.executor_check import ENDPOINT, downgrades, executors, images, several_devices
+from pxd.doctor.executor_check import (
+    ENDPOINT,
+    downgrades,
+    executors,
+    images,
+    llama_cpp,
+    several_devices,
+)
 from pxd.doctor.facts import gather, interfaces
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
 from pxd.doctor.trusted_links import trusted_links
-from pxd.executors.devices import measure_first
+from pxd.executors.devices import measure_first, measure_for_gguf
 from pxd.executors.executor_choice import with_preferred
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.unusable_gpu import LOST_GPU, UNUSED_GPU
@@ -166,6 +173,7 @@ class Doctor:
             *run_check(disk_and_memory.disk, machine),
             *run_check(disk_and_memory.memory, machine, offered),
             *([ENDPOINT] if device is None else run_check(executors, device, no_gpu, maker)),
+            *(run_check(llama_cpp, facts.own.devices, maker) if device else ()),
             *run_check(images, device),
             *run_check(downgrades, facts.own),
             *run_check(several_devices, facts.own),
@@ -191,11 +199,12 @@ async def examine_alone(
     means that one runs and holds its ports."""
     began = time.monotonic()
     port = parse_endpoint(DEFAULT_LISTEN)[1]
-    firewalls, loops, device, machine, taken, gpu, mac = await all_within(
+    firewalls, loops, device, gguf, machine, taken, gpu, mac = await all_within(
         ALONE_DEADLINE_S,
         partial(firewall.detect, _ports(port, port + 1)),
         partial(multicast_probe.test_all, interfaces()),
         _measured,
+        measure_for_gguf,
         _in_thread(disk_and_memory.measure, settings.data_dir),
         partial(_taken, [port, port + 1]),
         _in_thread(hardware.gpu_maker),
@@ -211,6 +220,7 @@ async def examine_alone(
         *run_check(disk_and_memory.disk, machine),
         *run_check(disk_and_memory.memory, machine, None),
         *run_check(executors, *(device or (None, "it took too long")), gpu or ""),
+        *(run_check(llama_cpp, gguf[0], gpu or "") if gguf else ()),
         *run_check(images, device and device[0]),
         *run_check(sandbox, settings.data_dir),
     ]

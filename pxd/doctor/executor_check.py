@@ -1,13 +1,15 @@
 """Checks which executor works on this machine, and why others do not."""
 
+from collections.abc import Sequence
+
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.records import Device, NodeRecord, device_labels
+from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord, device_labels
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.executors.environments import is_installed, python_for
 from pxd.executors.executor_choice import missing_for_images
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.unusable_gpu import explain_unused
+from pxd.executors.unusable_gpu import ADD_LLAMA_CPP, explain_unused
 from pxd.units import layer_range
 from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
@@ -28,7 +30,8 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
         text = f"no executor works on this machine: {failure or 'it has not been measured'}"
         remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` shows more"
         return [findings.problem("executor", text, remedy)]
-    details = tuple(f"{kind}: {_why_not(kind)}" for kind in KINDS if kind not in device.executors)
+    others = (kind for kind in KINDS if kind not in (*device.executors, LLAMA_CPP))
+    details = tuple(f"{kind}: {_why_not(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
     speed = device_speed(device.tflops, device.bandwidth)
     text = f"{device.executors[-1]} works on {where} ({speed})"
@@ -41,7 +44,7 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
         why, remedy = explain_unused(gpu)
         text += f", not on the {gpu} GPU: {why}"
         return [findings.warning("executor", text, remedy, details)]
-    preferred = [_preferred(kind) for kind in device.executors[:-1]]
+    preferred = [_preferred(kind) for kind in device.executors_of(gguf=False)[:-1]]
     return [findings.ok("executor", text, "", details), *preferred]
 
 
@@ -51,6 +54,25 @@ def _preferred(kind: str) -> Finding:
     except ExecutorError as error:
         return findings.warning("executor", f"{kind} is not used", str(error))
     return findings.ok("executor", f"{kind} is installed, and is tried first for each model")
+
+
+def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
+    """Say which of a node's devices llama.cpp sees. `gpu` is the maker of this machine's GPU."""
+    names = {
+        f"{label} {device.name}".strip(): device
+        for label, device in zip(device_labels(devices), devices, strict=True)
+    }
+    seen = [name for name, device in names.items() if device.runs(gguf=True)]
+    if not seen:
+        why = "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
+        return [findings.warning("executor", f"llama.cpp {why}, so GGUF cannot run", ADD_LLAMA_CPP)]
+    text = f"llama.cpp runs GGUF models on {', '.join(seen)}"
+    unseen = [name for name in names if name not in seen]
+    if gpu and all(device.kind == "cpu" for device in devices):
+        unseen.append(f"the {gpu} GPU")
+    if unseen:
+        return [findings.warning("executor", f"{text}, not on {', '.join(unseen)}", ADD_LLAMA_CPP)]
+    return [findings.ok("executor", text)]
 
 
 def images(device: Device | None) -> list[Finding]:
@@ -80,7 +102,10 @@ def several_devices(record: NodeRecord) -> list[Finding]:
     for index, (label, device) in enumerate(zip(labels, record.devices, strict=True)):
         stages = (stage for stage in record.stages if stage.device == index)
         held = ", ".join(f"{each.model} {layer_range(each.start, each.end)}" for each in stages)
-        idle = "only for models that do not fit otherwise" if record.is_fallback(index) else ""
+        is_spare = all(
+            record.is_fallback(index, gguf) for gguf in (False, True) if device.runs(gguf)
+        )
+        idle = "only for models that do not fit otherwise" if is_spare else ""
         name = f"{label} {device.name}".strip()
         texts.append(f"{name}: offers {gib(device.offer)}; {held or idle or 'holds no layers'}")
     return [findings.ok("device", text) for text in texts]

@@ -1,9 +1,11 @@
 """Finds and measures the devices on which a node runs stages: its GPUs, and its CPU.
 
-Each executor process sees only its own device, so no executor needs to know of others.
+Each executor process sees only its own device, so no executor needs to know of others. llama.cpp is
+asked apart from the executors for safetensors, since its build may use other GPUs than theirs.
 """
 
 import logging
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -13,10 +15,16 @@ from msgspec.structs import replace
 
 from pxd import hardware
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.records import GPU_KINDS, Device, device_labels
-from pxd.executors.executor_choice import choose_executor, installed_versions
+from pxd.cluster.records import GPU_KINDS, LLAMA_CPP, Device, device_labels
+from pxd.executors.executor_choice import choose_executor, installed_kinds, installed_versions
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.executors.unusable_gpu import ACCEPT, REQUIRED, expected_maker, explain_unused
+from pxd.executors.unusable_gpu import (
+    ACCEPT,
+    ADD_LLAMA_CPP,
+    REQUIRED,
+    expected_maker,
+    explain_unused,
+)
 from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 from pxd.wire import MAX_DEVICES
@@ -25,6 +33,9 @@ log = logging.getLogger("pxd.executors")
 
 _VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 """ROCm reads the first of these that is set, CUDA only the last."""
+_VULKAN_VISIBLE = "GGML_VK_VISIBLE_DEVICES"
+MIN_INTEGRATED_GAIN = 2.0
+"""An integrated GPU takes the CPU's memory, so it is used only if it multiplies so much faster."""
 
 
 class _Measured(msgspec.Struct, frozen=True):
@@ -36,15 +47,27 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
     none. If it is `required`, the process fails rather than use the CPU."""
     listed, gpus = _listed_gpus(), () if gpu is None else (gpu,)
     entries = map(str, gpus) if listed is None else (listed[n] for n in gpus if n < len(listed))
+    visible = ",".join(entries)
     # ROCm takes an empty value for none at all.
-    visible = dict.fromkeys(_VISIBLE, ",".join(entries) or "-1")
-    return visible | {REQUIRED: "1" if gpus and required else ""}
+    return dict.fromkeys(_VISIBLE, visible or "-1") | {
+        _VULKAN_VISIBLE: visible,
+        "GGML_METAL_DEVICES": str(len(gpus)),
+        REQUIRED: "1" if gpus and required else "",
+    }
+
+
+def environment_of(device: Device) -> dict[str, str]:
+    """The variables of the executors on a measured device."""
+    if device.kind == "metal":
+        return device_environment(0, required=False)
+    return device_environment(device.gpu)
 
 
 def _listed_gpus() -> list[str] | None:
     """The numbers or UUIDs to which the user has restricted this process; None if to none."""
     hip, cuda = map(os.environ.get, _VISIBLE)
-    value = hip if hip and hardware.find_gpus()[0] != "NVIDIA" else cuda
+    other = hip or os.environ.get(_VULKAN_VISIBLE)
+    value = other if other and hardware.find_gpus()[0] != "NVIDIA" else cuda
     if value is None:
         return None
     entries = [entry.strip() for entry in value.split(",")]
@@ -90,7 +113,7 @@ def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
 async def measure_devices(
     settings: Settings, warn: Callable[[str], None] = lambda _: None
 ) -> tuple[Device, ...]:
-    """Measure the node's devices, GPUs first, with the one kind of executor that all will run, and
+    """Measure the node's devices, GPUs first, with llama.cpp and one executor for safetensors, and
     store that for `stored_devices`. Raises `StartupError`.
 
     `warn` is told of each device that is gone or unusable. Then nothing is stored, so that the next
@@ -99,21 +122,106 @@ async def measure_devices(
     log.info("measuring this machine, once")
     named = parse_devices(settings.devices)
     try:
-        if named:
-            found, problems = await _named(settings, *named), list[str]()
-        else:
-            found, problems = await _all(settings)
-            problems = problems or _gone(settings, found)
+        devices, problems = await _for_both_formats(settings, named)
     except (ExecutorError, ExecutorDied) as error:
         where = f"with --devices {settings.devices}" if named else "on this machine"
         raise StartupError(f"no executor works {where}: {error}") from error
-    devices = tuple(found)
+    if not named:
+        problems = problems or _gone(settings, devices)
     for problem in problems:
         log.warning("%s", problem)
         warn(problem)
     if not problems:
         _store(settings, devices)
     return devices
+
+
+async def _for_both_formats(
+    settings: Settings, named: tuple[tuple[int, ...], int] | None
+) -> tuple[tuple[Device, ...], list[str]]:
+    """The devices that work, and why others do not. Raises `ExecutorError` and `ExecutorDied`."""
+    gpus, cpus = named or (None, 1)
+    seen, problems = await measure_for_gguf(gpus, with_cpu=cpus > 0)
+    missing = {*(gpus or ())} - {device.gpu for device in seen}
+    if settings.executor == LLAMA_CPP:
+        if missing or not seen:
+            why = f"llama.cpp cannot use GPU {min(missing)}" if missing else "llama.cpp is missing"
+            raise ExecutorError("; ".join(problems) or f"{why}; {ADD_LLAMA_CPP}")
+        # A Mac's CPU has no memory beside the GPU's.
+        seen = seen[:1] if seen[0].kind == "metal" else seen + seen[-1:] * (cpus - 1)
+        if not named and seen[0].kind == "cpu" and _listed_gpus() != [] and expected_maker():
+            problems.append(f"llama.cpp cannot use the GPU; {ADD_LLAMA_CPP}. {ACCEPT}")
+        return tuple(seen), problems
+    if gpus is None:
+        devices, unused = await _all(settings)
+        has_gpu = any(device.gpu is not None for device in seen)
+        problems += [f"for safetensors, {each}" if has_gpu else each for each in unused]
+    else:
+        try:
+            devices = await _named(settings, gpus, cpus)
+        except ExecutorError:
+            if missing or not gpus or settings.executor != "auto":
+                raise
+            devices = await _named(settings, (), cpus)
+    more = []
+    # Vulkan may count GPUs otherwise than PyTorch, so that one could be offered twice.
+    if all(device.kind == "cpu" for device in devices):
+        cpu = max(
+            (device.tflops for device in (*devices, *seen) if device.kind == "cpu"), default=0
+        )
+        least = MIN_INTEGRATED_GAIN * cpu if settings.executor == "auto" else math.inf
+        more = [
+            device
+            for device in seen
+            if device.gpu is not None and (named or device.has_own_memory or device.tflops > least)
+        ]
+    return (*more, *(_with_llama_cpp(device, seen) for device in devices)), problems
+
+
+async def measure_for_gguf(
+    gpus: Sequence[int] | None = None, *, with_cpu: bool = True
+) -> tuple[list[Device], list[str]]:
+    """Measure those of `gpus` that llama.cpp can use, or all, and then the CPU. Also returns what
+    has failed."""
+    seen: dict[object, Device] = {}
+    problems: list[str] = []
+
+    async def measure(gpu: int | None) -> Device | None:
+        try:
+            environment = device_environment(gpu, required=False)
+            device = await measure_device(kind=LLAMA_CPP, environment=environment)
+        except (ExecutorError, ExecutorDied) as error:
+            what = "the CPU" if gpu is None else f"GPU {gpu}"
+            problems.append(f"llama.cpp fails on {what}: {str(error)[:300]}; {ADD_LLAMA_CPP}")
+            return None
+        gpu = gpu if device.kind in GPU_KINDS else None
+        device = replace(device, gpu=gpu, gguf_overhead=device.overhead)
+        # Vulkan lists a GPU once for each of its drivers.
+        seen.setdefault(device.kind if gpu is None else device.uuid or gpu, device)
+        return device
+
+    if LLAMA_CPP not in installed_kinds():
+        return [], []
+    for gpu in range(MAX_DEVICES - 1) if gpus is None else gpus:
+        device = await measure(gpu)
+        if gpus is None and (device is None or device.gpu is None):
+            break
+    if with_cpu and "cpu" not in seen:
+        await measure(None)
+    cpu = seen.pop("cpu", None)
+    devices = [each for each in seen.values() if each.has_own_memory] or [*seen.values()][:1]
+    return devices + ([cpu] if cpu and with_cpu else []), problems
+
+
+def _with_llama_cpp(device: Device, seen: Sequence[Device]) -> Device:
+    """Add llama.cpp to the executors of a device, if that is among those that it has `seen`."""
+    for other in seen:
+        is_as_large = math.isclose(other.memory, device.memory, rel_tol=0.1)
+        is_alike = other.kind == device.kind or (device.gpu is not None and is_as_large)
+        if other.gpu == device.gpu and is_alike:
+            kinds = (LLAMA_CPP, *device.executors)
+            return replace(device, executors=kinds, gguf_overhead=other.overhead)
+    return device
 
 
 def _gone(settings: Settings, found: Sequence[Device]) -> list[str]:

@@ -10,16 +10,23 @@ from importlib import metadata
 from pathlib import Path
 
 import pxd
+from pxd.cluster.executor_kinds import KINDS
 from pxd.executors.protocol import ExecutorError
 from pxd.process.child_process import PACKAGE_ROOT, worker_environment
 
-_LIBRARIES = ("mlx", "mlx-lm", "mlx-vlm", "sglang", "torch", "transformers")
+_LIBRARIES = ("mlx", "mlx-lm", "mlx-vlm", "llama.cpp", "sglang", "torch", "transformers")
 _COMPLETE = ".pxd-installed"
 """The file that `scripts/setup` writes last."""
 
 
-def _version(package: str, prefix: Path | None = None) -> str:
+def distribution_of(name: str) -> str:
+    """What PyPI calls a kind of executor; any other name stays as it is."""
+    return (name in KINDS and KINDS[name].distribution) or name
+
+
+def _version(name: str, prefix: Path | None = None) -> str:
     """A package's release in the environment `prefix`, or in this one; empty if it has none."""
+    package = distribution_of(name)
     # Not by searching for modules, which `without_torch` would mislead.
     path = sys.path if prefix is None else [*map(str, prefix.glob("lib/python3*/site-packages"))]
     return next((each.version for each in metadata.distributions(name=package, path=path)), "")

@@ -1,4 +1,4 @@
-"""Chooses the kinds of executor that a node runs.
+"""Chooses the kinds of executor with which a node runs safetensors.
 
 A Mac uses MLX. Elsewhere MLX and PyTorch are measured: a GPU beats a CPU, then one that takes
 images beats one that does not, then the faster beats the slower. On a CPU, PyTorch wins: for a
@@ -11,15 +11,21 @@ NVIDIA GPUs also get SGLang, if it is installed. `executor_per_model.py` decides
 
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from importlib import metadata
+from zlib import crc32
 
 from msgspec.structs import replace
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.records import Device
-from pxd.executors.environments import is_in_this_environment, is_installed, releases
+from pxd.cluster.records import LLAMA_CPP, Device
+from pxd.executors.environments import (
+    distribution_of,
+    is_in_this_environment,
+    is_installed,
+    releases,
+)
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device
 from pxd.settings import ExecutorChoice, Settings
@@ -31,7 +37,12 @@ def installed_kinds() -> tuple[str, ...]:
 
 
 def installed_versions() -> str:
-    return ", ".join(f"{kind} {metadata.version(kind)}" for kind in installed_kinds())
+    """With a digest of each one's files, as a release has builds for CPUs and for GPUs."""
+    packages = (metadata.distribution(distribution_of(kind)) for kind in installed_kinds())
+    return ", ".join(
+        f"{each.name} {each.version} {crc32((each.read_text('RECORD') or '').encode()):x}"
+        for each in packages
+    )
 
 
 def missing_for_images(kind: str) -> str:
@@ -40,20 +51,21 @@ def missing_for_images(kind: str) -> str:
     return "" if not needed or is_in_this_environment(needed) else needed
 
 
-def software(settings: Settings, device: Device) -> str:
-    """Identify what decides which models a node can run; see `NodeRecord.software`. `device` is the
-    first one, which describes models."""
-    parts = (settings.executor, device.kind, *map(releases, device.executors))
-    return f"{'+'.join(device.executors)} {sha256(' '.join(parts).encode()).hexdigest()[:16]}"
+def software(settings: Settings, devices: Sequence[Device]) -> str:
+    """Identify what decides which models a node can run; see `NodeRecord.software`."""
+    kinds = dict.fromkeys(kind for device in devices for kind in device.executors)
+    parts = (settings.executor, devices[0].kind, *map(releases, kinds))
+    return f"{'+'.join(kinds)} {sha256(' '.join(parts).encode()).hexdigest()[:16]}"
 
 
 def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
-    for name, kind in KINDS.items() if wanted == "auto" else ():
+    others = device.executors_of(gguf=False)
+    for name, kind in KINDS.items() if wanted == "auto" and others else ():
         # The variable is SGLang's own, without which it does not run on a CPU.
         anywhere = kind.preferred_on and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
         if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
-            return replace(device, executors=(name, *device.executors))
+            return replace(device, executors=(*device.executors_of(gguf=True), name, *others))
     return device
 
 
@@ -77,7 +89,7 @@ async def choose_executor(
     elif sys.platform == "darwin" and "mlx" in kinds:
         kinds = ("mlx",)
     else:
-        kinds = tuple(kind for kind in kinds if not KINDS[kind].preferred_on)
+        kinds = tuple(kind for kind in kinds if kind != LLAMA_CPP and not KINDS[kind].preferred_on)
     return await best_device(kinds, timeout, environment)
 
 

@@ -1,7 +1,7 @@
 """Decides which of a device's executors runs a model, and whose sizes plans count on.
 
-A device lists at most two executors: a preferred one, such as SGLang, and one that runs more. The
-preferred one runs every stage, except in these cases:
+llama.cpp runs GGUF. For safetensors a device has at most two executors: a preferred one, such as
+SGLang, and one that runs more. The preferred one runs every stage, except in these cases:
 
 - It refused the model when that was described. `ModelCost.refusals` tells all nodes.
 - It has failed on this node. The node then publishes a `Downgrade`, so that the next plan counts on
@@ -97,9 +97,10 @@ class ExecutorSelector:
         return tuple(found[:MAX_DOWNGRADES])
 
     def select(self, model: ModelPlan, device: Device) -> Selection:
-        if len(device.executors) < 2:
-            return Selection("".join(device.executors))
-        preferred, other = device.executors
+        kinds = device.executors_of(model.spec.cost.gguf)
+        if len(kinds) < 2:
+            return Selection("".join(kinds))
+        preferred, other = kinds
         kind = KINDS[preferred]
         refusals = model.basis.inputs.model.refusals if model.basis else ()
         refused = {each.executor: each.reason for each in refusals}

@@ -2,21 +2,25 @@
 
 import logging
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from hashlib import sha256
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from pxd import hardware
 from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.environments import releases
 from pxd.executors.executor_per_model import combine
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
+from pxd.executors.unusable_gpu import ADD_LLAMA_CPP
 from pxd.executors.worker_process import WorkerExecutor
 from pxd.models.containment import model_paths
 from pxd.models.files_digest import digest_files
+from pxd.models.gguf.directory import is_gguf
 from pxd.views.causes import NO_EXECUTOR
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
@@ -25,6 +29,8 @@ log = logging.getLogger("pxd.executors")
 READY_S = 60.0
 """How long to keep a process that nobody uses."""
 DESCRIBE_TIMEOUT_S = 180.0
+NO_LLAMA_CPP = f"GGUF needs llama.cpp; {ADD_LLAMA_CPP}, then run `pxd restart`"
+ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
 Inodes = list[tuple[int, int]]
 
 
@@ -38,12 +44,12 @@ class ReadyExecutors:
     """Opens executors, whose processes run in `nursery`.
 
     The process of the last kind that has described a model is kept, to run a stage of it. It is of
-    no use for another, as its sandbox holds only that model's files.
+    no use for another, as its sandbox holds only that model's files. A GGUF model ends it.
     """
 
     def __init__(
         self,
-        kinds: tuple[str, ...],
+        devices: Sequence[Device],
         open_new: Callable[[str, int], WorkerExecutor],
         known: Path,
         nursery: trio.Nursery,
@@ -51,14 +57,17 @@ class ReadyExecutors:
         *,
         limited: bool = False,
     ) -> None:
-        """`open_new` takes a kind and the index of a device. The first device describes models,
-        with all its `kinds`; a mere endpoint has none.
+        """`open_new` takes a kind and the index of a device. The first of `devices` that runs a
+        model's format describes it, with all its executors for that; a mere endpoint has none.
 
         Descriptions are kept in the directory `known`. Stages offload their KV cache to
         `offload_directory`, if any. If the node's memory is `limited`, no process is kept beside
         those of stages: plans leave no memory for it."""
         self._limited, self._stages = limited, 0
-        self._kinds, self._open_new, self._known = kinds, open_new, known
+        self._devices, self._open_new, self._known = devices, open_new, known
+        self._device, kinds = self._describer(gguf=False)
+        self._kind = "".join(kinds[-1:])
+        """The ready process is of this kind, on that device."""
         self._nursery, self._offload_directory = nursery, offload_directory
         self._ready: WorkerExecutor | None = None
         self._confined_to: Inodes | None = None
@@ -69,6 +78,11 @@ class ReadyExecutors:
         self.borrow_memory: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
         """Makes room for a process that describes a model beside stages, if memory is limited."""
 
+    def _describer(self, gguf: bool) -> tuple[int, tuple[str, ...]]:
+        """The device that describes models of a format, and its executors for that, if any."""
+        kinds = enumerate(device.executors_of(gguf) for device in self._devices)
+        return next((each for each in kinds if each[1]), (0, ()))
+
     @property
     def _is_crowded(self) -> bool:
         return self._limited and self._stages > 0
@@ -76,17 +90,21 @@ class ReadyExecutors:
     async def keep_ready(self, wanted: bool) -> None:
         """Say whether a process may wait for its next use. If not, return once it has ended."""
         self._keeps_ready = wanted
-        if not wanted and (ready := self._ready) is not None:
+        if not wanted:
+            await self._end_ready()
+
+    async def _end_ready(self) -> None:
+        if (ready := self._ready) is not None:
             self._ready = None
             await ready.aclose()
 
     async def prepare(self) -> None:
         """Have a process import its libraries before anybody needs it."""
-        if not (self._keeps_ready and self._kinds):
+        if not (self._keeps_ready and self._kind):
             return
         # Whoever uses an executor next gets the same error.
         with suppress(ExecutorDied, ExecutorError):
-            executor = await self._take(self._kinds[-1])
+            executor = await self._take(self._kind, self._device)
             self._keep(executor)
             await executor.memory()
 
@@ -99,12 +117,11 @@ class ReadyExecutors:
     async def open(self, path: Path, device: int, kind: str) -> AsyncIterator[WorkerExecutor]:
         """Provide an executor for the model in `path`. Raises `ExecutorDied` if the system allows
         no process, `ExecutorError` and `ModelError`."""
-        executor = await self._take(kind, await trio.to_thread.run_sync(_inodes, path), device)
+        executor = await self._take(kind, device, await trio.to_thread.run_sync(_inodes, path))
         self._stages += 1
         try:
-            if self._limited and (spare := self._ready) is not None:
-                self._ready = None
-                await spare.aclose()
+            if self._limited:
+                await self._end_ready()
             yield executor
         finally:
             self._stages -= 1
@@ -119,29 +136,33 @@ class ReadyExecutors:
         Raises `ExecutorError` if it cannot be served here or takes too long, `ExecutorDied`, and
         `ModelError`.
         """
-        if not self._kinds:
+        if not self._devices:
             raise ExecutorError(NO_EXECUTOR)
+        gguf = await trio.to_thread.run_sync(is_gguf, path)
+        device, kinds = self._describer(gguf)
+        if not kinds:
+            raise ExecutorError(NO_LLAMA_CPP if gguf else ONLY_GGUF)
         files_digest = await trio.to_thread.run_sync(digest_files, path, abandon_on_cancel=True)
         found: dict[str, ModelDescription | ExecutorError] = {}
-        for kind in self._kinds:
+        for kind in kinds:
             if why := self._refused.get((kind, variant.identify(files_digest))):
                 found[kind] = ModelRefused(why)
                 continue
             try:
-                found[kind] = await self._describe(kind, path, files_digest, variant)
+                found[kind] = await self._describe(kind, device, path, files_digest, variant)
             except ExecutorError as error:
                 found[kind] = error
-                if isinstance(error, ModelRefused) and kind != self._kinds[-1]:
+                if isinstance(error, ModelRefused) and kind != kinds[-1]:
                     self._refused[kind, variant.identify(files_digest)] = str(error)
             except ExecutorDied as error:
-                if kind == self._kinds[-1]:
+                if kind == kinds[-1]:
                     raise
                 # Plans would lack its sizes.
                 found[kind] = ExecutorError(f"it died when it described the model: {error}")
-        return combine(found)
+        return replace(combine(found), gguf=gguf)
 
     async def _describe(
-        self, kind: str, path: Path, files_digest: str, variant: ModelVariant
+        self, kind: str, device: int, path: Path, files_digest: str, variant: ModelVariant
     ) -> ModelDescription:
         digest = sha256(f"{kind} {variant.identify(files_digest)}".encode()).hexdigest()
         file = self._known / f"{digest[:32]}.json"
@@ -150,12 +171,12 @@ class ReadyExecutors:
             return description
         files = await trio.to_thread.run_sync(_inodes, path)
         async with self.borrow_memory() if self._is_crowded else nullcontext():
-            executor = await self._take(kind)
+            executor = await self._take(kind, device)
             try:
                 with trio.move_on_after(DESCRIBE_TIMEOUT_S):
                     description = await executor.describe(path, self._offload_directory, variant)
             finally:
-                is_reusable = kind == self._kinds[-1] and not KINDS[kind].for_one_model
+                is_reusable = kind == self._kind and not KINDS[kind].for_one_model
                 if description is None or not is_reusable or self._is_crowded:
                     await executor.aclose()
                 else:
@@ -169,11 +190,11 @@ class ReadyExecutors:
             log.warning("%s is described again at the next start: %s", path, error)
         return description
 
-    async def _take(
-        self, kind: str, files: Inodes | None = None, device: int = 0
-    ) -> WorkerExecutor:
+    async def _take(self, kind: str, device: int, files: Inodes | None = None) -> WorkerExecutor:
+        if kind == LLAMA_CPP:
+            await self._end_ready()
         executor = self._ready
-        suits = not device and kind == self._kinds[-1] and self._confined_to in (None, files)
+        suits = (kind, device) == (self._kind, self._device) and self._confined_to in (None, files)
         if executor is None or not suits:
             executor = await self._nursery.start(self._run, kind, device)
         else:

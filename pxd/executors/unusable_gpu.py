@@ -15,6 +15,7 @@ REQUIRED = "PXD_NEEDS_GPU"
 UNUSED_GPU, LOST_GPU = "unused GPU", "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
 ACCEPT = "`pxd start --devices cpu` does without the GPU"
+ADD_LLAMA_CPP = "`scripts/install llama.cpp` adds the build that suits this machine"
 _MAX_REASON = 300
 
 

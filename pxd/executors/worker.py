@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from pxd.cluster.executor_kinds import KINDS
-from pxd.cluster.records import Device
+from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.engine.sampling import ConstraintError
 from pxd.executors.backends import Backend
 from pxd.executors.encoder_engine import EncoderEngine
@@ -307,11 +307,11 @@ class Worker:
         device = self._backend.measure()
         if device.has_own_memory:
             return device
-        engine = self._backend.engine()
         if not KINDS[self._backend.kind].for_one_model:
+            engine = self._backend.engine()
             engine.load(LoadSpec(path=str(DEMO_DIRECTORY), start=1, end=2), lambda _: None)
             _try_chat(DEMO_DIRECTORY)
-            memory.release()
+        memory.release()
         # Rounded, so that the same `--memory` holds the same after each measurement.
         own = -(-memory.resident() // OVERHEAD_STEP) * OVERHEAD_STEP
         overhead = device.overhead + own + PROCESS_GROWTH
@@ -369,7 +369,8 @@ def main(arguments: list[str]) -> int:
     kind, *other, descriptor = arguments
     if not KINDS[kind].needs_torch:
         without_torch()
-    index_transformers()
+    if kind != LLAMA_CPP:
+        index_transformers()
     return serve(int(descriptor), Backend(kind), *map(Backend, other))
 
 

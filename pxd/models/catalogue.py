@@ -69,9 +69,8 @@ class Repository(msgspec.Struct, frozen=True):
 
     def runs_best_on(self, node: NodeRecord) -> bool:
         """Whether the executor that the node prefers runs it."""
-        return any(
-            kind in self.executors for each in node.devices[:1] for kind in each.executors[:1]
-        )
+        kinds = (each.executors_of(False) for each in node.devices[:1])
+        return any(kind in self.executors for each in kinds for kind in each[:1])
 
 
 class CatalogueEntry(msgspec.Struct, frozen=True):
@@ -130,7 +129,7 @@ def _comfortable(nodes: Collection[NodeRecord], cost: ModelCost) -> bool:
         max(0, usable[offer_id(node.id, index)] - device.overhead - working)
         for node in nodes
         for index, device in enumerate(node.devices)
-        if not node.is_fallback(index)
+        if not node.is_fallback(index, cost.gguf)
     )
     kv = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv(0, cost.layers)
     return cost.total_bytes + kv <= memory

@@ -204,6 +204,8 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     expansion: Expansion = 1.0
     separable_experts: bool = True
     """Whether the routed experts can run apart from the rest of their layers."""
+    gguf: bool = False
+    """Whether its files are GGUF, which only llama.cpp runs. Else they are safetensors."""
     refusals: Refusals = ()
     shardings: Shardings = ()
     encoder: EncoderTask = ""

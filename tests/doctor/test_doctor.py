@@ -22,7 +22,7 @@ from tests.serving.views import view
 
 from .fakes import ETH, discovered, heard, levels, status
 
-DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("mlx",))
+DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("llama.cpp", "mlx"))
 ORDER = [
     "daemon", "leader", "nodes", "model", "reach", "data-port", "firewall", "multicast",
     "cluster-key", "version", "clock", "links", "rdma", "disk", "memory", "executor", "sandbox",

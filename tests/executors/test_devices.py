@@ -13,7 +13,13 @@ from pxd import hardware
 from pxd.cluster.records import Device, device_labels
 from pxd.executors import devices, executor_choice
 from pxd.executors.backends import Backend
-from pxd.executors.devices import device_environment, measure_devices, store_speeds, stored_devices
+from pxd.executors.devices import (
+    device_environment,
+    environment_of,
+    measure_devices,
+    store_speeds,
+    stored_devices,
+)
 from pxd.executors.executor_choice import installed_kinds
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
 from pxd.executors.unusable_gpu import REQUIRED
@@ -31,8 +37,14 @@ class Box:
         self.directory, self.maker, self.gpus = directory, "NVIDIA", {"0": 24, "1": 12}
         self.driver, self.has_card = "580.95", False
         self.warnings: list[str] = []
+        self.kinds: tuple[str, ...] = ("mlx", "torch", "sglang")
+        self.llama_gpus: dict[str, Device] = {}
 
     async def measure(self, *, kind: str, environment: Mapping[str, str], **_: object) -> Device:
+        if kind == "llama.cpp":
+            cpu = Device(memory=64 * GIB, tflops=1, overhead=7)
+            device = self.llama_gpus.get(environment["GGML_VK_VISIBLE_DEVICES"], cpu)
+            return replace(device, executors=(kind,))
         size = self.gpus.get(environment["CUDA_VISIBLE_DEVICES"])
         if size == 0:
             raise ExecutorDied("no kernel image")
@@ -64,7 +76,7 @@ def box(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Box:
     box = Box(tmp_path)
     for module in (devices, executor_choice):
         monkeypatch.setattr(module, "measure_device", box.measure)
-    monkeypatch.setattr(executor_choice, "installed_kinds", lambda: ("mlx", "torch", "sglang"))
+        monkeypatch.setattr(module, "installed_kinds", lambda: box.kinds)
     monkeypatch.setattr(devices, "installed_versions", str)
     monkeypatch.setattr(executor_choice.sys, "platform", "linux")
     monkeypatch.setattr(hardware, "find_gpus", lambda *_: (box.maker, list(box.gpus)))
@@ -99,6 +111,53 @@ async def test_devices_and_their_offers(
     box: Box, options: dict[str, Any], offers: dict[str, float]
 ) -> None:
     assert await box.offers(**options) == offers
+
+
+def gpu(kind: str, gib: int, **more: Any) -> Device:
+    return Device(**{"kind": kind, "memory": gib * GIB + GPU_MARGIN, "tflops": 50, **more})
+
+
+CUDA = [gpu("cuda", 24), gpu("cuda", 12)]
+RADEON, WEAK = gpu("vulkan", 16, uuid="03:00"), gpu("vulkan", 8, integrated=True, tflops=6)
+
+
+@pytest.mark.parametrize(
+    ("for_torch", "for_llama", "options", "expected"),
+    [
+        (True, CUDA, {}, "cuda:0 both 24, cuda:1 both 12, cpu both 48"),
+        (True, [], {}, "cuda:0 torch 24, cuda:1 torch 12, cpu both 48"),
+        (True, [WEAK, gpu("vulkan", 24)], {}, "cuda:0 torch 24, cuda:1 torch 12, cpu both 48"),
+        (True, CUDA, {"devices": "cuda:1"}, "cuda:1 both 12"),
+        (True, CUDA, {"devices": "cpu"}, "cpu both 48"),
+        (True, CUDA, {"executor": "llama.cpp"}, "cuda:0 gguf 24, cuda:1 gguf 12, cpu gguf 48"),
+        (
+            False,
+            [],
+            {"executor": "llama.cpp", "devices": "cpu,cpu"},
+            "cpu:0 gguf 24, cpu:1 gguf 24",
+        ),
+        (False, [WEAK, RADEON, RADEON], {}, "vulkan:1 gguf 16, cpu both 48"),
+        (False, [WEAK, RADEON], {"devices": "vulkan:1,cpu"}, "vulkan:1 gguf 16, cpu both 48"),
+        (False, [WEAK], {}, "cpu both 48"),
+        (False, [replace(WEAK, tflops=50)], {}, "vulkan:0 gguf 44, cpu both 4"),
+    ],
+)
+async def test_llama_cpp_has_the_devices_that_its_build_can_use(
+    box: Box, for_torch: bool, for_llama: list[Device], options: dict[str, Any], expected: str
+) -> None:
+    box.kinds += ("llama.cpp",)
+    box.llama_gpus = {str(number): device for number, device in enumerate(for_llama)}
+    if not for_torch:
+        box.maker, box.gpus = "", {}
+    settings = box.settings(**options)
+    offered = with_offers(settings, await measure_devices(settings, box.warnings.append))
+    runs = {("llama.cpp", "torch"): "both", ("torch",): "torch", ("llama.cpp",): "gguf"}
+    assert expected == ", ".join(
+        f"{label} {runs[device.executors]} {device.offer // GIB}"
+        for label, device in zip(device_labels(offered), offered, strict=True)
+    )
+    assert not box.warnings
+    assert all(device.gguf_overhead == 7 for device in offered if device.kind == "cpu")
 
 
 def test_a_gpu_offers_what_its_driver_says_is_free(
@@ -218,9 +277,9 @@ async def test_executors_see_only_gpus_that_the_user_has_listed(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     found = await measure_devices(box.settings())
-    assert [device_environment(device.gpu) for device in found] == [
-        {"CUDA_VISIBLE_DEVICES": each, "HIP_VISIBLE_DEVICES": each, REQUIRED: "1" * (each != "-1")}
-        for each in seen
+    names = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GGML_VK_VISIBLE_DEVICES", REQUIRED)
+    assert [[*map(environment_of(device).get, names)] for device in found] == [
+        [each, each, "", ""] if each == "-1" else [each, each, each, "1"] for each in seen
     ]
 
 

@@ -62,9 +62,9 @@ def test_auto_adds_it_on_nvidia_once_it_is_complete(prefix: Path) -> None:
     assert with_preferred("torch", gpu) == gpu
     for other in (Device(kind=kind, executors=("torch",)) for kind in ("cpu", "rocm")):
         assert with_preferred("auto", other) == other
-    before = software(settings, both)
+    before = software(settings, [both])
     install(prefix, "sglang", "2")
-    assert software(settings, both) != before
+    assert software(settings, [both]) != before
     (prefix / ".pxd-installed").unlink()
     assert not is_installed("sglang")
     assert with_preferred("auto", gpu) == gpu

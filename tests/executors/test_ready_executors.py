@@ -9,6 +9,7 @@ import psutil
 import pytest
 import trio
 
+from pxd.cluster.records import Device
 from pxd.executors import ready_executors
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.ready_executors import ReadyExecutors
@@ -40,7 +41,7 @@ def executors(
         opened.append(fake_executor())
         return opened[-1]
 
-    return ReadyExecutors(("mlx",), open_new, tmp_path / "known", nursery)
+    return ReadyExecutors([Device(executors=("mlx",))], open_new, tmp_path / "known", nursery)
 
 
 async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
@@ -92,7 +93,9 @@ async def test_the_preferred_executor_describes_a_model_too(
             raise ExecutorError("it is out of date")
         return fake_executor()
 
-    executors = ReadyExecutors(("sglang", "torch"), open_new, tmp_path / "known", nursery)
+    executors = ReadyExecutors(
+        [Device(executors=("sglang", "torch"))], open_new, tmp_path / "known", nursery
+    )
     with trio.fail_after(DEADLINE_S):
         described = await executors.describe(model)
         assert described.refusals == (ExecutorRefusal("sglang", "it is out of date"),)
@@ -125,7 +128,9 @@ async def test_with_limited_memory_no_process_is_kept_beside_a_stage(
         opened.append(fake_executor())
         return opened[-1]
 
-    executors = ReadyExecutors(("mlx",), open_new, tmp_path / "known", nursery, limited=True)
+    executors = ReadyExecutors(
+        [Device(executors=("mlx",))], open_new, tmp_path / "known", nursery, limited=True
+    )
     before, meanwhile = (shutil.copytree(model, tmp_path / name) for name in "ab")
     borrowed = []
 

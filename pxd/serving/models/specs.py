@@ -160,6 +160,7 @@ def merged_cost(description: ModelDescription, read: ModelCost | None) -> ModelC
         "state_bytes": description.state_bytes,
         "splits": description.splits,
         "separable_experts": description.separable_experts,
+        "gguf": description.gguf,
         "refusals": description.refusals,
         "shardings": description.shardings or (("", description.sharding),),
         "hidden_size": description.hidden_size,

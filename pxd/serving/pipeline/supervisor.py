@@ -277,9 +277,9 @@ class Supervisor:
         basis, index = self.assignment.model.basis, self.assignment.stage.device
         if basis is None or index >= len(record.devices):
             return 0, 0
-        device = record.devices[index]
-        usable = device.offer - record.reserved_on(index) - device.overhead
-        return working_bytes_on(basis.inputs.model, device.kind), max(0, usable)
+        device, cost = record.devices[index], basis.inputs.model
+        usable = device.offer - record.reserved_on(index) - device.overhead_of(cost.gguf)
+        return working_bytes_on(cost, device.kind), max(0, usable)
 
     async def _load(
         self, executor: WorkerExecutor, selection: Selection, fetched: Path
