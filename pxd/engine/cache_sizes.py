@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 
-MAX_RUNNING = 256
+MAX_RUNNING = 255
+"""llama.cpp has 256 sequences, and health checks need one."""
 
 
 class CacheSizes(NamedTuple):

@@ -39,12 +39,15 @@ class BlockTables:
     @property
     def used(self) -> int:
         """The number of blocks in a table."""
-        return len({block for table in self._tables.values() for block in table})
+        return len(self.blocks_in_use())
+
+    def blocks_in_use(self) -> set[int]:
+        return {block for table in self._tables.values() for block in table}
 
     @property
     def kept(self) -> int:
         """The number of blocks that are in no table but still hold KV."""
-        tabled = {block for table in self._tables.values() for block in table}
+        tabled = self.blocks_in_use()
         return sum(block not in tabled and held > 0 for block, (_, held) in self._held.items())
 
     def clear(self) -> None:

@@ -323,11 +323,17 @@ class Engine:
         runner.forward(self._batch(runner, [row], inputs, body))
         cache.commit(request, replay.position, length)
 
-    def _prepare_replays(self, cache: StatefulKVCache, step: Step, body: Buffer) -> None:
-        for row in step.rows:
-            if row.num_draft_tokens(self._requests[row.request].num_scored):
-                snapshot = cache.snapshot(row.request)
-                self._replays[row.request] = Replay.of(step, body, row.request, snapshot)
+    def _prepare_replays(self, runner: ModelRunner, step: Step, body: Buffer) -> None:
+        drafts = {
+            row.request: count
+            for row in step.rows
+            if (count := row.num_draft_tokens(self._requests[row.request].num_scored))
+        }
+        keep_states = runner.config.keep_draft_states
+        if drafts and not (keep_states and keep_states(max(drafts.values()))):
+            for request in drafts:
+                snapshot = cast(StatefulKVCache, runner.kv_cache).snapshot(request)
+                self._replays[request] = Replay.of(step, body, request, snapshot)
 
     def _batch(
         self,
@@ -347,7 +353,7 @@ class Engine:
         pooled = {row.request for row in step.rows if self._requests[row.request].is_pooled}
         forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
         if cache.spec.state_bytes:
-            self._prepare_replays(cast(StatefulKVCache, cache), step, body)
+            self._prepare_replays(runner, step, body)
         started = self._async.take() if self._async is not None else None
         output = started or runner.forward(forward_batch)
         for row in step.rows:

@@ -35,6 +35,8 @@ def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], N
 
     A trial's whole peak is charged to its tokens, so a longer one gives a closer bound.
     """
+    if runner.config.step_tokens:
+        return runner.config.step_tokens
     hidden_bytes, tokens = runner.config.hidden_bytes, FIRST_TRIAL
     capacity = min(runner.kv_cache.spec.capabilities.kv_tokens, runner.config.max_model_len)
     if capacity < tokens:

@@ -17,6 +17,7 @@ from pxd.engine.scheduler_config import MAX_STEP_TOKENS
 from pxd.executors.backends import Backend
 from pxd.executors.engine import Engine
 from pxd.executors.kv_offload_storage import Report
+from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.protocol import (
     CacheSize,
     LoadSpec,
@@ -31,7 +32,6 @@ from pxd.executors.worker import serve
 from pxd.models.describe import describe_files
 from pxd.wire import MAX_SAMPLES, Buffer, NewRequest, Step, Tensor
 from scripts.real_clients.scripted_completions import completion_for
-from tests.executors.numpy_ops import NumpyOps
 
 ASSISTANT_MARKER = b"<|assistant|>"
 KV_TOKENS = 1 << 24

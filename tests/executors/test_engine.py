@@ -18,6 +18,7 @@ from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.scheduler import Scheduler
 from pxd.executors.engine import Engine
 from pxd.executors.kv_offload import HOST_RESERVE
+from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.executors.runner import BlockFormat, ForwardBatch, ForwardOutput, RunnerConfig
@@ -39,7 +40,6 @@ from pxd.wire import (
 )
 from tests.engine.configs import scheduler_config
 from tests.engine.pipeline import request as new_request
-from tests.executors.numpy_ops import NumpyOps
 from tests.executors.steps import sampled_tokens, wire_step
 
 VOCABULARY, CONTEXT, BLOCKS = 50, 3 * BLOCK_TOKENS, 6

@@ -14,12 +14,12 @@ from numpy.typing import ArrayLike
 from pxd.engine import sampling as reference
 from pxd.engine.sampling import ConstraintError, SamplingState
 from pxd.executors.array_ops import ArrayOps
+from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.protocol import SampleResult, TokenWithLogprobs
 from pxd.executors.sampler import Sampler, gumbel_noise
 from pxd.executors.step_errors import NotFinite
 from pxd.wire import MIN_LOGPROB, SamplingParams
 from tests.engine.test_sampling import VOCABULARY, Case, OnlySome, cases, long_cases, row
-from tests.executors.numpy_ops import NumpyOps
 
 
 @pytest.fixture(scope="module", params=["numpy", "torch", "torch as a GPU", "mlx"])

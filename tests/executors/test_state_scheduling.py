@@ -12,11 +12,11 @@ import pytest
 
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.executors.engine import Engine
+from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.paged_kv_cache import PagedKVCache
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import BlockFormat, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.wire import Buffer, Step
-from tests.executors.numpy_ops import NumpyOps
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 
 VOCABULARY, EOS, STATE_BLOCKS, BLOCK_BYTES = 128, 0, 3, 8 * BLOCK_TOKENS

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from pxd.executors.torch.cpu import threads
-from pxd.executors.torch.cpu.threads import MAX_WAITING, ThreadCount, waited_for_cores
+from pxd.executors import threads
+from pxd.executors.threads import MAX_WAITING, ThreadCount, waited_for_cores
 
 BUSY, CALM = 2 * MAX_WAITING, MAX_WAITING / 2
 
@@ -40,11 +40,10 @@ def test_threads_are_fewer_while_others_disturb_them(
 def test_short_steps_are_judged_together(monkeypatch: pytest.MonkeyPatch) -> None:
     count = ThreadCount(2)
     count.learn(0, 0)
-    monkeypatch.setattr("torch.set_num_threads", lambda _: None)
     monkeypatch.setattr(threads, "waited_for_cores", lambda: BUSY)
     for step, wanted in enumerate([2, 2, 2, 1], 1):
         monkeypatch.setattr(time, "process_time", lambda step=step: step * threads.WINDOW_S / 2)
-        with threads.adapted(count):
+        with threads.adapted(count, lambda _: None):
             pass
         assert count.now == wanted
 

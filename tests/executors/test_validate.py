@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from pxd.executors.numpy_ops import NumpyOps
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.validate import TOLERANCE, Mismatch, Validator
-from tests.executors.numpy_ops import NumpyOps
 
 VOCABULARY = 8
 

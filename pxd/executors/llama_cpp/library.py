@@ -6,9 +6,12 @@
 import ctypes
 import logging
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from pxd import hardware
 
 # Otherwise a failed assertion starts a debugger, which delays the recovery.
 os.environ.setdefault("GGML_NO_BACKTRACE", "1")
@@ -37,10 +40,20 @@ class TypeTraits(ctypes.Structure):
     )
 
 
-class _Vector(ctypes.Structure):
-    """A `std::vector` of pointers, in libstdc++ and in libc++."""
+class _Tensor(ctypes.Structure):
+    """The beginning of `ggml_tensor`."""
 
-    _fields_ = (("begin", _P), ("end", _P), ("capacity", _P))
+    _fields_ = (
+        ("type", ctypes.c_int),
+        ("buffer", _P),
+        ("ne", ctypes.c_int64 * 4),
+        ("nb", _SIZE * 4),
+        ("op", ctypes.c_int),
+        ("op_params", ctypes.c_int32 * 16),
+        ("flags", ctypes.c_int32),
+        ("src", _P * 10),
+        ("view_src", _P),
+    )
 
 
 def declare(name: str, result: Any, *arguments: Any) -> Any:
@@ -60,14 +73,19 @@ declare("ggml_backend_dev_count", _SIZE)
 declare("ggml_backend_dev_get", _P, _SIZE)
 declare("ggml_backend_dev_type", ctypes.c_int, _P)
 declare("ggml_backend_dev_memory", None, _P, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
-_memory_tensors = declare("_Z24llama_memory_get_tensorsP14llama_memory_i", _Vector, _P)
+declare("ggml_graph_n_nodes", ctypes.c_int, _P)
+declare("ggml_graph_node", ctypes.POINTER(_Tensor), _P, ctypes.c_int)
+# llama-ext.h has C++ names.
+_graph_reserve = declare(
+    "_Z19llama_graph_reserveP13llama_contextjjj", _P, _P, *[ctypes.c_uint32] * 3
+)
 
 
-def memory_tensors(memory: int) -> list[int]:
-    """The tensors of a context's KV cache and state. Only C++ has this function."""
-    vector = _memory_tensors(memory)
-    count = ((vector.end or 0) - (vector.begin or 0)) // ctypes.sizeof(_P)
-    return list((_P * count).from_address(vector.begin)) if count else []
+def viewed_tensors(context: int) -> set[int]:
+    """The tensors that a step has views of. Those of the KV cache and the state are among them."""
+    graph = _graph_reserve(context, 1, 1, 1)
+    count = ggml.ggml_graph_n_nodes(graph) if graph else 0
+    return {ggml.ggml_graph_node(graph, index)[0].view_src for index in range(count)} - {None}
 
 
 def find_gpus() -> list[int]:
@@ -81,6 +99,19 @@ def device_memory(device: int) -> tuple[int, int]:
     free, total = _SIZE(), _SIZE()
     ggml.ggml_backend_dev_memory(device, free, total)
     return free.value, total.value
+
+
+def has_own_memory() -> bool:
+    """Whether the layers are on a GPU that does not share the host's memory."""
+    return sys.platform != "darwin" and 1 in map(ggml.ggml_backend_dev_type, find_gpus())
+
+
+def free_memory() -> int:
+    """Of the devices that hold the layers."""
+    on_gpus = sum(device_memory(gpu)[0] for gpu in find_gpus())
+    if has_own_memory():
+        return on_gpus
+    return min(on_gpus or sys.maxsize, hardware.memory_available())
 
 
 class Messages:

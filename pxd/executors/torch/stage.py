@@ -16,8 +16,8 @@ from torch import nn
 
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.model_files import check_skip
+from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
-from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.gpu.attention import LayerKernel
 from pxd.executors.torch.packed import PackedWeight
 from pxd.executors.torch.packed_experts import PackedExperts
@@ -232,7 +232,12 @@ class TorchStage:
         applied = (
             images_applied(images, self.model, self.own_layers, kwargs) if images else nullcontext()
         )
-        with torch.inference_mode(), attention_backend(backend), adapted(self._threads), applied:
+        with (
+            torch.inference_mode(),
+            attention_backend(backend),
+            adapted(self._threads, torch.set_num_threads),
+            applied,
+        ):
             logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits
         outgoing, per_layer_inputs = self._boundary.outgoing, self._boundary.per_layer_inputs
         self._boundary.incoming = self._boundary.outgoing = self._boundary.per_layer_inputs = None

@@ -23,8 +23,8 @@ from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.model_files import UNREADABLE, check_tensors, listed
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.stage_memory import ADVICE, check_fits
+from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.cpu.linear import is_slow, linear
-from pxd.executors.torch.cpu.threads import ThreadCount, adapted
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.mlx_layout import Derived
 from pxd.executors.torch.packed import weight_bytes
@@ -216,7 +216,7 @@ class _OnCpu(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if function is F.linear:
-            with adapted(self._threads):
+            with adapted(self._threads, torch.set_num_threads):
                 return linear(*args, **kwargs)
         products = F.scaled_dot_product_attention, F.conv2d, F.conv3d
         if function in products and is_slow(args[0], args[0].numel()):

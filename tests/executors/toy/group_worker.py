@@ -14,12 +14,12 @@ from pxd.cluster.executor_kinds import KINDS
 from pxd.executors import worker
 from pxd.executors.backends import Backend
 from pxd.executors.group.collective import Collective, GroupBroken, Messenger
+from pxd.executors.numpy_ops import Array
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import BlockFormat, ForwardBatch
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import Buffer, CollectiveKind, LinkSpec, Shard
 from tests.executors import toy
-from tests.executors.numpy_ops import Array
 from tests.executors.toy.loader import load_runner
 from tests.executors.toy.runner import ToyKVCache, ToyRunner
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from pxd.executors.numpy_ops import Array
 from pxd.wire import Buffer, Tensor
-from tests.executors.numpy_ops import Array
 
 
 def from_wire(tensor: Tensor, body: Buffer) -> Array:

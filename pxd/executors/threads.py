@@ -1,15 +1,13 @@
-"""Adapts PyTorch's thread count to CPU contention, to avoid slowdowns on a busy machine.
+"""Adapts a library's thread count to CPU contention, to avoid slowdowns on a busy machine.
 
 The threads of one operation wait for each other. If other programs keep one of them from running,
 all wait for it, thousands of times per step.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-
-import torch
 
 MAX_WAITING = 0.25
 """How long threads may wait for a core, per second of processor time, on a calm machine."""
@@ -50,10 +48,9 @@ class ThreadCount:
 
 
 @contextmanager
-def adapted(count: ThreadCount) -> Iterator[None]:
+def adapted(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[None]:
     """Compute with so many threads meanwhile, and learn from it."""
-    if torch.get_num_threads() != count.now:
-        torch.set_num_threads(count.now)
+    set_threads(count.now)
     yield
     if (seconds := time.process_time()) >= count.seconds + WINDOW_S * count.now:
         count.learn(waited_for_cores(), seconds)

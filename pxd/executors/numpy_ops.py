@@ -30,7 +30,7 @@ class NumpyOps:
         return list(arrays)
 
     def float32(self, x: Array) -> Array:
-        return x.astype(np.float32)
+        return x.astype(np.float32, copy=False)
 
     def int32(self, x: Array) -> Array:
         return x.astype(np.int32)
@@ -47,7 +47,8 @@ class NumpyOps:
     greedy = argmax
 
     def topk(self, x: Array, k: int) -> tuple[Array, Array]:
-        indices = np.argsort(-x, axis=-1)[:, :k]
+        largest = np.argpartition(x, -k, axis=-1)[:, -k:]
+        indices = self.gather(largest, np.argsort(-self.gather(x, largest), axis=-1))
         return self.gather(x, indices), indices.astype(np.int32)
 
     def gather(self, x: Array, indices: Array) -> Array:

@@ -1,0 +1,50 @@
+"""Describes a GGUF model with the sizes that llama.cpp reports for it."""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions
+from pxd.executors.llama_cpp.library import llama
+from pxd.executors.llama_cpp.model import simulate
+from pxd.executors.llama_cpp.sizes import CPU_BATCH, measure_layers
+from pxd.executors.llama_cpp.split import EMBEDDING, LM_HEAD, find_splits, stage_header
+from pxd.executors.model_files import DEFAULT_CONTEXT, as_executor_error, describe_with, open_files
+from pxd.executors.protocol import ModelDescription, ModelRefused
+from pxd.models.gguf.directory import read_model
+from pxd.planning.model import Sharding
+from pxd.wire import DEFAULT_VARIANT, ModelVariant
+
+
+@as_executor_error()
+def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
+    """Raises `ExecutorError` for a model that llama.cpp cannot run."""
+    files, header = open_files(path, variant), read_model(path)
+    model = simulate(header)
+    if model.layers != files.layers:
+        raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")
+    sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
+    splits, why_whole = find_splits(header)
+    description = describe_with(
+        files,
+        hidden_size=model.hidden_size,
+        context=files.context or llama.llama_model_n_ctx_train(model.pointer) or DEFAULT_CONTEXT,
+        kv_bytes_per_token=sizes.token,
+        state_bytes=tuple(2 * state for state in sizes.state),  # with a snapshot
+        splits=splits,
+        why_whole=why_whole,
+    )
+    # What a context takes whatever its budget: padding, the spare sequence, and a step's windows.
+    layer_bytes = tuple(
+        weights + CELL_PADDING * token + state + (CPU_BATCH + CELL_PADDING) * window_token
+        for weights, token, state, window_token in zip(files.layer_bytes, *sizes, strict=True)
+    )
+    lm_head_bytes = files.lm_head_bytes
+    if splits and LM_HEAD in header.tensors:
+        lm_head_bytes += stage_header(header, splits[-1], files.layers).tensors[EMBEDDING].nbytes
+    return replace(
+        description,
+        layer_bytes=layer_bytes,
+        lm_head_bytes=lm_head_bytes,
+        sharding=Sharding(refusal="llama.cpp runs no tensor parallelism; pull the safetensors"),
+    )

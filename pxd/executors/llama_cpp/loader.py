@@ -1,0 +1,60 @@
+"""Loads layers of a GGUF model."""
+
+from functools import partial
+from pathlib import Path
+
+from pxd.engine.cache_sizes import CacheSizes
+from pxd.executors.llama_cpp.context import CELL_PADDING, ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
+from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
+from pxd.executors.llama_cpp.model import Embedding, LlamaModel, simulate, weight_bytes
+from pxd.executors.llama_cpp.runner import LlamaRunner
+from pxd.executors.llama_cpp.sizes import measure_layers, with_largest_batch
+from pxd.executors.llama_cpp.split import find_splits, stage_header
+from pxd.executors.model_files import as_executor_error, check_cuts, explained, read_files
+from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, Progress
+from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits
+from pxd.executors.unusable_gpu import refuse_cpu
+from pxd.models.gguf.directory import WEIGHTS, read_model
+
+UNDIVIDED = ("deepseek4", "deepseek41", "glm5-next", "kimi-k31", "moshi", "qwen4exp")
+"""The architectures whose sequences llama.cpp can only copy whole."""
+SEQUENCES, SEQUENCES_WITH_STATE = 8, 2
+"""How many conversations a new context holds. Each state takes memory."""
+
+
+@explained()
+@as_executor_error()
+def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
+    """Raises `ExecutorError`."""
+    if not find_gpus():
+        refuse_cpu("this build of llama.cpp finds no GPU")
+    path, files = Path(spec.path), read_files(spec)
+    header, layers, last = read_model(path), range(spec.start, spec.end), spec.end == files.layers
+    is_whole, stage = len(layers) == files.layers, header
+    if not is_whole:
+        check_cuts(files, find_splits(header)[0], spec.start, spec.end)
+        stage = stage_header(header, spec.start, spec.end)
+    options = ContextOptions(spec.variant.kv_bits, files.yarn, returns_hidden=not last)
+    simulated = simulate(stage, spec.host_layers)
+    measured = measure_layers(simulated, options)
+    sizes = CacheSizes(sum(measured.token), 2 * sum(measured.state), simulated.hidden_size)
+    on_device = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
+    check_fits(on_device, free_memory(), ADVICE)
+    source = sorted(path.glob(WEIGHTS)) if is_whole else stage
+    model = LlamaModel(source, host_layers=spec.host_layers, progress=progress)
+    free = free_memory() - spec.min_working_bytes
+    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free, files.context)
+    # The rest of the working memory is for frames and sampling.
+    budget = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
+    with_batch = partial(with_largest_batch, simulated, options, budget=budget)
+    sequences, layout = min(max_requests, SEQUENCES_WITH_STATE) or SEQUENCES, None
+    if header.architecture in UNDIVIDED:
+        sequences = 1
+    else:
+        # Without a GPU, or with another, values may be stored transposed.
+        layout = llama.llama_print_system_info().decode() + str(bool(find_gpus()))
+    context = LlamaContext(model, with_batch(ContextSize(CELL_PADDING, 1 + sequences)), options)
+    cache = LlamaKVCache(context, sizes, (num_blocks, max_requests), with_batch, layout)
+    embedding = Embedding(header) if spec.start == 0 and not last else None
+    return LlamaRunner(cache, layers, last=last, embedding=embedding)

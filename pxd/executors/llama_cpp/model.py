@@ -1,0 +1,137 @@
+"""Loads the weights of a GGUF file, or only simulates that."""
+
+import ctypes
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, logged
+from pxd.executors.llama_cpp.split import EMBEDDING, count_layers, embedding_scale
+from pxd.executors.llama_cpp.stage_file import open_stream
+from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
+from pxd.weights.gguf import STRING, UINT32, GgufHeader, Metadata, encode_value
+
+_MROPE = (llama.LLAMA_ROPE_TYPE_MROPE, llama.LLAMA_ROPE_TYPE_IMROPE)
+
+
+class LlamaModel:
+    """A `llama_model`, with all layers on the GPUs that the process sees."""
+
+    def __init__(
+        self,
+        source: GgufHeader | Sequence[Path],
+        *,
+        host_layers: int = 0,
+        progress: Progress = lambda _: None,
+        simulate: bool = False,
+    ) -> None:
+        """`source` is the header of a stage, or the parts of a whole file. The first `host_layers`
+        keep their routed experts on the host. Raises `ExecutorError`, and `OSError`."""
+        params = llama.llama_model_default_params()
+        params.no_alloc = simulate
+        # A CPU repacks weights, which a mapped file would then hold a second time.
+        if isinstance(source, GgufHeader) or not find_gpus():
+            params.load_mode = llama.LLAMA_LOAD_MODE_NONE
+        params.progress_callback = llama.llama_progress_callback(
+            lambda done, _: progress(done) or True
+        )
+        self._pattern = ctypes.create_string_buffer(_experts_of(host_layers).encode())
+        override = ctypes.addressof(self._pattern), ggml.ggml_backend_cpu_buffer_type()
+        self._overrides = (ctypes.c_void_p * 4)(*override)
+        if host_layers:
+            params.tensor_buft_overrides = ctypes.addressof(self._overrides)
+        with logged() as messages:
+            self.pointer = _load(source, params)
+        if not self.pointer:
+            error = ModelRefused if simulate else ExecutorError
+            raise error(f"llama.cpp cannot load it: {messages.reason}")
+        self.layers: int = llama.llama_model_n_layer(self.pointer)
+        self.hidden_size: int = llama.llama_model_n_embd(self.pointer)
+        self.input_size: int = llama.llama_model_n_embd_inp(self.pointer)
+        """The values of an embedding that it takes: with DeepStack, more than `hidden_size`."""
+        self.vocab_size: int = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(self.pointer))
+        self.window: int = llama.llama_model_n_swa(self.pointer)
+        self.is_recurrent: bool = llama.llama_model_is_recurrent(
+            self.pointer
+        ) or llama.llama_model_is_hybrid(self.pointer)
+        self.has_mrope = llama.llama_model_rope_type(self.pointer) in _MROPE
+
+    def __del__(self) -> None:
+        if getattr(self, "pointer", None):
+            llama.llama_model_free(self.pointer)
+
+
+def _load(source: GgufHeader | Sequence[Path], params: Any) -> int | None:
+    pointer: int | None
+    if isinstance(source, GgufHeader):
+        with open_stream(source) as stream:
+            pointer = llama.llama_model_load_from_file_ptr(ctypes.c_void_p(stream), params)
+    else:
+        paths = (ctypes.c_char_p * len(source))(*map(bytes, source))
+        pointer = llama.llama_model_load_from_splits(paths, len(source), params)
+    return pointer
+
+
+def _experts_of(layers: int) -> str:
+    """Matches the routed experts of the first layers, as llama.cpp's `--n-cpu-moe` does."""
+    return rf"^blk\.({'|'.join(map(str, range(layers)))})\.ffn_(up|down|gate|gate_up)_(ch)?exps"
+
+
+def weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
+    """What the device holds at least. A GPU leaves embeddings and such experts to the host."""
+    on_host = re.compile(f"{_experts_of(host_layers)}|token_embd" if on_gpu else "$^")
+    layers = re.compile(rf"blk\.({'|'.join(map(str, range(count_layers(header))))})\.|(?!blk)")
+    tensors = header.tensors.items()
+    return sum(t.nbytes for name, t in tensors if layers.match(name) and not on_host.search(name))
+
+
+def simulate(header: GgufHeader, host_layers: int = 0) -> LlamaModel:
+    """Check a header, and load neither its weights nor its tokenizer. Contexts of the result
+    allocate nothing, and can say what they would take. Raises `ModelRefused`."""
+    metadata = header.metadata
+    encoded = {key: value for key, value in metadata.encoded.items() if "split." not in key}
+    if size := metadata.array_length("tokenizer.ggml.tokens"):
+        encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
+        encoded[f"{header.architecture}.vocab_size"] = encode_value(UINT32, size)
+        encoded = {k: v for k, v in encoded.items() if not _is_vocabulary(k, metadata)}
+    small = header._replace(metadata=Metadata(encoded))
+    return LlamaModel(small, host_layers=host_layers, simulate=True)
+
+
+def _is_vocabulary(key: str, metadata: Metadata) -> bool:
+    return key.startswith("tokenizer.") and metadata.array_length(key) is not None
+
+
+class Embedding:
+    """Looks up tokens in the file, with the results of llama.cpp's own lookup."""
+
+    def __init__(self, header: GgufHeader) -> None:
+        self._tensor = tensor = header.tensors[EMBEDDING]
+        self._scale = np.float32(embedding_scale(header))
+        self.width, self.vocab_size = tensor.shape
+        assert tensor.path is not None
+        self._file = tensor.path.open("rb", 0)
+
+    def __call__(self, tokens: NDArray[np.int32]) -> NDArray[np.float32]:
+        """Embeddings ``(tokens, hidden)`` of token ids ``(tokens,)``. Raises `OSError`."""
+        tensor, descriptor = self._tensor, self._file.fileno()
+        size = tensor.nbytes // self.vocab_size
+        data = b"".join(
+            os.pread(descriptor, size, tensor.offset + t * size) for t in tokens.tolist()
+        )
+        if len(data) != len(tokens) * size:
+            raise OSError(f"{tensor.path} has been cut short")
+        if to_float := ggml.ggml_get_type_traits(tensor.type)[0].to_float:
+            values = np.empty(len(tokens) * self.width, np.float32)
+            to_float(data, values.ctypes.data, values.size)
+        else:
+            values = np.frombuffer(data, np.float32)
+        return values.reshape(-1, self.width) * self._scale
+
+    def __del__(self) -> None:
+        self._file.close()

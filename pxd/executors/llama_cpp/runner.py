@@ -1,0 +1,121 @@
+"""Runs the steps of a stage as calls of `llama_decode`."""
+
+import os
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+
+import numpy as np
+import psutil
+
+from pxd.engine.scheduler_config import MAX_STEP_TOKENS
+from pxd.executors.llama_cpp.context import Batch, Floats, Integers
+from pxd.executors.llama_cpp.kv_cache import LlamaKVCache
+from pxd.executors.llama_cpp.model import Embedding
+from pxd.executors.llama_cpp.sizes import max_batch
+from pxd.executors.model_files import check_skip
+from pxd.executors.numpy_ops import NumpyOps
+from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.threads import ThreadCount, adapted
+from pxd.weights.dtypes import to_float32
+from pxd.wire import Buffer, DType, Tensor
+
+_DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}
+
+
+class LlamaRunner:
+    """Implements `pxd.executors.runner.ModelRunner`. Hidden states and logits are float32 on the
+    host, so a split model gives the tokens of the whole file."""
+
+    def __init__(
+        self, kv_cache: LlamaKVCache, layers: range, *, last: bool, embedding: Embedding | None
+    ) -> None:
+        """The first stage of a split model needs the `embedding`."""
+        self.kv_cache, self.ops = kv_cache, NumpyOps()
+        self._layers, self._embedding = layers, embedding
+        self._context, model = kv_cache.context, kv_cache.context.model
+        self._threads = ThreadCount(_count_cores()).half()
+        first = layers.start == 0
+        self.config = RunnerConfig(
+            first=first,
+            last=last,
+            vocab_size=(embedding or model).vocab_size,
+            hidden_bytes=4 * model.hidden_size,
+            step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
+            keep_draft_states=kv_cache.keep_draft_states,
+        )
+
+    def input_width(self, _dtype: DType) -> int:
+        return self._context.model.hidden_size
+
+    def forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Return float32 hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)``."""
+        cache, context = self.kv_cache, self._context
+        cache.make_room()
+        inputs = from_wire(batch.inputs, batch.body)
+        positions = batch.positions.astype(np.int32)
+        numbers = np.array([cache.sequence_of(row.request) for row in batch.rows], np.int32)
+        sequences, outputs = numbers[batch.row_indices], np.zeros(len(inputs), bool)
+        outputs[batch.logits_indices] = True
+        results: list[Floats] = []
+        normed: dict[int, list[Floats]] = {}
+        with adapted(self._threads, context.set_threads):
+            for part, pooled_row in self._calls(batch):
+                given = inputs[part] if self._embedding is None else self._embedding(inputs[part])
+                call = Batch(given, positions[part], sequences[part], outputs[part])
+                if pooled_row is None:
+                    results.append(context.decode(call))
+                else:
+                    logits, states = context.decode_normed(call)
+                    results.append(logits)
+                    normed.setdefault(pooled_row, []).append(states)
+        values = results[0] if len(results) == 1 else np.concatenate(results)
+        return ForwardOutput(values, {row: np.concatenate(parts) for row, parts in normed.items()})
+
+    def _calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:
+        """Divide a step's tokens among calls, each with the row that it pools, if any.
+
+        Rows share a call if they fit. With state, only decodes do: llama.cpp would reorder others.
+        """
+        size, last = self._context.size, self.config.last
+        start = end = num_outputs = 0
+        requests: set[int] = set()
+        is_open = False
+        for index, row in enumerate(batch.rows):
+            is_pooled = last and row.request in batch.pooled
+            outputs = row.count if is_pooled else row.num_samples * last
+            limit = size.outputs if outputs > size.outputs else size.batch
+            shares = not is_pooled and (row.count == 1 or not self._context.model.is_recurrent)
+            fits = end - start + row.count <= size.batch and num_outputs + outputs <= size.outputs
+            if not (is_open and shares and fits and row.request not in requests):
+                if end > start:
+                    yield slice(start, end), None
+                start, num_outputs, requests = end, 0, set()
+            end, num_outputs, is_open = end + row.count, num_outputs + outputs, shares
+            requests.add(row.request)
+            if is_pooled or row.count > limit:
+                for first in range(start, end, limit):
+                    yield slice(first, min(first + limit, end)), index if is_pooled else None
+                start, is_open = end, False
+        if end > start:
+            yield slice(start, end), None
+
+    def to_wire(self, hidden_states: Floats) -> tuple[Tensor, Buffer]:
+        return Tensor("f32", hidden_states.shape), memoryview(hidden_states).cast("B")
+
+    def skip_to(self, layer: int) -> None:
+        check_skip((), self._layers.start, self._layers.stop, layer)
+
+    def deterministic(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+
+def from_wire(tensor: Tensor, body: Buffer) -> Integers | Floats:
+    """Token ids as int32, and hidden states as float32."""
+    values = np.frombuffer(body, _DTYPES[tensor.dtype]).reshape(tensor.shape)
+    return values if tensor.dtype in ("i32", "f32") else to_float32(values)
+
+
+def _count_cores() -> int:
+    """The physical cores, as llama.cpp's programs take them, within the process's affinity."""
+    cores = psutil.cpu_count(logical=False) or 1
+    return min(cores, len(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else cores
