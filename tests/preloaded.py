@@ -33,7 +33,6 @@ FORKED = {
     "pxd.chat.chat_worker": "mlx",
     "tests.e2e.reference": "mlx",
     "tests.executors.fake_worker": "mlx",
-    "tests.executors.narrow_models": "mlx",
     "tests.executors.toy.group_worker": "mlx",
     "tests.tiny_models": "mlx",
     "tests.without_torch": "mlx",

@@ -55,7 +55,7 @@ def read_integers(name: str, tensors: UnclaimedTensors) -> StoredWeight:
         codes = as_bytes(codes) if packed else as_bytes(codes) ^ 128
         return QuantizedWeight(codes, scales, bits, group_size, zero_points=zeros, g_idx=g_idx)
 
-    return StoredWeight("int", (rows, columns), bits, group_size, parts[:count], decode, g_idx)
+    return StoredWeight("int", (rows, columns), bits, group_size, parts[:count], decode)
 
 
 def read_fp4(name: str, tensors: UnclaimedTensors) -> StoredWeight:

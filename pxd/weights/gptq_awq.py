@@ -39,7 +39,7 @@ def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredW
         )
 
     equal = 0 if columns % group_size else group_size
-    return StoredWeight("gptq", (rows, columns), bits, equal, parts, decode, g_idx)
+    return StoredWeight("gptq", (rows, columns), bits, equal, parts, decode)
 
 
 def _unpack_awq(words: Array) -> Array:

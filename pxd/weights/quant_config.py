@@ -23,8 +23,6 @@ class QuantConfig(NamedTuple):
     """The rows and columns of an FP8 weight that share a scale."""
     packings: Mapping[str, tuple[str, int, int]] = {}
     """MLX's mode, bits and group size by module; "" has the default."""
-    reordered: bool = False
-    """Whether the columns of a group are scattered over a row, as with GPTQ's `desc_act`."""
 
 
 def mlx_config(settings: Mapping[str, Any]) -> QuantConfig:
@@ -56,7 +54,7 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
     if settings.get("transform_config"):
         raise ModelError("its weights are rotated, which needs code that pxd lacks")
     if method not in ("gptq", "awq"):
-        return QuantConfig(method, block=_block(settings), reordered=_reordered(settings))
+        return QuantConfig(method, block=_block(settings))
     awq = method == "awq"
     layout = settings.get("version", "gemm") if awq else settings.get("checkpoint_format", "gptq")
     layout = str(layout).lower()
@@ -66,17 +64,7 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
     valid_group = isinstance(group, int) and (group > 0 or group == -1)
     if bits not in ((4,) if awq else GPTQ_BITS) or not valid_group:
         raise ModelError(f"it is quantised to {bits} bits in groups of {group}, which pxd lacks")
-    reordered = bool(settings.get("desc_act") and not settings.get("static_groups")) and group > 0
-    return QuantConfig(method, group, zero_offset=int(layout == "gptq"), reordered=reordered)
-
-
-def _reordered(settings: Mapping[str, Any]) -> bool:
-    groups = settings.get("config_groups")
-    for group in groups.values() if isinstance(groups, Mapping) else ():
-        match group:
-            case {"weights": {"actorder": True | "group" | "dynamic"}}:
-                return True
-    return False
+    return QuantConfig(method, group, zero_offset=int(layout == "gptq"))
 
 
 def _block(settings: Mapping[str, Any]) -> tuple[int, int] | None:

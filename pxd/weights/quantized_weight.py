@@ -53,17 +53,6 @@ class QuantizedWeight(NamedTuple):
         parts = {name: getattr(self, name) for name in ("codes", "scales", "biases", "zero_points")}
         return self._replace(**{name: a[index] for name, a in parts.items() if a is not None})
 
-    def columns(self, span: slice, group_size: int) -> "QuantizedWeight":
-        """Copy some columns, in whole bytes. `group_size` divides their number, and no such group
-        may reach into two of the present ones, which are contiguous."""
-        groups = namespace(self.codes).arange(span.start, span.stop, group_size) // self.group_size
-        parts = {name: getattr(self, name) for name in ("scales", "biases", "zero_points")}
-        return self._replace(
-            codes=self.codes[..., span.start * self.bits // 8 : span.stop * self.bits // 8] + 0,
-            group_size=group_size,
-            **{name: gather(a, groups) for name, a in parts.items() if a is not None},
-        )
-
     def dequantize(self) -> Array:
         """Return the elements, float32 ``(..., rows, columns)``."""
         xp, (*rows, columns) = namespace(self.codes), self.shape

@@ -24,7 +24,6 @@ class StoredWeight(NamedTuple):
     group_size: int
     parts: tuple[str, ...]
     decode: Callable[..., QuantizedWeight]
-    g_idx: np.ndarray | None = None
     transposed: bool = False
     """Whether the model's code holds it with its last two axes swapped."""
 

@@ -9,16 +9,13 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from pxd.executors.protocol import ExecutorError  # noqa: E402
-from tests.executors.pipeline import Pipeline  # noqa: E402
-from tests.executors.rewritten import Tensors, save_changed, scores, scores_of  # noqa: E402
+from tests.executors.rewritten import Tensors, save_changed, scores  # noqa: E402
 from tests.executors.stored_formats import FORMATS, Format, float4  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
 README = Path(__file__).resolve().parents[2] / "pxd" / "executors" / "README.md"
-KINDS = ("mlx", "torch")
 LAYERS = 2
 TOLERANCE = {"yes": 1e-3, "dequantised": 1e-3, "as 8 bits": 0.5}
 """How far log probabilities may be off. Rounding to 8 bits changes them a little."""
@@ -27,14 +24,10 @@ MXFP4 = "MXFP4 of gpt-oss"
 _EXPERTS = r"experts\.(gate_up|down)_proj$"
 
 
-def table() -> dict[str, list[str]]:
-    """What each row says of MLX and of PyTorch."""
-    found = re.findall(
-        r"^\| (.*) \| (yes|as 8 bits|refused) \| (yes|dequantised|refused) \|$",
-        README.read_text().partition("\n## Quantised weights")[2],
-        re.M,
-    )
-    return {name: cells for name, *cells in found}
+def table() -> dict[str, str]:
+    """What each row says of MLX."""
+    section = README.read_text().partition("\n## Quantised weights")[2]
+    return dict(re.findall(r"^\| (.*) \| (yes|as 8 bits) \|$", section, re.M))
 
 
 @pytest.fixture(scope="module")
@@ -56,32 +49,13 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 def check(name: str, stored: Path, meant: Path) -> None:
     """Compare the logprobs of all executors with those from the plain weights that are meant."""
     wanted = scores(meant, ["torch"], [], LAYERS)
-    for kind, cell in zip(KINDS, table()[name], strict=True):
-        if cell == "refused":
-            with pytest.raises(ExecutorError):
-                scores(stored, [kind], [], LAYERS)
-            continue
-        pipeline = Pipeline.load(stored, LAYERS, [1], kinds=[kind])
-        if kind == "torch":
-            assert _is_small(pipeline.engines[0]) == (cell == "yes")
-        got = scores_of(pipeline)
+    for kind, cell in (("mlx", table()[name]), ("torch", "dequantised")):
+        got = scores(stored, [kind], [1], LAYERS)
         both = wanted.keys() & got.keys()
         assert len(both) > len(wanted) / 2
         off = max(abs(got[token] - wanted[token]) for token in both)
         assert off < TOLERANCE[cell], kind
         assert cell != "as 8 bits" or off > TOLERANCE["yes"], f"{kind} keeps the values"
-    if table()[name][1] == "yes":
-        with pytest.MonkeyPatch.context() as patch:  # as on a device without a kernel for them
-            patch.setattr("pxd.executors.torch.packer.Packer.has_kernel", False)
-            assert scores(stored, ["torch"], [], LAYERS) == pytest.approx(
-                wanted, abs=TOLERANCE["yes"]
-            )
-
-
-def _is_small(engine: Any) -> bool:
-    """Whether no weight of the feed-forward layers is held as plain floats."""
-    plain = engine.runner.stage.model.named_parameters()
-    return not any(re.search(r"mlp\..*proj", name) and "bias" not in name for name, _ in plain)
 
 
 CASES = [(name, each) for name, formats in FORMATS.items() for each in formats]

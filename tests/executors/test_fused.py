@@ -13,12 +13,7 @@ from pxd.executors.torch.cpu.fused import FusedAttention, fuse
 from pxd.executors.torch.cpu.kernel_layer import MAX_CONTEXT_LEN, KernelLayer
 from pxd.executors.torch.cpu.linear import KernelLinear
 from pxd.executors.torch.kv_cache import TorchKVCache
-from pxd.executors.torch.packed import CpuPackedWeight
 from pxd.executors.torch.paged_attention import PagedAttention
-from pxd.executors.torch.repack import QuantizedTensor
-from pxd.weights.quantized_weight import QuantizedWeight
-from pxd.weights.quantized_weight import pack as pack_codes
-from pxd.weights.stored_weight import StoredWeight
 from pxd.wire import Row
 
 CPU = torch.device("cpu")
@@ -27,17 +22,6 @@ SMALL = {
     "vocab_size": 50, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2,
     "num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 16,
 }  # fmt: skip
-
-
-def pack(layer: torch.nn.Linear, bits: int) -> None:
-    """Give a layer random quantised weights."""
-    codes = torch.randint(16, layer.weight.shape)
-    scales = 0.04 * torch.rand(len(codes), codes.shape[1] // 32)
-    packed = pack_codes(codes.byte().numpy(), bits)
-    weight = QuantizedWeight(packed, scales.numpy(), bits, 32, -7.5 * scales.numpy())
-    in_memory = StoredWeight("gptq", weight.shape, bits, 32, (), lambda: weight)
-    stored = QuantizedTensor(in_memory, [], torch.float32)
-    CpuPackedWeight(stored, torch.float32, CPU).put_into(layer)
 
 
 @pytest.mark.parametrize(
@@ -49,21 +33,19 @@ def pack(layer: torch.nn.Linear, bits: int) -> None:
         ("qwen3", WINDOWS),
     ],
 )
-@pytest.mark.parametrize("weights", ["float32", "packed", "16 bits"])
+@pytest.mark.parametrize("weights", ["float32", "16 bits"])
 def test_results_are_those_of_the_models_own_layers(
     kind: str, more: dict[str, Any], weights: str
 ) -> None:
-    packed = weights != "float32"
+    has_kernels = weights == "16 bits"
     torch.manual_seed(0)
     config = AutoConfig.for_model(kind, **SMALL, **more)
     model = AutoModelForCausalLM.from_config(config, attn_implementation=NAME, dtype=torch.float32)
     model.eval().requires_grad_(False)
     for parameter in model.parameters():
         parameter.copy_((parameter + 0.3 * torch.randn_like(parameter)).bfloat16())
-    for name, layer in model.model.layers.named_modules():
-        if weights == "packed" and isinstance(layer, torch.nn.Linear):
-            pack(layer, 8 if name == "1.self_attn.v_proj" else 4)
-        elif weights == "16 bits" and isinstance(layer, torch.nn.Linear):
+    for layer in model.model.layers.modules():
+        if has_kernels and isinstance(layer, torch.nn.Linear):
             layer.weight.div_(4)  # Larger scores would amplify the rounding of keys.
 
     def logits(backend: Any, begin: int, end: int) -> torch.Tensor:
@@ -78,7 +60,7 @@ def test_results_are_those_of_the_models_own_layers(
     )
     wanted = logits(passing := UncachedAttention(), 0, MAX_CONTEXT_LEN + 2)
     for name, layer in model.named_modules():
-        if weights == "16 bits" and isinstance(layer, torch.nn.Linear):
+        if has_kernels and isinstance(layer, torch.nn.Linear):
             layer.weight.data = layer.weight.to(
                 torch.half if "1.mlp.up" in name else torch.bfloat16
             )
@@ -86,13 +68,17 @@ def test_results_are_those_of_the_models_own_layers(
     fuse(model)
     for layer in model.model.layers:
         assert isinstance(
-            layer.forward if packed else layer.self_attn, KernelLayer | FusedAttention
+            layer.forward if has_kernels else layer.self_attn, KernelLayer | FusedAttention
         )
-    pool = TorchKVCache(passing.shapes, blocks, torch.float16 if packed else torch.float32, CPU)
+    pool = TorchKVCache(
+        passing.shapes, blocks, torch.float16 if has_kernels else torch.float32, CPU
+    )
     found = [
         logits(
             PagedAttention(pool, ForwardBatch.build([Row(0, a, b - a, 0)], [range(blocks)])), a, b
         )
         for a, b in chunks
     ]
-    torch.testing.assert_close(torch.cat(found), wanted, rtol=1e-3, atol=0.02 if packed else 1e-3)
+    torch.testing.assert_close(
+        torch.cat(found), wanted, rtol=1e-3, atol=0.02 if has_kernels else 1e-3
+    )

@@ -11,7 +11,6 @@ from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.kernels.compiler import kernel
 from pxd.executors.torch.cpu.kernels.dense import DenseMatrix
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, silu_and_mul
-from pxd.executors.torch.cpu.kernels.matmul import QuantizedMatrix, QuantizedStack
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.wire import Row
@@ -28,30 +27,6 @@ def three_threads():
     torch.set_num_threads(before)
 
 
-def packed(codes: torch.Tensor, bits: int) -> torch.Tensor:
-    return (codes if bits == 8 else codes[:, ::2] | codes[:, 1::2] << 4).byte()
-
-
-def matrix(rows: int, bits: int = 4, dtype: torch.dtype = torch.float16, group: int = 32):
-    """A matrix and its weights. The scales of its last rows are subnormal in float16."""
-    codes = torch.randint(1 << bits, (rows, 192))
-    both = (torch.randn(2, rows, 192 // group) * torch.logspace(1, -6, rows)[:, None]).to(dtype)
-    scales, biases = both.double().repeat_interleave(group, dim=2)
-    return QuantizedMatrix(packed(codes, bits), *both, bits), (codes * scales + biases).numpy()
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
-@pytest.mark.parametrize(("bits", "group"), [(4, 32), (4, 96), (8, 64), (8, 192)])
-def test_products_are_exact_and_the_same_in_any_batch(bits, group, dtype) -> None:
-    ours, weights = matrix(135, bits, dtype, group)
-    inputs = torch.randn(71, 192).numpy()
-    found, wanted = ours.times(inputs), inputs @ weights.T
-    assert (abs(found - wanted) <= 1e-5 * abs(wanted).max(axis=0)).all()
-    torch.set_num_threads(1)
-    for count in (0, 1, 6):
-        np.testing.assert_array_equal(ours.times(inputs[:count]), found[:count])
-
-
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("outputs", [1, 2, 3, 1000])
 def test_products_by_16_bits_are_exact_and_the_same_in_any_batch(outputs, dtype) -> None:
@@ -64,57 +39,13 @@ def test_products_by_16_bits_are_exact_and_the_same_in_any_batch(outputs, dtype)
         np.testing.assert_array_equal(ours.times(inputs[:count]), found[:count])
 
 
-@pytest.mark.parametrize("e2m1", [False, True])
-def test_codes_may_stand_for_any_sixteen_values(e2m1: bool) -> None:
-    codes, scales, table = torch.randint(16, (70, 96)), torch.randn(70, 6), torch.randn(16)
-    if e2m1:
-        positive = 0.3 * torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
-        table = torch.cat([positive, -positive])
-    inputs, weights = torch.randn(7, 96), table[codes] * scales.repeat_interleave(16, dim=1)
-    found = QuantizedMatrix(packed(codes, 4), scales, table, 4).times(inputs.numpy())
-    np.testing.assert_allclose(found, inputs @ weights.T, atol=1e-4)
-
-
-@pytest.mark.parametrize(("rows", "bits", "count"), [(64, 4, 1), (64, 8, 2), (40, 4, 2)])
-def test_matrices_are_joined_where_their_formats_allow_it(rows, bits, count) -> None:
-    parts, inputs = [matrix(rows, bits)[0], matrix(32)[0]], torch.randn(5, 192).numpy()
-    wanted = np.hstack([one.times(inputs) for one in parts])
-    joined = QuantizedMatrix.joined(*parts)
-    assert len(joined) == count
-    for some in (joined, parts):
-        np.testing.assert_array_equal(np.hstack([one.times(inputs) for one in some]), wanted)
-
-
-def test_a_stack_multiplies_each_row_by_its_own_matrix() -> None:
-    def one() -> QuantizedMatrix:
-        codes, scales = packed(torch.randint(16, (70, 96)), 4), torch.randn(70, 6)
-        return QuantizedMatrix(codes, scales, torch.randn(16), 4, torch.randperm(96))
-
-    matrices, chosen = [one() for _ in range(5)], np.repeat([1, 2, 4], [1, 70, 6])
-    inputs = torch.randn(len(chosen), 96).numpy()
-    wanted = np.vstack(
-        [matrices[n].times(row[None]) for n, row in zip(chosen, inputs, strict=True)]
-    )
-    stack = QuantizedStack(matrices, 5)
-    np.testing.assert_array_equal(stack.times(inputs, chosen), wanted)
-    with pytest.raises(ValueError, match="do not fit"):
-        stack.times(inputs, chosen + 1)
-    with pytest.raises(ValueError, match="alike"):
-        QuantizedStack([matrix(32, 4)[0], matrix(32, 8)[0]], 2)
-
-
 def test_wrong_shapes_never_reach_compiled_code() -> None:
-    with pytest.raises(ValueError, match="192 inputs got 64"):
-        matrix(32)[0].times(np.zeros((1, 64), np.float32))
     weight = torch.ones(16, 24, dtype=torch.bfloat16)
     with pytest.raises(ValueError, match="24 inputs got 64"):
         DenseMatrix(weight).times(np.zeros((1, 64), np.float32))
     for wrong in (weight.float(), weight.t(), weight.view(32, 12)):
         with pytest.raises(ValueError, match="takes no"):
             DenseMatrix(wrong)
-    for scales in (torch.ones(7, 2), torch.ones(8, 3)):
-        with pytest.raises(ValueError, match="scales"):
-            QuantizedMatrix(torch.zeros(8, 32, dtype=torch.uint8), scales, scales, 4)
 
 
 def test_swiglu_holds_for_any_gate() -> None:

@@ -16,9 +16,7 @@ from safetensors.torch import load_file, save_file  # noqa: E402
 from transformers import AutoConfig, AutoModelForCausalLM  # noqa: E402
 
 from pxd.executors.mlx.config import read_config  # noqa: E402
-from pxd.executors.torch.packed_experts import PackedExperts  # noqa: E402
-from tests.executors.pipeline import Pipeline  # noqa: E402
-from tests.executors.rewritten import LAYERS, PROMPT, scores, scores_of  # noqa: E402
+from tests.executors.rewritten import PROMPT, scores  # noqa: E402
 from tests.tiny_configs import CONFIGS  # noqa: E402
 from tests.tiny_models import save_tokenizer  # noqa: E402
 
@@ -93,9 +91,5 @@ def test_a_copy_of_mlx_lm_gives_the_same_logits(
     convert(tmp_path / "original", tmp_path / "copy", bits)
     if bits:
         wanted = scores(tmp_path / "copy", ["mlx"], [])
-    pipeline = Pipeline.load(tmp_path / "copy", LAYERS, [3], kinds=["torch"])
-    found = scores_of(pipeline)
-    assert found == pytest.approx({token: wanted[token] for token in found}, abs=2e-3)
-    last: Any = pipeline.engines[-1]
-    experts = [part for part in last.runner.stage.model.modules() if hasattr(part, "has_gate")]
-    assert {isinstance(part.down_proj, PackedExperts) for part in experts} == {bool(bits)}
+    got = scores(tmp_path / "copy", ["torch"], [3])
+    assert got == pytest.approx({token: wanted[token] for token in got}, abs=2e-3)

@@ -3,7 +3,6 @@
 import json
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +23,6 @@ from transformers.models.lfm2 import modeling_lfm2  # noqa: E402
 
 from pxd.executors.torch import (  # noqa: E402
     paged_attention,
-    patches,
     recurrent,
     split_attention,
 )
@@ -143,9 +141,7 @@ def test_the_language_model_of_a_multimodal_checkpoint_is_served(
     compared.load([4]).step((1, 0, 20, 1))
 
 
-def test_kernels_for_gpus_are_left_alone_on_other_devices(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kernels_for_gpus_are_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def on_a_gpu_only(*_: Any, **__: Any) -> None:
         raise AssertionError("no GPU")
 
@@ -154,8 +150,6 @@ def test_kernels_for_gpus_are_left_alone_on_other_devices(
     monkeypatch.setattr(
         modeling_lfm2, "causal_conv1d_fn", prefer_kernel(modeling_lfm2.causal_conv1d_fn)
     )
-    with ThreadPoolExecutor(1) as other, patches.library_kernels(allowed=False):
-        assert str(other.submit(modeling_lfm2.causal_conv1d_fn).exception()) == "no GPU"
     assert Pipeline.load(make("lfm2", tmp_path), LAYERS, kinds=["torch"]).generate([1, 2, 3], 1)
 
 

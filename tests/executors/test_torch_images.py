@@ -92,15 +92,10 @@ def test_an_image_sees_itself_in_blocks_and_in_pieces_of_the_context(
     assert error < TOLERANCE
 
 
-def test_a_gpu_does_without_kernels_where_attention_is_bidirectional(
-    references: References,
-) -> None:
+def test_a_gpu_sees_images(references: References) -> None:
     reference = references("gemma4")
     with pretend_cuda():
-        pipeline = load(reference.path, ["torch"])
-        runner: Any = pipeline.engines[0].runner
-        assert len(runner.stage.attention_kernels) == 6
-        assert error_of(reference, pipeline) < TOLERANCE
+        assert error_of(reference, load(reference.path, ["torch"])) < TOLERANCE
 
 
 def test_only_a_model_that_sees_keeps_its_deepstack_layers_together(references: References) -> None:

@@ -16,7 +16,6 @@ from transformers import LlamaConfig
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.torch import loader
-from pxd.executors.torch.packed import weight_bytes
 from pxd.models.describe import describe_files
 from pxd.wire import ModelVariant
 from tests.executors import test_mlx_layout
@@ -43,6 +42,10 @@ def compare(path: Path, shares: tuple[int, ...] = (), **spec: Any) -> tuple[floa
     shares = shares or (1, Backend("torch").describe(path).sharding.units - 1)
     alone, group = (load_groups(path, (0, layers), "torch", [own], **spec) for own in ((), shares))
     return abs(logits(group) - logits(alone)).max(), group.engines[0], alone.engines[0]
+
+
+def weight_bytes(module: torch.nn.Module) -> int:
+    return sum(weight.nbytes for weight in module.parameters())
 
 
 def layer_bytes(engine: Any) -> int:
@@ -86,13 +89,10 @@ def test_ranks_hold_their_shares_and_add_biases_once(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[name for name, _ in CASES])
 @pytest.mark.extended("6 and 8 bits2]", "desc_act")
-def test_quantised_weights_are_cut_and_stay_as_small(number: int, tmp_path: Path) -> None:
-    name, form = CASES[number]
+def test_quantised_weights_are_cut(number: int, tmp_path: Path) -> None:
+    _, form = CASES[number]
     architecture = ("qwen3", "qwen3_moe")[number % 2]
     path = quantize(make_torch_model(architecture, tmp_path / "base", **WIDE), form)
-    if "desc_act" in name or "actorder" in name:
-        assert "desc_act or actorder" in Backend("torch").describe(path).sharding.refusal
-        return
     error, group, alone = compare(path)
     assert error < 10 * TOLERANCE  # These weights are large.
     assert sum(map(layer_bytes, group.ranks)) < 1.1 * layer_bytes(alone)
@@ -134,7 +134,7 @@ def test_experts_that_are_stored_transposed(tmp_path: Path) -> None:
 def test_a_gpu_and_a_cpu_make_the_same_all_reduces(
     architecture: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each fuses the layers in its own way. All experts are chosen, so rounding chooses none."""
+    """Only the CPU fuses its layers. All experts are chosen, so rounding chooses none."""
     Reference(Family(architecture, WIDE | {"num_experts_per_tok": 4}), base := tmp_path / "base")
     tensors = load_file(file := base / "model.safetensors")
     save_file({name: tensor.bfloat16() for name, tensor in tensors.items()}, file)

@@ -23,6 +23,7 @@ from pxd.executors.torch import loader, repack  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
 from pxd.executors.torch.mlx_layout import split_experts  # noqa: E402
 from pxd.executors.torch.stage_tensors import StageTensors  # noqa: E402
+from tests.executors.pipeline import Pipeline, new_engine  # noqa: E402
 from tests.executors.rewritten import (  # noqa: E402
     LAYERS,
     Tensors,
@@ -302,3 +303,24 @@ def test_weights_that_are_loaded_do_not_follow_the_file(tmp_path: Path) -> None:
     with path.open("r+b") as file:
         file.write(bytes(path.stat().st_size))
     assert torch.equal(tensor, before)
+
+
+def test_a_file_that_is_replaced_meanwhile_counts_as_it_was(tmp_path: Path) -> None:
+    path = make_torch_model("llama", tmp_path)
+    wanted = Pipeline.load(path, LAYERS, kinds=["torch"]).generate([1, 2, 3], 4)
+
+    def replace(_: float) -> None:
+        (path / "other").touch()
+        (path / "other").replace(path / "model.safetensors")
+
+    engine = new_engine("torch")
+    engine.load(LoadSpec(path=str(path), start=0, end=LAYERS, kv_bytes=1 << 24), replace)
+    assert Pipeline([engine]).generate([1, 2, 3], 4) == wanted
+
+
+def test_a_tied_quantised_embedding_also_projects(tmp_path: Path) -> None:
+    path = make_tiny_model("gemma3_text", tmp_path, dtype="bfloat16", quantize="4")
+    wanted = scores(path, ["mlx"], [])
+    best = max(wanted, key=wanted.__getitem__)
+    for cuts in ([], [3]):
+        assert scores(path, ["torch"], cuts)[best] == pytest.approx(wanted[best], abs=0.1)

@@ -15,7 +15,6 @@ from pxd.executors.model_files import (
     vision_to_run,
 )
 from pxd.executors.protocol import ModelDescription, ModelRefused
-from pxd.executors.torch.host_experts import routed_experts
 from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes
@@ -26,7 +25,6 @@ from pxd.executors.torch.split import TorchSplitPlan, dry_run_each_kind, plan_st
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
 from pxd.models.describe import ModelFiles
 from pxd.planning.model import MAX_REFUSAL, Sharding
-from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant, Shard
 
 log = logging.getLogger("pxd.executors.torch")
@@ -39,7 +37,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     """
     model_files = open_files(path, variant)
     config = read_config(path, model_files.yarn, tied=model_files.tied)
-    quantization = quantization_of(config)  # refuses what could not be loaded
+    quantization_of(config)  # refuses what could not be loaded
     skeleton = make_skeleton(config)
     plan = whole = plan_stages(skeleton, model_files)
     dtype, layers = getattr(torch, model_files.dtype), range(model_files.layers)
@@ -60,9 +58,8 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         ),
         splits=splits_with_images(plan.splits, None if why_no_images else vision),
     )
-    separable = bool(routed_experts(skeleton, model_files.layers, layers))
     try:
-        sharding = _sharding(skeleton, model_files, quantization, whole)
+        sharding = _sharding(skeleton, model_files, whole)
     except ModelRefused as error:
         sharding = Sharding(refusal=str(error)[:MAX_REFUSAL])
     except Exception:
@@ -71,19 +68,14 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         refusal = f"transformers' plan to shard {model_files.architecture} is incomplete"
         sharding = Sharding(refusal=refusal)
     return msgspec.structs.replace(
-        description,
-        separable_experts=separable,
-        why_no_images=why_no_images[:MAX_REASON],
-        sharding=sharding,
+        description, why_no_images=why_no_images[:MAX_REASON], sharding=sharding
     )
 
 
-def _sharding(
-    skeleton: Any, model_files: ModelFiles, quantization: QuantConfig | None, whole: TorchSplitPlan
-) -> Sharding:
+def _sharding(skeleton: Any, model_files: ModelFiles, whole: TorchSplitPlan) -> Sharding:
     """Narrows the skeleton. A dry run of that finds what the plan has left out, such as a norm over
     all heads. Raises `ModelRefused`, and whatever the model does."""
-    plan = ShardingPlan(skeleton, model_files.layers, quantization)
+    plan = ShardingPlan(skeleton, model_files.layers)
     layout = plan.layout(Shard(0, (plan.units - 1, 1)))
     replicated = []
     for number, nbytes in enumerate(model_files.layer_bytes):

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from pxd import hardware
 from pxd.cluster.records import VISION_ENCODER
 from pxd.engine.blocks import BLOCK_TOKENS
 from pxd.engine.cache_sizes import CacheSizes
@@ -25,24 +24,18 @@ from pxd.executors.model_files import (
     splits_with_images,
     vision_to_run,
 )
-from pxd.executors.protocol import DEFAULT_SCRATCH, LoadSpec, ModelRefused, Progress
+from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.cpu.linear import use_dense_kernel, use_linear
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
-from pxd.executors.torch.gpu.attention_choice import choose_attention_kernels
-from pxd.executors.torch.gpu.experts import group_experts
-from pxd.executors.torch.host_experts import routed_experts, to_device
 from pxd.executors.torch.kv_cache import (
     KVShapes,
     StatefulTorchKVCache,
     TorchKVCache,
     elements_per_token,
 )
-from pxd.executors.torch.mlx_layout import from_mlx, is_quantized
-from pxd.executors.torch.packed import packed_in, weight_bytes
-from pxd.executors.torch.packed_experts import packable_experts
-from pxd.executors.torch.packer import Packer
+from pxd.executors.torch.mlx_layout import from_mlx
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
 from pxd.executors.torch.repack import quantization_of
@@ -81,9 +74,8 @@ def load_runner(
         elif vision is not None and 0 < spec.start < vision.deepstack_layers:
             vision = None  # Only a plan without images cuts there.
         stage = load_stage(
-            directory, model_files, spec.start, spec.end, device, progress,
-            spec.host_layers, spec.scratch_bytes, vision, spec.shard,
-        )  # fmt: skip
+            directory, model_files, spec.start, spec.end, device, progress, vision, spec.shard
+        )
         kv_cache = _allocate_cache(stage, spec, model_files.context)
         runner = TorchRunner if spec.shard is None else TorchShardedRunner
         return runner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
@@ -124,13 +116,11 @@ def load_stage(
     end: int,
     device: torch.device,
     progress: Progress,
-    host_layers: int = 0,
-    scratch_bytes: int = DEFAULT_SCRATCH,
     vision: Vision | None = None,
     shard: Shard | None = None,
 ) -> TorchStage:
-    """Load layers [start, end), the first `host_layers` with their routed experts on the host.
-    Raises `ExecutorError`, also for a range that is not allowed."""
+    """Load layers [start, end), and dequantise what is quantised. Raises `ExecutorError`, also for
+    a range that is not allowed."""
     config = read_config(directory, model_files.yarn, tied=model_files.tied)
     quantization = quantization_of(config)
     skeleton = make_skeleton(config)
@@ -138,57 +128,37 @@ def load_stage(
     tensors = StageTensors(directory, model_files, start, end, quantization, progress)
     tensors.named = language_model_names(tensors.named, known)
     tensors.named = from_mlx(tensors.named, skeleton, model_files.shards)
-    layout, tied = None, skeleton.get_expanded_tied_weights_keys(all_submodels=True)
+    layout = None
     if shard is not None:
         # A rank needs the whole embedding, but only its own rows of `lm_head`.
+        tied = skeleton.get_expanded_tied_weights_keys(all_submodels=True)
         named = {f"model.{name}": one for name, one in tensors.named.items()} | {**tensors.named}
         untied = {name: named[source] for name, source in tied.items() if source in named}
-        tensors.named, tied = untied | tensors.named, {}
-        layout = ShardingPlan(skeleton, model_files.layers, quantization).layout(shard)
+        tensors.named = untied | tensors.named
+        layout = ShardingPlan(skeleton, model_files.layers).layout(shard)
         tensors.named = cut_tensors(tensors.named, layout, skeleton)
         layout.narrow(skeleton)
     plan = plan_stages(skeleton, model_files)
     check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
-    packer = Packer(tensors.dtype, device, scratch_bytes)
-    packed = packer.packable(skeleton, tensors.named, tied.values())
-    on_host = routed_experts(skeleton, plan.layers, range(start, min(start + host_layers, end)))
-    experts = packable_experts(skeleton, tensors.named, packer, on_host)
-    small = {*packed, *(name for some in experts.values() for name in some.names)}
-    plain = {name: tensor for name, tensor in tensors.named.items() if name not in small}
-    if count := sum(is_quantized(tensor) for tensor in plain.values()):
-        log.info("%d quantised weights are dequantised to %s", count, tensors.dtype)
-    shared = {
-        name: packed[source]
-        for name, source in tied.items()
-        if source in packed and name not in tensors.named
-    }
-    if shared or tied.keys() & packed.keys() or layout or end < plan.layers:
-        # transformers cannot share packed weights; and without the last layer, there is no
-        # `lm_head` to share them with.
+    if layout or end < plan.layers:
+        # Without the last layer, there is no `lm_head` to share the embedding with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    kept = packed | shared | experts
-    made: Any = stage_class(model_class(config), plan, start, end, kept, layout)
+    made: Any = stage_class(model_class(config), plan, start, end, layout)
     needed = stage_bytes(model_files, start, end)
-    if quantization is not None or on_host or layout:
-        # Dequantised weights take more memory than the files.
+    if quantization is not None:
+        log.info("quantised weights are dequantised to %s", tensors.dtype)
+    if quantization is not None or layout:
         with torch.device("meta"):
             model = made._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)
-        needed = weight_bytes(model)
-    if on_host:
-        of_host = sum(weight_bytes(model.get_submodule(name)) for name in on_host)
-        check_fits(of_host, hardware.memory_available(), ADVICE)
-        needed -= of_host
+        needed = sum(weight.nbytes for weight in model.parameters())
     check_fits(needed, free_memory(device), ADVICE)
-    # Converting a weight takes several times its size. For the largest, the others make room.
-    for weight in sorted(packed.values(), key=lambda weight: -weight.nbytes):
-        weight.load()
     # Else transformers reads all tensors before it joins the first ones, such as experts.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
     model, found = made.from_pretrained(
         None,
         config=config,
-        state_dict=plain,
+        state_dict=tensors.named,
         dtype=tensors.dtype,
         attn_implementation=NAME,
         ignore_mismatched_sizes=True,
@@ -202,19 +172,15 @@ def load_stage(
         unused=[name for name in found["unexpected_keys"] if not _is_elsewhere(name, known)],
     )
     use_linear(model)
-    to_device(model.requires_grad_(False).eval(), device, on_host)
-    stage = TorchStage(model, plan, start, end, layout)
+    stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end, layout)
     if device.type == "cpu":
         use_dense_kernel(model)
         for layer in stage.own_layers.values():
             widen_convolutions(layer)
     else:
-        on_gpu = routed_experts(model, plan.layers, range(min(start + host_layers, end), end))
-        group_experts([model.get_submodule(name) for name in on_gpu], packer.piece_bytes)
-        stage.attention_kernels = choose_attention_kernels(stage)
+        # cuDNN's attention, which PyTorch prefers on an H100, makes a plan for every new length.
+        torch.backends.cuda.enable_cudnn_sdp(False)
     validate(stage)
-    for weight in packed_in(model):
-        weight.load()
     torch.cuda.empty_cache()  # which would not count as free
     progress(1.0)
     return stage

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from pxd.executors.torch.repack import Expert, LazyTensor, LazyTensors, QuantizedTensor
+from pxd.executors.torch.repack import Expert, LazyTensor, LazyTensors, read_experts
 
 _INNER = "language_model.model."
 _STACKED = re.compile(r"(.*\.)(?:switch_mlp|experts)\.(gate_proj|up_proj|down_proj)\.weight")
@@ -66,22 +66,26 @@ class Derived:
     def __init__(
         self, parts: Sequence[LazyTensor], shape: list[int], compute: Callable[..., torch.Tensor]
     ) -> None:
-        self.parts, self._shape, self.compute = parts, shape, compute
+        self._parts, self._shape, self._compute = parts, shape, compute
 
     def get_shape(self) -> list[int]:
         return self._shape
 
     def get_dtype(self) -> str:
-        return self.parts[0].get_dtype()
+        return self._parts[0].get_dtype()
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        return self.compute(*(part[...] for part in self.parts)).contiguous()[index]
+        return self._compute(*(part[...] for part in self._parts)).contiguous()[index]
 
 
-def is_quantized(tensor: LazyTensor) -> bool:
-    """Whether reading the tensor dequantises something."""
-    parts = tensor.parts if isinstance(tensor, Derived) else [tensor]
-    return any(isinstance(part, QuantizedTensor) for part in parts)
+class _JoinedExperts(Derived):
+    """Computed for one expert at a time, which limits memory."""
+
+    def __getitem__(self, index: Any) -> torch.Tensor:
+        def join(number: int) -> torch.Tensor:
+            return self._compute(*(part[number][None] for part in self._parts))[0]
+
+        return read_experts(join, self._shape[0], index)
 
 
 def _join_experts(tensors: dict[str, LazyTensor], path: str, module: nn.Module) -> None:
@@ -106,7 +110,7 @@ def _join_experts(tensors: dict[str, LazyTensor], path: str, module: nn.Module) 
             stored = [f"{holder}.{part}.{'weight' if kind == name else 'bias'}" for part in parts]
             if all(one in tensors and tensors[one].get_shape() == each for one in stored):
                 found = [*map(tensors.pop, stored)]
-                tensors[f"{path}.{name}"] = Derived(found, [*own.shape], join)
+                tensors[f"{path}.{name}"] = _JoinedExperts(found, [*own.shape], join)
 
 
 def _join_latent(tensors: dict[str, LazyTensor], path: str, shape: list[int]) -> None:
@@ -135,6 +139,5 @@ def split_experts(tensors: LazyTensors) -> dict[str, LazyTensor]:
             prefix, kind = match.groups()
             kind = _MIXTRAL_NAMES[kind] if prefix.endswith(".block_sparse_moe.") else kind
             for n in range(tensor.get_shape()[0]):
-                one = tensor.expert(n) if isinstance(tensor, QuantizedTensor) else Expert(tensor, n)
-                made[f"{prefix}experts.{n}.{kind}.weight"] = one
+                made[f"{prefix}experts.{n}.{kind}.weight"] = Expert(tensor, n)
     return made

@@ -1,6 +1,6 @@
 """Computes the attention of a batch over the blocks of the KV cache, and over windows."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import cached_property, partial
 from typing import Any, TypeAlias
 
@@ -13,8 +13,6 @@ from pxd.engine.blocks import BLOCK_TOKENS, blocks_for
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
-from pxd.executors.torch.gpu.attention import LayerKernel, attend_in_pieces
-from pxd.executors.torch.gpu.segments import Segments, plan_segments
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.quantized_kv import pack, unpack
 from pxd.executors.torch.recurrent import Mixer, RecurrentBatch
@@ -26,8 +24,6 @@ from pxd.models.vision import Vision
 
 INDEX_BYTES = 512
 """What a pair of a token and a position takes in an indexer of 64 heads."""
-MAX_SEGMENT_QUERIES = 8
-"""On a GPU, so many tokens of a row read its KV one by one, rather than copy it once."""
 
 Slots: TypeAlias = torch.Tensor | slice
 """The slots of whole sequences: int64 ``(rows, max_seq_len)``, or a slice for one whose blocks are
@@ -94,9 +90,7 @@ class PagedAttention(TransformersCacheShim):
     """The `AttentionBackend` of one batch. It takes at most about `scratch_bytes`.
 
     Decodes, the rows of one token, attend together as far as that allows, padded to the longest
-    sequence. Other rows attend one by one, and to a long context in pieces. In layers that have one
-    of the `kernels`, short rows attend to their KV where it lies. No kernel lets an image's tokens
-    see each other, so a batch does without in the layers where the model's `vision` asks for that.
+    sequence. Other rows attend one by one, and to a long context in pieces.
 
     It brings all that a pass needs to the device at once, also the batch's `body` and
     `logits_indices`.
@@ -107,18 +101,12 @@ class PagedAttention(TransformersCacheShim):
         kv_cache: TorchKVCache,
         batch: ForwardBatch,
         scratch_bytes: int = DEFAULT_SCRATCH,
-        kernels: Mapping[int, LayerKernel] | None = None,
         vision: Vision | None = None,
     ) -> None:
-        self.kv_cache, self.batch, self._kernels = kv_cache, batch, kernels or {}
+        self.kv_cache, self.batch = kv_cache, batch
         self._vision, self._ahead = vision, None
         if batch.images is not None and (ends := batch.images.attention_ends) is not None:
             self._ahead = ends - batch.positions
-            self._kernels = {
-                layer: own
-                for layer, own in self._kernels.items()
-                if not self._is_bidirectional(own.window)
-            }
         self._scratch_bytes = scratch_bytes
         query_lens, seq_lens = np.diff(batch.query_start_loc), batch.seq_lens
         self.max_query_len, self.max_seq_len = int(query_lens.max()), int(seq_lens.max())
@@ -127,39 +115,18 @@ class PagedAttention(TransformersCacheShim):
         self._decodes = np.flatnonzero(query_lens == 1)
         self._groups: dict[int, list[tuple[Indices, _Decodes, Slots]]] = {}
         self._row_slots: dict[int, Slots] = {}
-        self._segments: dict[int | None, list[Segments]] = {}  # by window
-        if self._kernels and not kv_cache.quantized:
-            self._plan_segments(query_lens <= MAX_SEGMENT_QUERIES)
-        planned = [each for some in self._segments.values() for each in some]
         arrays: list[NDArray[Any]] = [as_bytes(batch.body), batch.logits_indices, batch.positions]
         arrays += [batch.slot_mapping, batch.block_tables, seq_lens]
-        arrays += [array for each in planned for array in each.arrays]
         sent = upload(arrays, kv_cache.device)
         self.body, self.logits_indices, self.positions, self._slot_mapping, *sent = sent
-        self._block_tables, self._seq_lens, *sent = sent
-        for each in planned:
-            each.attach(sent[: len(each.arrays)])
-            del sent[: len(each.arrays)]
-
-    def _plan_segments(self, is_short: NDArray[np.bool_]) -> None:
-        tokens = np.flatnonzero(is_short[self.batch.row_indices])
-        self._long_rows = np.flatnonzero(~is_short).tolist()
-        is_one_slice = len(is_short) == 1 and self._as_slice(0) is not None
-        for layer, own in self._kernels.items() if len(tokens) else ():
-            pays = own.reads_pool and not (is_one_slice and own.kernel.splits_keys)
-            if pays and own.window not in self._segments and not self.is_window(layer):
-                planned = plan_segments(self.batch, tokens, own.window, self._scratch_bytes)
-                self._segments[own.window] = list(planned)
-
-    def _is_bidirectional(self, window: int | None) -> bool:
-        return self._vision is not None and self._vision.is_bidirectional(sliding=bool(window))
+        self._block_tables, self._seq_lens = sent
 
     def _params_of(self, tokens: slice, params: AttentionParams) -> AttentionParams:
         """How the `tokens` of one row attend."""
-        if self._ahead is None or not self._is_bidirectional(params.window):
+        if self._ahead is None or self._vision is None:
             return params
         ahead = self._ahead[tokens]
-        if not ahead.any():
+        if not (ahead.any() and self._vision.is_bidirectional(sliding=bool(params.window))):
             return params
         return params._replace(ahead=upload([ahead], self.kv_cache.device)[0])
 
@@ -223,21 +190,13 @@ class PagedAttention(TransformersCacheShim):
     def _attend_to_blocks(
         self, layer: int, queries: torch.Tensor, params: AttentionParams
     ) -> Iterator[_Part]:
-        own = self._kernels.get(layer)
-        if own and own.reads_pool and params.window in self._segments:
-            alone, pools = self._long_rows, (self.kv_cache.keys[layer], self.kv_cache.values[layer])
-            for each in self._segments[params.window]:
-                yield each.tokens, each.attend(own.kernel, queries, *pools, params)
-        elif own and own.kernel.splits_keys and len(self.batch.rows) == 1:
-            alone = [0]
-        else:
-            alone = [*self._prefills]
-            limit = max_keys(self._scratch_bytes, queries[:1], self._sizes_of(layer), params)
-            for rows, decodes, slots in self._decode_groups(limit):
-                if self.batch.seq_lens[rows[0]] > limit:
-                    alone.append(int(rows[0]))
-                else:
-                    yield decodes.attend(queries, *self._gather(layer, slots, params), params)
+        alone = [*self._prefills]
+        limit = max_keys(self._scratch_bytes, queries[:1], self._sizes_of(layer), params)
+        for rows, decodes, slots in self._decode_groups(limit):
+            if self.batch.seq_lens[rows[0]] > limit:
+                alone.append(int(rows[0]))
+            else:
+                yield decodes.attend(queries, *self._gather(layer, slots, params), params)
         for row in alone:
             tokens = self._tokens_of(row)
             yield (
@@ -269,11 +228,10 @@ class PagedAttention(TransformersCacheShim):
             return self._gather(layer, slots[:, begin:end], params)
 
         seq_len = int(self.batch.seq_lens[row])
-        return self._prefill(layer, queries, read, seq_len, self._sizes_of(layer), params)
+        return self._prefill(queries, read, seq_len, self._sizes_of(layer), params)
 
     def _prefill(
         self,
-        layer: int,
         queries: torch.Tensor,
         read: ReadKV,
         seq_len: int,
@@ -282,10 +240,7 @@ class PagedAttention(TransformersCacheShim):
     ) -> torch.Tensor:
         """Attend with `queries` ``(n, heads, head_dim)``, which are at the last n of `seq_len`
         positions, to keys and values of `sizes` elements. Returns their shape and dtype."""
-        kernel = self._kernels.get(layer)
-        limit = max_keys(self._scratch_bytes, queries, sizes, params, kernel is not None)
-        if kernel is not None:
-            return attend_in_pieces(kernel.kernel, queries, read, seq_len, params, limit)
+        limit = max_keys(self._scratch_bytes, queries, sizes, params)
         own, first = queries.transpose(0, 1)[None], seq_len - len(queries)
         if seq_len > limit and (first or not params.is_causal(seq_len)):
             output = split_attention(own, read, params, first, limit)
@@ -310,12 +265,7 @@ class PagedAttention(TransformersCacheShim):
             raise ValueError(f"a later layer attends to the window of layer {layer}")
         # A ring holds just the window, and the order of its positions does not matter.
         whole = params._replace(window=None)
-        if len(windows.decodes) == 1 and (own := self._kernels.get(layer)):
-            [first], ring = windows.decodes, windows.of_decodes
-            tokens, size = slice(first, first + 1), ring.shape[2]
-            read = partial(_read_window, ring, dim, params)
-            yield tokens, attend_in_pieces(own.kernel, queries[tokens], read, size, whole, size)
-        elif windows.decodes:
+        if windows.decodes:
             kv = params.expanded(windows.of_decodes[..., :dim], windows.of_decodes[..., dim:])
             yield self._window_decodes.attend(queries, *kv, whole)
         for (first, row), both in zip(windows.others.items(), windows.of_others, strict=True):
@@ -323,7 +273,7 @@ class PagedAttention(TransformersCacheShim):
             sizes = both.shape[1] * dim, both.shape[1] * (both.shape[3] - dim)
             read = partial(_read_window, both, dim, params)
             of_row = self._params_of(tokens, params)
-            yield tokens, self._prefill(layer, queries[tokens], read, both.shape[2], sizes, of_row)
+            yield tokens, self._prefill(queries[tokens], read, both.shape[2], sizes, of_row)
 
     def is_window(self, layer: int) -> bool:
         """Whether a layer's KV is state, and in no block."""

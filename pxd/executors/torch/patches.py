@@ -1,9 +1,6 @@
 """All that pxd replaces in PyTorch and in transformers' models, and the private names of theirs
 that it uses. Importing this imports neither."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import cache
 from typing import Any
 
@@ -43,21 +40,8 @@ def _decorate(function: Any = None, *_: object, **__: object) -> Any:
     return function or _decorate
 
 
-@contextmanager
-def library_kernels(allowed: bool) -> Iterator[None]:
-    """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
-    installed, unless it exports a model. They need a GPU, and validation. This holds for the
-    calling thread only."""
-    forbidden = _kernel_switch()
-    token = forbidden.set(not allowed)
-    try:
-        yield
-    finally:
-        forbidden.reset(token)
-
-
 @cache
-def _kernel_switch() -> ContextVar[bool]:
-    forbidden, is_exporting = ContextVar("without_kernels", default=False), _IS_EXPORTING.current()
-    _IS_EXPORTING.apply(lambda: forbidden.get() or is_exporting())
-    return forbidden
+def without_library_kernels() -> None:
+    """transformers takes the kernels of `fla`, `causal_conv1d` and `mamba_ssm` wherever they are
+    installed, unless it exports a model. They fail on a CPU, and pxd cannot test them."""
+    _IS_EXPORTING.apply(lambda: True)

@@ -16,11 +16,11 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.torch.patches import library_kernels
+from pxd.executors.torch.patches import without_library_kernels
 from pxd.wire import Row
 
 MAX_TOKENS = 512
-"""Of one call of a mixer. Without a GPU's kernels, each token takes about 0.3 MiB meanwhile."""
+"""Of one call of a mixer. Each token takes about 0.3 MiB meanwhile."""
 
 MAX_DECODES = 16
 """Of one call of a mixer, which copies their states several times."""
@@ -160,6 +160,7 @@ def widen_convolutions(layer: nn.Module) -> None:
 
 def route_mixers(layer: nn.Module) -> None:
     """Make a decoder layer's mixers run through the `mix` of the pass's `AttentionBackend`."""
+    without_library_kernels()
     for module in mixers_of(layer):
         module.forward = partial(_forward, module)
 
@@ -170,8 +171,7 @@ def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
     hidden, backend = kwargs["hidden_states"], kwargs[_cache_argument(module)]
 
     def mixer(some: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
-        with library_kernels(getattr(module, "uses_library_kernels", False)):
-            return type(module).forward(module, some, **{_cache_argument(module): cache})
+        return type(module).forward(module, some, **{_cache_argument(module): cache})
 
     return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
 

@@ -50,9 +50,7 @@ class TorchRunner:
         """Return hidden states ``(tokens, hidden)`` in the model's dtype, or float logits
         ``(samples, vocab)``."""
         stage = self.stage
-        paged = PagedAttention(
-            self.kv_cache, batch, self._scratch_bytes, stage.attention_kernels, self._vision
-        )
+        paged = PagedAttention(self.kv_cache, batch, self._scratch_bytes, self._vision)
         inputs = from_wire(batch.inputs, paged.body, stage.device)
         output = stage.forward(inputs, paged.positions, paged, paged.logits_indices, batch.images)
         if not batch.pooled or stage.normed is None:

@@ -8,7 +8,7 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, ren
 
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch.mlx_layout import Derived
-from pxd.executors.torch.repack import LazyTensor, LazyTensors, QuantizedTensor
+from pxd.executors.torch.repack import LazyTensor, LazyTensors, read_experts
 from pxd.executors.torch.sharding import Cut, ShardLayout
 
 
@@ -44,12 +44,6 @@ def _cut(name: str, tensor: LazyTensor, cut: Cut) -> LazyTensor:
             # As in Qwen3-VL's files. transformers tells by the shape, which a cut may make square.
             return _CutTensor(tensor, cut, transposed=True)
         raise ModelRefused(f"{name} cannot be sharded: its shape is not that in the model")
-    if isinstance(tensor, Derived) and len(shape) == 3:  # experts, of `gate_proj` and `up_proj`
-        each = cut._replace(parts=cut.parts // len(tensor.parts) or 1)
-        parts = [_cut(name, part, each) for part in tensor.parts]
-        return Derived(parts, cut.shape(shape), tensor.compute)
-    if isinstance(tensor, QuantizedTensor):
-        return tensor.cut(cut.axis, cut.spans)
     return _CutTensor(tensor, cut)
 
 
@@ -67,14 +61,10 @@ class _CutTensor:
     def __getitem__(self, index: Any) -> torch.Tensor:
         if len(shape := self.get_shape()) < 3:
             return self._part(self._whole[...])[index]
-        experts = self._expert(0).expand(shape).contiguous()
-        for number in range(1, len(experts)):
-            experts[number] = self._expert(number)
-        return experts[index]
+        return read_experts(self._expert, shape[0], index)
 
     def _expert(self, number: int) -> torch.Tensor:
-        whole = self._whole
-        one = whole.expert(number)[...] if isinstance(whole, QuantizedTensor) else whole[number]
+        one = self._whole[number]
         return self._part(one.mT if self._transposed else one)
 
     def _part(self, whole: torch.Tensor) -> torch.Tensor:

@@ -18,17 +18,15 @@ from torch import nn
 from transformers import Qwen3Config
 
 from pxd.executors.protocol import ModelRefused
-from pxd.executors.torch.gpu.weights import TILES
 from pxd.executors.torch.split import find_layers
-from pxd.weights.quant_config import QuantConfig
 from pxd.wire import MAX_RANKS, Shard
 
 MAX_UNITS = 24
 """If no heads are divided. Two, three and four ranks then get equal shares."""
 MIN_ALIGNMENT = 8
-"""Columns that the kernels for plain weights take at a time, and that fill whole bytes."""
-USUAL_GROUP = 128
-"""Stands for the group size of formats whose configuration is not asked for it."""
+"""Columns that the kernels for CPUs take at a time."""
+TILE = 64
+"""Columns that a GPU's matrix products take at a time."""
 VOCAB_ALIGNMENT = 128
 """Whole tiles of every kernel."""
 
@@ -101,19 +99,15 @@ class _Block(NamedTuple):
 class ShardingPlan:
     """How a model can be divided. It depends only on the configuration, so all ranks agree."""
 
-    def __init__(self, skeleton: Any, num_layers: int, quantization: QuantConfig | None) -> None:
+    def __init__(self, skeleton: Any, num_layers: int) -> None:
         """Raises `ModelRefused`, with a reason for people."""
         kind = (text := skeleton.config.get_text_config()).model_type
         self._styles: dict[str, str] = text.base_model_tp_plan or _BORROWED_PLANS.get(kind) or {}
         if not self._styles:
             raise ModelRefused(f"transformers has no plan to shard {kind.removesuffix('_text')}")
-        if quantization is not None and quantization.reordered:
-            raise ModelRefused(
-                "weights with desc_act or actorder cannot be cut between their groups"
-            )
         if type(getattr(skeleton, "lm_head", None)) is not nn.Linear:
             raise ModelRefused("its output projection cannot be sharded")
-        self._model, self._group = skeleton, _group_size(quantization)
+        self._model = skeleton
         self.prefix, layers = find_layers(skeleton, num_layers)
         blocks = [
             block
@@ -194,9 +188,9 @@ class ShardingPlan:
         if is_attention := hasattr(module, "num_key_value_groups"):
             head = getattr(module, "v_head_dim", None) or module.head_dim
             kv_heads = width // head // module.num_key_value_groups
-            pieces = math.gcd(kv_heads, width // math.gcd(width, self._group))
+            pieces = math.gcd(kv_heads, width // math.gcd(width, MIN_ALIGNMENT))
         else:
-            pieces = width // _alignment(width, self._group)
+            pieces = width // _alignment(width)
         for style, weight in weights.values():
             size = weight.shape[_AXES[style]] // (2 if style == "packed_colwise" else 1)
             # An MLP's projection of another size has several fused, in an order that nobody says.
@@ -238,16 +232,7 @@ def _has_plain_experts(module: Any) -> bool:
     )
 
 
-def _group_size(quantization: QuantConfig | None) -> int:
-    """A multiple of the columns that share a scale. A cut through a group is exact, too, but
-    repeats its scale."""
-    if quantization is None or "fp8" in quantization.method:  # which is dequantised
-        return MIN_ALIGNMENT
-    groups = [group for *_, group in quantization.packings.values()]
-    return max(*groups, quantization.group_size, 0) or USUAL_GROUP
-
-
-def _alignment(width: int, group: int) -> int:
-    """Where an MLP may be cut. A GPU keeps only whole tiles packed."""
-    tiled = math.lcm(group, 16 * TILES)
-    return tiled if width % tiled == 0 and width >= MAX_RANKS * tiled else math.gcd(width, group)
+def _alignment(width: int) -> int:
+    """Where an MLP may be cut."""
+    is_tiled = width % TILE == 0 and width >= MAX_RANKS * TILE
+    return TILE if is_tiled else math.gcd(width, MIN_ALIGNMENT)

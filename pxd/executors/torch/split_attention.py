@@ -19,18 +19,11 @@ ReadKV = Callable[[int, int], tuple[torch.Tensor, torch.Tensor]]
 
 
 def max_keys(
-    scratch_bytes: int,
-    queries: torch.Tensor,
-    sizes: tuple[int, int],
-    params: AttentionParams,
-    has_kernel: bool = False,
+    scratch_bytes: int, queries: torch.Tensor, sizes: tuple[int, int], params: AttentionParams
 ) -> int:
     """To how many keys float `queries` ``(n, heads, head_dim)`` can attend at once. `sizes` are the
-    elements of a token's stored keys and values. A GPU's kernel keeps no scores."""
+    elements of a token's stored keys and values."""
     (count, heads, head_dim), on_cpu = queries.shape, queries.device.type == "cpu"
-    if has_kernel:
-        elements = sum(sizes) if params.expand is None else 4 * heads * head_dim
-        return max(MIN_KEYS, scratch_bytes // (2 * elements * queries.itemsize))
     # With a mask, PyTorch repeats keys for all heads on a GPU, and computes in float32.
     repeats = params.expand is not None or (count > 1 and not on_cpu)
     fused = on_cpu and params.softcap is None and sizes[0] == sizes[1] and not repeats

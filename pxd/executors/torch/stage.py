@@ -5,7 +5,7 @@ nothing replace the layers of other stages, each at its own index. The one befor
 the incoming hidden state; the last own layer's output is captured.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import accumulate
 from typing import Any
@@ -18,9 +18,6 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.model_files import check_skip
 from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
-from pxd.executors.torch.gpu.attention import LayerKernel
-from pxd.executors.torch.packed import PackedWeight
-from pxd.executors.torch.packed_experts import PackedExperts
 from pxd.executors.torch.recurrent import mixers_of
 from pxd.executors.torch.sharding import ShardLayout
 from pxd.executors.torch.split import TorchSplitPlan, find_layers, route
@@ -71,26 +68,15 @@ class _RemovedModule(nn.Module):
 
 
 def stage_class(
-    base: type[nn.Module],
-    plan: TorchSplitPlan,
-    start: int,
-    end: int,
-    packed: Mapping[str, PackedWeight | PackedExperts],
-    layout: ShardLayout | None = None,
+    base: type[nn.Module], plan: TorchSplitPlan, start: int, end: int, layout: ShardLayout | None
 ) -> type[nn.Module]:
-    """Make a model class like `base` that loads only what the stage needs, without the weights that
-    are `packed`."""
+    """Make a model class like `base` that loads only what the stage needs."""
 
     def make(self: Any, config: Any) -> None:
         base.__init__(self, config)
         if layout is not None:
             layout.narrow(self)
         self.stage_boundary = _cut(self, plan, start, end)
-        modules = dict(self.named_modules())  # without those of other stages
-        for name, weight in packed.items():
-            parent, _, own = name.rpartition(".")
-            if hasattr(module := modules.get(parent), own):
-                weight.put_into(module, own)
 
     return type(base.__name__, (base,), {"__init__": make, "__module__": base.__module__})
 
@@ -176,7 +162,6 @@ class TorchStage:
         self._plan, self._range = plan, (start, end)
         self.own_layers = {number: self._boundary.layers[number] for number in range(start, end)}
         self._threads = ThreadCount(torch.get_num_threads())
-        self.attention_kernels: dict[int, LayerKernel] = {}
         self.normed: torch.Tensor | None = None
         """The input of `lm_head` in the latest pass, ``(n, hidden)``; None if unknown."""
 

@@ -5,23 +5,19 @@ only for a single token. Either would silently give wrong values here.
 """
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
 import torch
 
-from pxd.executors.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.protocol import DEFAULT_SCRATCH
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.cpu.fused import fuse
-from pxd.executors.torch.gpu.fused import fuse_on_gpu
 from pxd.executors.torch.kv_cache import StatefulTorchKVCache
-from pxd.executors.torch.recurrent import mixers_of
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire
@@ -33,48 +29,25 @@ from pxd.executors.validate import (
     Validator,
     distance,
     judge,
-    token_by_token,
 )
 
 log = logging.getLogger("pxd.executors.torch")
 
 CHUNKS = (Span(0, 0, 9), Span(0, 9, 12))
 """The second is short, as a lost state shows most in the first tokens after it."""
-LIBRARIES = ("fla", "causal_conv1d", "mamba_ssm")
-"""They have GPU kernels for recurrent layers."""
 
 LayerOutputs = dict[int, torch.Tensor]
 """By layer, its hidden states ``(tokens, hidden)`` on the host."""
 
 
 def validate(stage: TorchStage) -> None:
-    """Fuse the stage's layers, choose kernels for its mixers, and compare a prompt in chunks with
-    the model's own code. Raises `Mismatch`."""
+    """Fuse the stage's layers on a CPU, and compare a prompt in chunks with the model's own code.
+    Raises `Mismatch`."""
     reference = _Reference(stage)
-    (fuse if stage.device.type == "cpu" else fuse_on_gpu)(stage.model)
-    if not reference.is_finite:
-        return  # Nothing to compare; steps will report the error.
-    reference.compare([[chunk] for chunk in CHUNKS])
-    mixers = [mixer for layer in stage.own_layers.values() for mixer in mixers_of(layer)]
-    if mixers and stage.device.type != "cpu":
-        _choose_recurrent_kernels(mixers, reference)
-
-
-def _choose_recurrent_kernels(mixers: list[Any], reference: "_Reference") -> None:
-    if not (installed := [name for name in LIBRARIES if find_spec(name)]):
-        reason = "install flash-linear-attention and causal-conv1d, or mamba-ssm for Mamba"
-        record_fast_path("kernels for recurrent layers", reason)
-        return
-
-    def compare() -> None:
-        reference.compare([[chunk] for chunk in CHUNKS])
-        reference.compare([[CHUNKS[0]], *token_by_token(CHUNKS[1])])
-
-    for mixer in mixers:
-        mixer.uses_library_kernels = True
-    if not try_fast_path(f"kernels of {', '.join(installed)}", compare):
-        for mixer in mixers:
-            mixer.uses_library_kernels = False
+    if stage.device.type == "cpu":
+        fuse(stage.model)
+    if reference.is_finite:  # Else steps will report the error.
+        reference.compare()
 
 
 class _Reference:
@@ -106,9 +79,9 @@ class _Reference:
         positions = torch.arange(len(inputs), device=device)
         return ForwardOutput(self._stage.forward(inputs, positions, None, positions))
 
-    def compare(self, steps: Sequence[Sequence[Span]]) -> None:
-        """Compare steps that run `CHUNKS`. Raises `Mismatch`."""
-        stage, validator = self._stage, self._validator()
+    def compare(self) -> None:
+        """Compare a step for each of `CHUNKS`. Raises `Mismatch`."""
+        stage, validator, steps = self._stage, self._validator(), [[chunk] for chunk in CHUNKS]
         error = validator.error(validator.run(steps), self._outputs, CHUNKS)
         if error <= validator.tolerance:
             return

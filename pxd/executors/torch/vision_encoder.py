@@ -27,8 +27,7 @@ from pxd.executors.threads import ThreadCount, adapted
 from pxd.executors.torch.cpu.linear import is_slow, linear
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.mlx_layout import Derived
-from pxd.executors.torch.packed import weight_bytes
-from pxd.executors.torch.repack import LazyTensor, QuantizedTensor, quantization_of
+from pxd.executors.torch.repack import LazyTensor, quantization_of
 from pxd.executors.torch.skeleton import read_whole_config
 from pxd.executors.torch.stage_tensors import StageTensors
 from pxd.models.describe import ModelFiles
@@ -62,7 +61,8 @@ class TorchVisionEncoder:
         }
         if absent := [*filter(is_vision_tensor, model_files.absent)]:
             raise ModelRefused(f"this node has not fetched {listed(absent)}")
-        check_fits(weight_bytes(skeleton), free_memory(device), ADVICE)
+        needed = sum(weight.nbytes for weight in skeleton.parameters())
+        check_fits(needed, free_memory(device), ADVICE)
         self.model, found = type(skeleton).from_pretrained(
             None,
             config=config,
@@ -123,10 +123,7 @@ class TorchVisionEncoder:
     def _read_rows(self, embedding: Any, args: tuple[torch.Tensor]) -> torch.Tensor:
         """Give the token embedding just the rows that it is asked for, from the file."""
         tokens, rows = args[0].cpu().unique(return_inverse=True)
-        stored = self._token_embedding
-        by_rows = not isinstance(stored, QuantizedTensor) or stored.by_rows
-        weight = stored[tokens] if by_rows else stored[...][tokens]
-        embedding.weight = weight.to(self._device, self._dtype)
+        embedding.weight = self._token_embedding[tokens].to(self._device, self._dtype)
         return rows.to(self._device)
 
 

@@ -11,13 +11,12 @@ from torch import nn
 
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.cpu.linear import KernelLinear, linear
-from pxd.executors.torch.packed import CpuPackedWeight, PackedWeight
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen2_5_VL", "Qwen3", "Qwen3VLText")
 """Their layers compute the same, but for norms of queries and keys, and for sliding windows."""
 
 
-def family_of(model: nn.Module) -> str:
+def _family_of(model: nn.Module) -> str:
     """How the names of the classes of a model's layers begin, if it is of a usual kind."""
     kind = type(model).__name__.removesuffix("ForCausalLM").removesuffix("ForConditionalGeneration")
     return f"{kind}Text" if kind.startswith("Qwen3VL") else kind
@@ -25,7 +24,7 @@ def family_of(model: nn.Module) -> str:
 
 def fuse(model: Any) -> None:
     """Replace the parts of all layers, if the model is of a known family."""
-    kind = family_of(model)
+    kind = _family_of(model)
     if kind not in FAMILIES:
         return
     parts = {
@@ -42,7 +41,7 @@ def fuse(model: Any) -> None:
 
             layer.forward = KernelLayer(layer, attention_params(layer.self_attn))
             replaced.update(layer.modules())
-    if _has_kernel(model.lm_head):
+    if isinstance(model.lm_head, KernelLinear):
         model.get_decoder().norm.float()  # Logits in bfloat16 would have steps of an eighth.
     # Only their names: the modules themselves would keep memory that `MergedLinear` gives back.
     known = [
@@ -57,17 +56,12 @@ def fuse(model: Any) -> None:
 
 def _fits_kernels(layer: Any) -> bool:
     """Whether `KernelLayer` can compute the layer."""
+    linears = (part for part in layer.modules() if isinstance(part, nn.Linear))
     return (
         layer.mlp.config.hidden_act == "silu"
         and layer.self_attn.head_dim in range(16, 513, 16)
-        and all(_has_kernel(part) for part in layer.modules() if isinstance(part, nn.Linear))
+        and all(isinstance(part, KernelLinear) for part in linears)
     )
-
-
-def _has_kernel(module: nn.Module) -> bool:
-    """Whether one of pxd's kernels multiplies by a module's weight."""
-    weight = getattr(module, "weight", None)
-    return isinstance(module, KernelLinear) or isinstance(weight, CpuPackedWeight)
 
 
 def attention_params(attention: Any) -> AttentionParams:
@@ -118,15 +112,9 @@ class MergedLinear(nn.Module):
         weights, biases = (
             [getattr(layer, kind) for layer in layers] for kind in ("weight", "bias")
         )
-        kinds = {isinstance(weight, PackedWeight) or weight.dtype for weight in weights}
-        joined = None
-        if len(kinds) == len({bias is None for bias in biases}) == 1:
-            joined = (
-                weights[0].joined(weights[1:]) if True in kinds else _frozen(torch.cat(weights))
-            )
-        if joined is not None:
+        if len({weight.dtype for weight in weights}) == len({bias is None for bias in biases}) == 1:
             layers = layers[:1]
-            layers[0].weight = joined
+            layers[0].weight = _frozen(torch.cat(weights))
             layers[0].bias = None if biases[0] is None else _frozen(torch.cat(biases))
         self.parts = nn.ModuleList(layers)
         self._weights = [(layer.weight, layer.bias) for layer in layers]

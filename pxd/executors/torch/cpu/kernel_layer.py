@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from pxd.executors.torch.attention import AttentionParams
+from pxd.executors.torch.cpu.kernels.dense import DenseMatrix
 from pxd.executors.torch.cpu.kernels.layer_parts import attend, rms_norm, rotate, silu_and_mul
 from pxd.executors.torch.paged_attention import PagedAttention
 
@@ -92,16 +93,12 @@ def _linear(*layers: Any) -> Any:
     return lambda inputs: np.concatenate([part.times(inputs) for part in parts], axis=1) + bias
 
 
-def _matrices(layers: Sequence[Any]) -> list[Any]:
-    """The weights of linear layers for their kernels: as one, where their formats allow it."""
+def _matrices(layers: Sequence[Any]) -> list[DenseMatrix]:
+    """The weights of linear layers for their kernel: as one, if they have the same dtype."""
     weights = [layer.weight for layer in layers]
-    if not any(isinstance(weight, torch.Tensor) for weight in weights):
-        return list(weights[0].matrix.joined(*(weight.matrix for weight in weights[1:])))
-    from pxd.executors.torch.cpu.kernels.dense import DenseMatrix  # which compiles it
-
-    if len(weights) > 1 and len({(type(weight), weight.dtype) for weight in weights}) == 1:
+    if len(weights) > 1 and len({weight.dtype for weight in weights}) == 1:
         weights = [torch.cat(weights)]
         parts = weights[0].split([layer.out_features for layer in layers])
         for layer, part in zip(layers, parts, strict=True):
             layer.weight.data = part
-    return [DenseMatrix(one) if isinstance(one, torch.Tensor) else one.matrix for one in weights]
+    return [*map(DenseMatrix, weights)]

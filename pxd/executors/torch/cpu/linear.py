@@ -5,7 +5,7 @@ kernel multiplies instead; elsewhere PyTorch does, by weights that are converted
 results are the same to rounding, since all add up in float32.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import cache, partial
 from typing import Any
 
@@ -15,7 +15,6 @@ from torch import nn
 
 from pxd.executors.device_speed import seconds
 from pxd.executors.fast_paths import try_fast_path
-from pxd.executors.torch.packed import PackedWeight
 from pxd.planning.working_memory import MIN_KERNEL_HIDDEN_SIZE
 
 MIN_POSITIONS = 8
@@ -27,11 +26,9 @@ TRIAL_OUTPUTS = 64
 
 
 def linear(
-    inputs: torch.Tensor, weight: torch.Tensor | PackedWeight, bias: torch.Tensor | None = None
+    inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None
 ) -> torch.Tensor:
     """Like `F.linear`: ``(..., in)`` by ``(out, in)`` gives ``(..., out)`` of the same dtype."""
-    if isinstance(weight, PackedWeight):
-        return weight.linear(inputs, bias)
     if is_slow(weight, inputs.numel() // inputs.shape[-1]):
         return _in_float32(inputs, weight, bias)
     return F.linear(inputs, weight, bias)
@@ -110,10 +107,9 @@ def use_dense_kernel(model: Any) -> None:
             layer.__class__ = KernelLinear
 
 
-def _fits(weight: torch.Tensor | PackedWeight) -> bool:
+def _fits(weight: torch.Tensor) -> bool:
     return (
-        isinstance(weight, torch.Tensor)
-        and weight.dtype in (torch.bfloat16, torch.float16)
+        weight.dtype in (torch.bfloat16, torch.float16)
         and weight.shape[1] % 8 == 0
         and weight.is_contiguous()
     )
@@ -121,14 +117,8 @@ def _fits(weight: torch.Tensor | PackedWeight) -> bool:
 
 def _try_kernel(weights: Iterable[torch.Tensor]) -> None:
     for weight in weights:
-        check_product(partial(_with_kernel, weight=weight), weight)
-
-
-def check_product(product: Callable[[torch.Tensor], torch.Tensor], weight: torch.Tensor) -> None:
-    """Raise `ArithmeticError` unless `product` multiplies float32 ``(n, in)`` by the floats in
-    `weight` ``(out, in)``, as PyTorch does."""
-    # The kernels take four positions at a time, and then the rest.
-    inputs = torch.arange(5.0 * weight.shape[1]).cos().view(5, -1)
-    wanted = F.linear(inputs, weight.float())
-    if not (product(inputs) - wanted).norm() <= 1e-4 * wanted.norm():
-        raise ArithmeticError("its products differ from PyTorch's")
+        # The kernel takes four positions at a time, and then the rest.
+        inputs = torch.arange(5.0 * weight.shape[1]).cos().view(5, -1)
+        wanted = F.linear(inputs, weight.float())
+        if not (_with_kernel(inputs, weight) - wanted).norm() <= 1e-4 * wanted.norm():
+            raise ArithmeticError("its products differ from PyTorch's")

@@ -4,7 +4,6 @@ Numba vectorises simple loops by itself, but does not keep a tile of sums in reg
 counts into the flattened array, and `like` is any vector of the wanted length.
 """
 
-from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +17,7 @@ FLOAT32, BFLOAT16, FLOAT16 = range(3)
 KINDS = {torch.float32: FLOAT32, torch.bfloat16: BFLOAT16, torch.float16: FLOAT16}
 """Numba has no floats of 16 bits, so kernels get an array of int16 and a code for its dtype."""
 
-_FLOAT, _WORD, _HALF, _BYTE = ir.FloatType(), ir.IntType(32), ir.IntType(16), ir.IntType(8)
+_FLOAT, _WORD, _HALF = ir.FloatType(), ir.IntType(32), ir.IntType(16)
 
 
 class SimdVector(types.Type):
@@ -62,83 +61,6 @@ def load(_: Any, array: Any, index: Any, like: Any) -> Any:
         return builder.load(_pointer(context, builder, signature, args, _FLOAT), align=4)
 
     return like(array, index, like), build
-
-
-@intrinsic
-def load_bits(_: Any, array: Any, index: Any, _shift: Any, _mask: Any, like: Any) -> Any:
-    """Read words of 32 bits, and return ``word >> shift & mask``, which must be below 2 ** 31."""
-
-    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        words = builder.load(_pointer(context, builder, signature, args, _WORD), align=4)
-        shift, mask = (_repeated(builder, value, like.lanes) for value in args[2:4])
-        return builder.sitofp(builder.and_(builder.lshr(words, shift), mask), args[-1].type)
-
-    return like(array, index, types.int32, types.int32, like), build
-
-
-@intrinsic
-def look_up(_: Any, array: Any, index: Any, _shift: Any, table: Any, like: Any) -> Any:
-    """Read words of 32 bits, and return ``table[word >> shift & 15]``. The table has 16 floats, or
-    in the place of 4 floats 16 int8, which count 2 ** 24 times and are twice as fast."""
-
-    def build(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        words = builder.load(_pointer(context, builder, signature, args, _WORD), align=4)
-        shift, values = _repeated(builder, args[2], like.lanes), args[3]
-        if table.lanes == 4:
-            values = builder.bitcast(values, ir.VectorType(_BYTE, 16))
-        if "+avx2" in context.codegen().magic_tuple()[2]:
-            eight = _shuffled if table.lanes == 4 else _permuted
-            return _by_eights(builder, partial(eight, builder, values), words, shift)
-        if table.lanes == 4:
-            values = builder.sitofp(values, ir.VectorType(_FLOAT, 16))
-            values = builder.fmul(values, values.type(2.0**24))
-        found, codes = args[-1], builder.lshr(words, shift)
-        for lane in map(_WORD, range(like.lanes)):
-            code = builder.and_(builder.extract_element(codes, lane), _WORD(15))
-            found = builder.insert_element(found, builder.extract_element(values, code), lane)
-        return found
-
-    return like(array, index, types.int32, table, like), build
-
-
-def _lanes(builder: Any, first: Any, second: Any, begin: int, count: int) -> Any:
-    wanted = ir.VectorType(_WORD, count)([*range(begin, begin + count)])
-    return builder.shuffle_vector(first, second, wanted)
-
-
-def _by_eights(builder: Any, function: Any, *vectors: Any) -> Any:
-    """Call `function` with eight lanes of all `vectors` at a time, and join its results."""
-    if (half := vectors[0].type.count // 2) < 8:
-        return function(*vectors)
-    low, high = (
-        _by_eights(builder, function, *(_lanes(builder, one, one, at, half) for one in vectors))
-        for at in (0, half)
-    )
-    return _lanes(builder, low, high, 0, 2 * half)
-
-
-def _permuted(builder: Any, table: Any, words: Any, shift: Any) -> Any:
-    """Look up in both halves of a table of floats."""
-    codes, eight = builder.lshr(words, shift), ir.VectorType(_FLOAT, 8)
-    kind = ir.FunctionType(eight, [eight, codes.type])
-    permute = builder.module.declare_intrinsic("llvm.x86.avx2.permps", fnty=kind)
-    low, high = (
-        builder.call(permute, [_lanes(builder, table, table, at, 8), codes]) for at in (0, 8)
-    )
-    upper = builder.icmp_signed("<", builder.shl(codes, codes.type([28] * 8)), codes.type(None))
-    return builder.select(upper, high, low)
-
-
-def _shuffled(builder: Any, table: Any, words: Any, shift: Any) -> Any:
-    """Look up a code of every byte in a table of int8, which LLVM does once for four shifts."""
-    each, as_bytes = words.type, ir.VectorType(_BYTE, 32)
-    codes = builder.and_(builder.lshr(words, builder.and_(shift, each(4))), each(0x0F0F_0F0F))
-    kind = ir.FunctionType(as_bytes, [as_bytes, as_bytes])
-    shuffle = builder.module.declare_intrinsic("llvm.x86.avx2.pshuf.b", fnty=kind)
-    twice = _lanes(builder, table, table, 0, 32)
-    found = builder.bitcast(builder.call(shuffle, [twice, builder.bitcast(codes, as_bytes)]), each)
-    found = builder.shl(found, builder.sub(each(24), builder.and_(shift, each(24))))
-    return builder.sitofp(builder.and_(found, each(-1 << 24)), ir.VectorType(_FLOAT, 8))
 
 
 @intrinsic(prefer_literal=True)
